@@ -95,7 +95,8 @@ def main() -> None:
 
 def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
     """Stores a case, with all that the planner's prediction depends on."""
-    advice, file = printed["advice"], common.RESULTS / "advice.json"
+    advice = printed["advice"]
+    file = common.RESULTS / "advice.json"
     predicted = {
         name: each
         for each in advice["settings"]
@@ -141,10 +142,8 @@ def work(options: argparse.Namespace, name: str) -> None:
 
     # Traced once for a model, and timed anew for each network.
     costs.trace_probes = functools.cache(costs.trace_probes)
-    (shape, filters, widths, rows), group = (
-        MODELS[name],
-        tfdist.HierarchicalStrategy(["CPU:0"]).extended.group,
-    )
+    shape, filters, widths, rows = MODELS[name]
+    group = tfdist.HierarchicalStrategy(["CPU:0"]).extended.group
 
     def ask(*request):
         """Has the process outside the hosts do something, so that one job, traced once, serves all
@@ -190,10 +189,8 @@ def work(options: argparse.Namespace, name: str) -> None:
         return 1000 * np.diff(ends_s[skipped - 1 : -1])
 
     ask("set_rate", None)
-    alone, sides = (
-        make("communicator='local'"),
-        {setting: make(SETTINGS[setting]) for setting in options.settings},
-    )
+    alone = make("communicator='local'")
+    sides = {setting: make(SETTINGS[setting]) for setting in options.settings}
     file = options.worker.with_name(f"{name}.keras")
     if group.rank == 0:
         alone[0].save(file)
@@ -201,7 +198,8 @@ def work(options: argparse.Namespace, name: str) -> None:
         steps_ms(model, data.take(3), 1)  # traced
     for rate in options.rates:
         ask("set_rate", rate or None)
-        times_ms, alone_ms = {setting: [] for setting in sides}, []
+        times_ms = {setting: [] for setting in sides}
+        alone_ms = []
         for _ in range(options.rounds):
             alone_ms.append(group.all_gather_stacked(steps_ms(*alone)))
             for setting, side in sides.items():

@@ -32,7 +32,8 @@ import common
 import hosts
 
 SIDES = ("tfdist-mpi", "tfdist-tensorflow", "tfdist-horovod", "horovod", "multiworker", "ddp")
-REPLICAS, STEPS = 2, 4
+REPLICAS = 2
+STEPS = 4
 PLACES = {"one host": (1, None), "2 hosts, 1 Gbit/s": (2, 1000)}
 """How many hosts, and the rate between them in 10^6 bits a second."""
 
@@ -121,10 +122,8 @@ def report(place: str, found: dict, least_s: float | None) -> None:
     print(place, f"(the wire's bound: {least_s:.3f} s)" if least_s else "")
     first = statistics.median(next(iter(found.values()))["times_s"])
     for side, values in found.items():
-        median_s, sent_mb = (
-            statistics.median(values["times_s"]),
-            statistics.median(values["sent_bytes"]) / 1e6,
-        )
+        median_s = statistics.median(values["times_s"])
+        sent_mb = statistics.median(values["sent_bytes"]) / 1e6
         bound = f", {median_s / least_s:.3f} x the bound" if least_s else ""
         compared = f"{median_s / first:5.2f} x the first{bound}, {sent_mb:.1f} MB a host"
         print(
@@ -190,12 +189,14 @@ def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: 
     """Times some steps; rank 0 tells them."""
     step()
     step()  # PyTorch plans its buckets anew after the first one
-    times_s, sent_bytes = [], []
+    times_s = []
+    sent_bytes = []
     barrier()
     # One step follows the other, as in training: after a barrier, ranks would begin at different
     # times.
     for _ in range(STEPS):
-        sent, begin = hosts.sent_bytes(), time.perf_counter()
+        sent = hosts.sent_bytes()
+        begin = time.perf_counter()
         step()
         times_s.append(time.perf_counter() - begin)
         sent_bytes.append(hosts.sent_bytes() - sent)
@@ -224,10 +225,8 @@ def multiworker(tf):
 
 def set_tf_config():
     """Has mpirun do what starts jobs by TF_CONFIG; returns the rank."""
-    rank, per_host = (
-        int(os.environ["OMPI_COMM_WORLD_RANK"]),
-        int(os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"]),
-    )
+    rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+    per_host = int(os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"])
     cluster = {
         "worker": [
             f"{host}:{23456 + number}" for host in host_names() for number in range(per_host)

@@ -21,7 +21,8 @@ import numpy as np
 from tfdist.plans.buckets import plan_buckets, plan_gradients
 
 NETWORKS = ("ResNet50", "MobileNetV2", "DenseNet121", "EfficientNetB0", "InceptionV3", "VGG16")
-ROWS, STEPS = 4, 7
+ROWS = 4
+STEPS = 7
 THRESHOLDS_BYTES = [2**power for power in range(18, 27)]
 BUCKET_COST = 0.002
 """Of the backward pass: what a bucket costs beside its bytes, as 1 ms of 500."""

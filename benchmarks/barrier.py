@@ -20,7 +20,8 @@ from tfdist.comm.backends.tcp.mesh import Mesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
-NUMBERS, REPEATS = 12, 200
+NUMBERS = 12
+REPEATS = 200
 
 
 class Counting(TcpTransport):
@@ -37,7 +38,8 @@ def barrier(rank: int, addresses: list[str], results: multiprocessing.SimpleQueu
     mesh = Mesh(rank, addresses, 60.0)
     transport = Counting(mesh)
     control = TcpControlPlane(transport)
-    numbers, times_s = np.ones(NUMBERS, np.int64), []
+    numbers = np.ones(NUMBERS, np.int64)
+    times_s = []
     control.all_reduce_array(numbers)
     transport.sent_bytes = 0
     for _ in range(REPEATS):

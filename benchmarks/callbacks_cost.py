@@ -22,7 +22,10 @@ from tfdist import callbacks
 from tfdist.optimizers import GradientAccumulation
 
 REPEATS = 15
-STEPS, BATCH, PIXELS, CHANNELS = 60, 44, 28, 24
+STEPS = 60
+BATCH = 44
+PIXELS = 28
+CHANNELS = 24
 FAR = 10**6  # an epoch that does not come
 
 

@@ -29,14 +29,14 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent))
 from tests.state import faults
 
 WIDTH, LAYERS = 1054, (3, 12, 30)  # 40, 160 and 400 MB with Adam's state
-SAVES, PLAIN_STEPS, MOMENTS = 7, 3, 30
+SAVES = 7
+PLAIN_STEPS = 3
+MOMENTS = 30
 
 
 def main() -> None:
-    parts, path = (
-        {"cost": lambda: [cost(layers) for layers in LAYERS], "faults": survive_faults},
-        common.RESULTS / "checkpoint.json",
-    )
+    parts = {"cost": lambda: [cost(layers) for layers in LAYERS], "faults": survive_faults}
+    path = common.RESULTS / "checkpoint.json"
     before = json.loads(path.read_text()) if path.exists() else {}
     results = {name: before[name] for name in parts if name in before} | {
         name: parts[name]() for name in sys.argv[1:] or parts
@@ -80,10 +80,8 @@ def cost(layers: int) -> dict:
             [keras.Input((WIDTH,)), *(keras.layers.Dense(WIDTH, "tanh") for _ in range(layers))]
         )
         model.compile(keras.optimizers.Adam(1e-5), "mse")
-    size, x = (
-        12 * model.count_params(),
-        np.random.default_rng(0).normal(size=(1000, WIDTH)).astype("float32"),
-    )
+    size = 12 * model.count_params()
+    x = np.random.default_rng(0).normal(size=(1000, WIDTH)).astype("float32")
     plain, saves, resumed = (
         [],
         [],
@@ -101,10 +99,8 @@ def cost(layers: int) -> dict:
                 raise InterruptedError
             if is_due:
                 saves.append([])
-            self.steps, self.every_steps = (
-                saves[-1] if is_due or is_writing else plain,
-                1 if is_due else None,
-            )
+            self.steps = saves[-1] if is_due or is_writing else plain
+            self.every_steps = 1 if is_due else None
             peak_bytes()
             self.start_s = time.perf_counter()
             super().on_train_batch_begin(batch, logs)
@@ -118,7 +114,8 @@ def cost(layers: int) -> dict:
             # Or memory that training has freed would hide what is used.
             ctypes.CDLL(None).malloc_trim(0)
             peak_bytes()
-            self.before, self.start_s = peak_bytes(), time.perf_counter()
+            self.before = peak_bytes()
+            self.start_s = time.perf_counter()
             super().on_train_begin(logs)
 
         def on_train_batch_begin(self, batch, logs=None):

@@ -143,7 +143,8 @@ def start_ranks(size: int, *words: str) -> list[subprocess.Popen]:
     from tfdist.cli.workers import rank_command
     from tfdist.comm.backends.tcp.ports import free_ports
 
-    job, ports = Job(size, (), (sys.executable, *words)), free_ports(size)
+    job = Job(size, (), (sys.executable, *words))
+    ports = free_ports(size)
     starts = [rank_command(job, ["localhost"] * size, ports, rank) for rank in range(size)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     return [

@@ -56,7 +56,8 @@ def work(rounds: int) -> None:
     for size_bytes in SIZES_BYTES:
         array = np.zeros(size_bytes // 4, np.float32)
         for name, predicted_s in predict_s(topology.groups, size_bytes, network).items():
-            steps, times_s = runner.compile(PLANS[name](topology.groups, array.size), 4), []
+            steps = runner.compile(PLANS[name](topology.groups, array.size), 4)
+            times_s = []
             for _ in range(rounds):
                 control.all_gather_array(np.zeros(1, np.int64))
                 begin = time.perf_counter()

@@ -13,7 +13,11 @@ import time
 
 import common
 
-REPEATS, STEPS, BATCH, WIDTH, DEPTH = 15, 200, 64, 64, 4
+REPEATS = 15
+STEPS = 200
+BATCH = 64
+WIDTH = 64
+DEPTH = 4
 SIDES = {"mean": ("auto", "mean"), "sum": ("auto", "sum")}
 
 

@@ -17,15 +17,20 @@ from collections.abc import Callable
 
 import common
 
-ROUNDS, BATCH = 7, 64
+ROUNDS = 7
+BATCH = 64
 MODELS = {"0.07 MB": (4, 64, 50), "6 MB": (24, 256, 6), "34 MB": (8, 1024, 2)}
 """By the size of their gradients: layers, their width, and the steps of a round."""
-OURS, THEIRS, PACKED = "tfdist", "MultiWorkerMirroredStrategy", "the same with packs of 1 MiB"
+OURS = "tfdist"
+THEIRS = "MultiWorkerMirroredStrategy"
+PACKED = "the same with packs of 1 MiB"
 
 
 def main() -> None:
     jobs = {side: common.start_ranks(2, __file__, side) for side in (OURS, THEIRS)}
-    sides, results, medians = {**jobs, PACKED: jobs[THEIRS]}, {}, {}
+    sides = {**jobs, PACKED: jobs[THEIRS]}
+    results = {}
+    medians = {}
     for model in MODELS:
         turns = [sorted(sides, reverse=bool(turn % 2)) for turn in range(1 + ROUNDS)]
         # The first traces.

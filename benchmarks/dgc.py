@@ -162,7 +162,8 @@ def train_seeds(
     from tfdist.callbacks import CosineAnnealing
     from tfdist.optimizers import DGC
 
-    case, epochs = CASES[name], []
+    case = CASES[name]
+    epochs = []
     optimizer = {
         "sgd": lambda: keras.optimizers.SGD(case.rate, momentum=0.9),
         "flushed": lambda: DGC(case.rate, rampup_steps=100, flush_momentum=True),
@@ -190,7 +191,8 @@ def train_seeds(
         for variable, value in initial:
             variable.assign(value)
         epochs.clear()
-        start_s, sent = time.perf_counter(), hosts.sent_bytes() if case.mbit else 0
+        start_s = time.perf_counter()
+        sent = hosts.sent_bytes() if case.mbit else 0
         if case.optimizer in ("lars", "recipe"):
             five_methods.fit(model, train, test, record, batch_size=case.batch_size)
         else:
@@ -282,7 +284,8 @@ def report(runs: dict) -> None:
                 f"{task:7} {name:18} {statistics.mean(found):.2f} +- "
                 f"{statistics.pstdev(found):.2f} %, {len(found)} seeds"
             )
-            case, dense = CASES[name], name.replace("recipe", "lars")
+            case = CASES[name]
+            dense = name.replace("recipe", "lars")
             if case.mbit and dense in final:
                 goal = statistics.mean(final[dense]) - 1
                 panel = panels.setdefault(

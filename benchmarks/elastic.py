@@ -31,7 +31,9 @@ import common
 import numpy as np
 
 PLACES = ("forward", "sending", "update", "metric", "callback", "between steps")
-FEATURES, WIDTHS, BATCH = 1000, (5000, 4000), 16
+FEATURES = 1000
+WIDTHS = (5000, 4000)
+BATCH = 16
 COOLDOWN_S = 5.0
 STEPS = 4
 
@@ -295,7 +297,8 @@ def train(folder: pathlib.Path) -> None:
     log = open(folder / f"{number}.steps", "w", buffering=1)
 
     def check(place):
-        file, text = folder / "victim", ""
+        file = folder / "victim"
+        text = ""
         with contextlib.suppress(FileNotFoundError):  # the victim removes it
             text = file.read_text()
         if text == f"{number} {place}":

@@ -31,14 +31,17 @@ import common
 import numpy as np
 
 ADDONS = pathlib.Path(__file__).parent.parent / ".venv-addons" / "bin"
-FEATURES, WIDTHS, BATCH = 1000, (5000, 4000), 16
+FEATURES = 1000
+WIDTHS = (5000, 4000)
+BATCH = 16
 ENVIRON = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1", "TF_CPP_MIN_LOG_LEVEL": "2",
     "TF_NUM_INTRAOP_THREADS": "1", "TF_NUM_INTEROP_THREADS": "2",
 }  # fmt: skip
 OURS = {"tensorflow": "tfdist over TCP", "horovod": "tfdist over Horovod", "mpi": "tfdist over MPI"}
 PEERS = {"Horovod elastic": {}, "Horovod elastic, 5 s": {"HOROVOD_GLOO_TIMEOUT_SECONDS": "5"}}
-KILLED_AFTER, STEPS_AFTER = 6, 3
+KILLED_AFTER = 6
+STEPS_AFTER = 3
 PATIENCE_S = 180
 
 
@@ -89,7 +92,8 @@ def time_plan_ms(ranks: int) -> float:
     from tfdist.comm.backends.p2p.plan_runner import PlanRunner
     from tfdist.plans.binary_blocks import binary_blocks
 
-    runner, times = PlanRunner(types.SimpleNamespace(rank=5, size=ranks)), []
+    runner = PlanRunner(types.SimpleNamespace(rank=5, size=ranks))
+    times = []
     for _ in range(21):
         begun_s = time.perf_counter()
         runner.compile(binary_blocks(ranks, 25_000_000), 4)
@@ -176,7 +180,9 @@ class Steps:
     """Notes when each step ends, and among how many ranks; ends this process where it should."""
 
     def __init__(self, folder: pathlib.Path, dies: bool) -> None:
-        self.folder, self.dies, self.count = folder, dies, 0
+        self.folder = folder
+        self.dies = dies
+        self.count = 0
         self.log = open(folder / f"{os.getpid()}.steps", "w", buffering=1)
 
     def note(self, ranks: int) -> None:

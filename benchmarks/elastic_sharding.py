@@ -33,7 +33,11 @@ from tfdist.cli.start import Job
 from tfdist.cli.workers import rank_command
 from tfdist.comm.backends.tcp.ports import free_ports
 
-RANKS, LAYERS, BATCH, STEPS, KILLED_BEFORE = 4, 8, 48, 10, 5
+RANKS = 4
+LAYERS = 8
+BATCH = 48
+STEPS = 10
+KILLED_BEFORE = 5
 CASES = {"mixed_float16, XLA": ("mixed_float16", True), "float32": ("float32", False)}
 
 
@@ -43,7 +47,8 @@ def main() -> None:
     )
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--width", type=int, default=512, help="of each layer")
-    options, results = parser.parse_args(), {}
+    options = parser.parse_args()
+    results = {}
     for case in CASES:
         runs = [launch(case, options.width) for _ in range(options.repeats)]
         medians = {name: statistics.median(run[name] for run in runs) for name in runs[0]}
@@ -57,11 +62,9 @@ def main() -> None:
 
 def launch(case: str, width: int) -> dict[str, float]:
     """Forks the ranks, so that TensorFlow is imported once."""
-    job, ports, context = (
-        Job(RANKS, (), ("python",)),
-        free_ports(RANKS),
-        multiprocessing.get_context("fork"),
-    )
+    job = Job(RANKS, (), ("python",))
+    ports = free_ports(RANKS)
+    context = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory() as folder:
         environs = [
             rank_command(job, ["localhost"] * RANKS, ports, rank)[1] for rank in range(RANKS)
@@ -83,10 +86,8 @@ def work(case: str, width: int, folder: pathlib.Path, environ: dict[str, str]) -
     os.environ.update(environ)
     tf.config.threading.set_intra_op_parallelism_threads(1)
     tf.config.threading.set_inter_op_parallelism_threads(2)
-    strategy, (policy, compiles) = (
-        tfdist.distribute(elastic=True, shard_optimizer=True),
-        CASES[case],
-    )
+    strategy = tfdist.distribute(elastic=True, shard_optimizer=True)
+    policy, compiles = CASES[case]
     keras.mixed_precision.set_global_policy(policy)
     x = np.random.default_rng(0).normal(size=(BATCH * STEPS, width)).astype("float32")
 
@@ -99,7 +100,8 @@ def work(case: str, width: int, folder: pathlib.Path, environ: dict[str, str]) -
                 os.kill(os.getpid(), signal.SIGKILL)
 
         keras.utils.set_random_seed(0)
-        hidden, ends_s = [keras.layers.Dense(width, "tanh") for _ in range(LAYERS)], []
+        hidden = [keras.layers.Dense(width, "tanh") for _ in range(LAYERS)]
+        ends_s = []
         model = keras.Sequential(
             [keras.Input((width,)), *hidden, keras.layers.Dense(10, dtype="float32")]
         )
@@ -125,10 +127,8 @@ def work(case: str, width: int, folder: pathlib.Path, environ: dict[str, str]) -
             [(new - old).ravel() for old, new in zip(initial, model.get_weights(), strict=True)]
         ), ends_s
 
-    (undisturbed, _), (disturbed, ends_s) = (
-        train(is_killed=False),
-        train(is_killed=strategy.rank == 1),
-    )
+    undisturbed, _ = train(is_killed=False)
+    disturbed, ends_s = train(is_killed=strategy.rank == 1)
     if strategy.is_chief:
         result = {
             "model_mb": disturbed.nbytes / 1e6,

@@ -57,9 +57,12 @@ class Job:
     def __init__(
         self, lab: hosts.Lab, side: str, python: str, folder: pathlib.Path, arguments: list[str]
     ) -> None:
-        self._side, self._folder, self._size = side, folder, 1 if side in ONE_PROCESS else 2
+        self._side = side
+        self._folder = folder
+        self._size = 1 if side in ONE_PROCESS else 2
         folder.mkdir()
-        per_host, threads = 2 // len(lab.hosts), str(2 // self._size)
+        per_host = 2 // len(lab.hosts)
+        threads = str(2 // self._size)
         workers = [f"{host}:{23456 + number}" for host in lab.hosts for number in range(per_host)]
         settings = {
             **dict.fromkeys(
@@ -209,10 +212,8 @@ def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> No
         axes[0].set_ylabel(cpus[place], fontsize="small")
         for axis, (model, results) in zip(axes, models.items(), strict=True):
             for side, result in reversed(results.items()):
-                values, color = (
-                    throughputs(model, result),
-                    "tab:blue" if side.startswith("tfdist") else "silver",
-                )
+                values = throughputs(model, result)
+                color = "tab:blue" if side.startswith("tfdist") else "silver"
                 axis.barh(SIDES[side], statistics.median(values), color=color)
                 axis.hlines(SIDES[side], min(values), max(values), color="black", linewidth=1)
             axis.set_title(f"{model}, {place}", fontsize="medium")
@@ -225,10 +226,8 @@ def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> No
 
 def store(measured: dict[str, dict]) -> None:
     stored = json.loads((common.RESULTS / "fit.json").read_text())
-    found, cpus = (
-        stored["found"] | measured,
-        stored["cpus"] | dict.fromkeys(measured, common.cpu_name()),
-    )
+    found = stored["found"] | measured
+    cpus = stored["cpus"] | dict.fromkeys(measured, common.cpu_name())
     path = common.write(
         "fit",
         {"cpus": cpus, "found": found},

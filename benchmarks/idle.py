@@ -17,7 +17,9 @@ import hosts
 import numpy as np
 
 SIDES = ("tfdist-mpi", "tfdist-horovod")
-RATE_MBIT, STEPS, WINDOW_S = 1000, 3, 0.002
+RATE_MBIT = 1000
+STEPS = 3
+WINDOW_S = 0.002
 SAMPLE = """
 import time
 source = open("/sys/class/net/eth0/statistics/tx_bytes", "rb", buffering=0)
@@ -53,7 +55,8 @@ def main() -> None:
 def watch(side: str) -> dict:
     """Runs the side while its wire is sampled."""
     with hosts.make_lab(2, RATE_MBIT) as lab:
-        environ, file = hosts.environ(lab), pathlib.Path(lab.environ()["TMPDIR"]) / "samples"
+        environ = hosts.environ(lab)
+        file = pathlib.Path(lab.environ()["TMPDIR"]) / "samples"
         with file.open("w") as samples:
             subprocess.Popen(lab.command([sys.executable, "-c", SAMPLE]), stdout=samples)
             # Ends what samples, too.

@@ -31,11 +31,18 @@ import tfdist
 from tfdist.data.fingerprint import fingerprint_of, joined
 
 RANKS = (1, 2, 4)
-BATCH, SLEEP_S, SLEEPERS = 32, 0.004, 4
-HEIGHT, WIDTH, SIZE = 375, 500, 224
-SLEEP_FIRST, SHUFFLE_FIRST, JPEG = "sleep, shuffle", "shuffle, sleep", "shuffle, JPEG"
+BATCH = 32
+SLEEP_S = 0.004
+SLEEPERS = 4
+HEIGHT = 375
+WIDTH = 500
+SIZE = 224
+SLEEP_FIRST = "sleep, shuffle"
+SHUFFLE_FIRST = "shuffle, sleep"
+JPEG = "shuffle, JPEG"
 PIPELINES = SLEEP_FIRST, SHUFFLE_FIRST, JPEG
-STEP_MS, MARKS = 20, 2000
+STEP_MS = 20
+MARKS = 2000
 
 
 def main() -> None:

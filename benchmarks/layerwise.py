@@ -33,7 +33,10 @@ OPTIMIZERS = {
     "Muon": lambda: keras.optimizers.Muon(0.001),
     "Adam": lambda: keras.optimizers.Adam(0.001),
 }
-WIDTH, LAYERS, STEPS, BATCH = 512, 8, 5, 4
+WIDTH = 512
+LAYERS = 8
+STEPS = 5
+BATCH = 4
 KINDS = {"plain": False, "sharded": True}
 
 
@@ -75,8 +78,10 @@ def time_step(model, x, callbacks=()):
 def time_kfac(repeats):
     """Seconds a step by SGD and by K-FAC, in turns of 100 steps."""
     data = np.random.default_rng(0)
-    x, y = data.normal(size=(3200, 28, 28, 1)).astype("float32"), data.integers(0, 10, 3200)
-    layers, models = keras.layers, {}
+    x = data.normal(size=(3200, 28, 28, 1)).astype("float32")
+    y = data.integers(0, 10, 3200)
+    layers = keras.layers
+    models = {}
     for name, optimizer in {
         "SGD": keras.optimizers.SGD(0.01, momentum=0.9),
         "K-FAC": KFAC(0.01),
@@ -114,7 +119,8 @@ def main():
     x = np.random.default_rng(0).normal(size=(STEPS * BATCH, WIDTH)).astype("float32")
     results = {}
     for name, create in OPTIMIZERS.items():
-        models, held = {kind: make(sharded, create()) for kind, sharded in KINDS.items()}, {}
+        models = {kind: make(sharded, create()) for kind, sharded in KINDS.items()}
+        held = {}
         models["no update"] = make(False, keras.optimizers.SGD(0.0))
         for kind, model in models.items():
             noted = Held()

@@ -23,7 +23,9 @@ import time
 import common
 import hosts
 
-KEY, PORT, PATIENCE_S = "secret", 7000, 120
+KEY = "secret"
+PORT = 7000
+PATIENCE_S = 120
 EVENTS = ("the leader is killed", "a minority is cut off")
 SCRIPT = """
 import os, sys, time

@@ -160,7 +160,11 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
         else tfdist.distribute(["CPU:0"], **({} if mode == "replicated" else {mode: True}))
     )
     keras.ops.zeros(1)  # initializes TensorFlow
-    empty_mb, peaks, seconds, ends, steps = status_mb("VmRSS"), {}, {}, [time.perf_counter()], []
+    empty_mb = status_mb("VmRSS")
+    peaks = {}
+    seconds = {}
+    ends = [time.perf_counter()]
+    steps = []
     common.tell([pathlib.Path("/proc/self").resolve().name, empty_mb])
 
     def end(phase: str) -> None:
@@ -173,9 +177,11 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
             print(f"  {phase}: {peaks[phase]} MB on rank 0, {seconds[phase]} s", file=sys.stderr)
         pathlib.Path("/proc/self/clear_refs").write_text("5")  # resets the peak
 
-    samples, hook = options.batch_size * options.steps, keras.callbacks.LambdaCallback
+    samples = options.batch_size * options.steps
+    hook = keras.callbacks.LambdaCallback
     if case == "startup":
-        x, y = np.arange(samples)[:, None], np.ones((samples, 1, 64), "float32")
+        x = np.arange(samples)[:, None]
+        y = np.ones((samples, 1, 64), "float32")
         model = keras.Sequential(
             [keras.Input((1,), dtype="int64"), keras.layers.Embedding(options.rows, 64)]
         )
@@ -193,7 +199,8 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
         ),
         hook(on_train_batch_end=lambda batch, logs: steps.append(time.perf_counter())),
     ]
-    saves, path = case == "train" and not options.no_saving, f"{folder}/model.keras"
+    saves = case == "train" and not options.no_saving
+    path = f"{folder}/model.keras"
     if saves:
         callbacks += [
             keras.callbacks.ModelCheckpoint(path),

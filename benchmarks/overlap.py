@@ -17,7 +17,8 @@ import common
 import hosts
 
 RATE_MBIT = 100
-LAYERS, UNITS = 10, 512
+LAYERS = 10
+UNITS = 512
 STEPS = 3
 
 
@@ -62,10 +63,8 @@ def work(rounds: int) -> None:
     import tfdist
     from tfdist.callbacks import StepTime
 
-    together, alone = (
-        tfdist.HierarchicalStrategy(),
-        tfdist.HierarchicalStrategy(communicator="local"),
-    )
+    together = tfdist.HierarchicalStrategy()
+    alone = tfdist.HierarchicalStrategy(communicator="local")
 
     def build():
         layers = [keras.layers.Dense(UNITS, activation="relu") for _ in range(LAYERS)]
@@ -74,7 +73,8 @@ def work(rounds: int) -> None:
         return model
 
     def fit_s(model, rows: int) -> float:
-        x, y = np.ones((rows * STEPS, UNITS), "float32"), np.ones((rows * STEPS, 1), "float32")
+        x = np.ones((rows * STEPS, UNITS), "float32")
+        y = np.ones((rows * STEPS, 1), "float32")
         return statistics.median(
             model.fit(
                 x, y, batch_size=rows, verbose=0, shuffle=False, callbacks=[StepTime()]

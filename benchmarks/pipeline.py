@@ -27,11 +27,17 @@ import tensorflow as tf
 
 from tfdist.pipeline import PipelineModel
 
-REPEATS, ROWS, STEPS_AT_ONCE = 7, 5120, 20
-LAYERS, WIDTH, BATCH, LARGE_BATCH = 8, 1024, 128, 512
+REPEATS = 7
+ROWS = 5120
+STEPS_AT_ONCE = 20
+LAYERS = 8
+WIDTH = 1024
+BATCH = 128
+LARGE_BATCH = 512
 ONE = "one device"
 MEMORY = ("weight_bytes", "waiting_bytes", "peak_bytes")
-WITHOUT_DRAINING, DRAINING = ("spectrain", "stale", "stash"), ("1f1b", "gpipe")
+WITHOUT_DRAINING = ("spectrain", "stale", "stash")
+DRAINING = ("1f1b", "gpipe")
 
 
 def main() -> None:
@@ -139,7 +145,8 @@ def serve(side: str, devices: int, batch: int) -> None:
     tf.config.threading.set_inter_op_parallelism_threads(devices)
     logical = [tf.config.LogicalDeviceConfiguration()] * devices
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], logical)
-    model, watch = build_model(side, devices, ROWS // batch), Watch()
+    model = build_model(side, devices, ROWS // batch)
+    watch = Watch()
     x = np.random.default_rng(0).normal(size=(ROWS, WIDTH)).astype("float32")
     options = tf.data.Options()
     options.autotune.enabled = False

@@ -12,7 +12,8 @@ import logging
 import statistics
 import time
 
-PRESET, REPEATS = "hf://distilbert/distilgpt2", 7
+PRESET = "hf://distilbert/distilgpt2"
+REPEATS = 7
 
 
 def main() -> None:
@@ -71,7 +72,8 @@ def measure(samples: int, length: int) -> tuple[list[list[str]], list[list[float
         minibatch, saved = stages.forward(1, minibatch, stages.read(1))
         return stages.backward(1, stages.loss_gradients(minibatch), saved, stages.read(1))
 
-    first_s, last_s = [], []
+    first_s = []
+    last_s = []
     for _ in range(1 + REPEATS):  # the first round traces
         start_s = time.perf_counter()
         minibatch, saved = forward()

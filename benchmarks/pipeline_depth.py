@@ -29,7 +29,9 @@ from tfdist.pipeline import PipelineModel
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "examples"))
 import ablations
 
-STAGES, REPEATS, FORWARD_S = 8, 7, 0.002
+STAGES = 8
+REPEATS = 7
+FORWARD_S = 0.002
 SETTINGS = {  # stages, width, batch size, steps of an epoch
     "narrow": (STAGES, 128, 128, 60),
     "wide": (STAGES, 512, 512, 12),
@@ -102,13 +104,12 @@ class Sleeping(keras.layers.Dense):
 
 
 def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bool) -> dict:
-    x, options = (
-        np.random.default_rng(0).normal(size=(batch * steps, width)).astype("float32"),
-        tf.data.Options(),
-    )
+    x = np.random.default_rng(0).normal(size=(batch * steps, width)).astype("float32")
+    options = tf.data.Options()
     options.autotune.enabled = False
     dataset = tf.data.Dataset.from_tensor_slices((x, x)).batch(batch).cache().with_options(options)
-    models, watch = {}, Watch()
+    models = {}
+    watch = Watch()
     for schedule, argument in (("gpipe", "microbatches"), ("spectrain", "async_microbatches")):
         layers = [
             (Sleeping if sleeps else keras.layers.Dense)(width, activation="tanh")

@@ -15,9 +15,15 @@ import socket
 import statistics
 import time
 
-ROUNDS, STEPS = 7, 4
-LAYERS, WIDTH, SHAPE, BATCH, MICROBATCHES = 9, 32, (16, 16, 3), 1024, 64
-HOSTS, STAGES = 2, 4
+ROUNDS = 7
+STEPS = 4
+LAYERS = 9
+WIDTH = 32
+SHAPE = (16, 16, 3)
+BATCH = 1024
+MICROBATCHES = 64
+HOSTS = 2
+STAGES = 4
 
 
 def main() -> None:

@@ -35,7 +35,9 @@ from tests.harness import launch_environ
 from tests.preemption.jobs import run_job, started
 
 LAUNCHERS = ("mpirun", "horovodrun", "tensorflow")
-MOMENTS, EPOCHS, STEPS = 20, 36, 12
+MOMENTS = 20
+EPOCHS = 36
+STEPS = 12
 TRAIN = """
 pathlib.Path(f"pid{{rank}}").write_text(str(os.getpid()))
 model, steps = create(keras.layers.Dense(8, "tanh"), keras.layers.Dropout(0.1)), open(f"steps{{rank}}", "ab", 0)
@@ -63,9 +65,12 @@ def steps_in(folder: pathlib.Path) -> int:
 
 
 def preempt(launcher: str, folder: pathlib.Path) -> dict:
-    options, rng, stops = f"{launcher} -np 2", random.Random(launcher), []
+    options = f"{launcher} -np 2"
+    rng = random.Random(launcher)
+    stops = []
     for _ in range(MOMENTS):
-        before, target = steps_in(folder), rng.choice(["launcher", "launcher", "0", "1"])
+        before = steps_in(folder)
+        target = rng.choice(["launcher", "launcher", "0", "1"])
         with started(folder, options, TRAIN.format(pause_s=0.03, epochs=EPOCHS)) as job:
             wait_until(
                 lambda before=before, job=job: steps_in(folder) > before or job.poll() is not None
@@ -77,7 +82,8 @@ def preempt(launcher: str, folder: pathlib.Path) -> dict:
                 job.pid if target == "launcher" else int((folder / f"pid{target}").read_text()),
                 signal.SIGTERM,
             )
-            start_s, code = time.monotonic(), job.wait(40)
+            start_s = time.monotonic()
+            code = job.wait(40)
         stops.append(
             {
                 "target": target,
@@ -126,10 +132,8 @@ def orphans(folder: pathlib.Path) -> dict:
                 argv, cwd=folder, env=launch_environ(folder), stderr=subprocess.DEVNULL
             ) as job:
                 wait_until(lambda: len(list(folder.glob("*.pid"))) == 2)
-                files, processes = (
-                    list(folder.glob("*.pid")),
-                    psutil.Process(job.pid).children(recursive=True),
-                )
+                files = list(folder.glob("*.pid"))
+                processes = psutil.Process(job.pid).children(recursive=True)
                 os.kill(int(files[0].stem), signal.SIGSTOP)
                 job.send_signal(number)
                 start_s = time.monotonic()

@@ -18,7 +18,8 @@ from tfdist.plans.algorithms import profile_of
 from tfdist.plans.buckets import plan_buckets
 from tfdist.plans.cost import Link, Network
 
-SERVERS, GPUS = 128, 4
+SERVERS = 128
+GPUS = 4
 BATCH = 64  # per GPU; Horovod's documentation, and the table of single GPUs
 # HOROVOD_FUSION_THRESHOLD of that time; Horovod's documentation on tensor fusion.
 FUSION_BYTES = 64 * 2**20
@@ -105,7 +106,8 @@ def layers(model: str) -> tuple[list[int], list[float]]:
     import keras
 
     built = getattr(keras.applications, model)(weights=None)
-    sizes_bytes, work = [], []
+    sizes_bytes = []
+    work = []
     for layer in built.layers:
         for variable in layer.trainable_weights:
             sizes_bytes.append(4 * math.prod(variable.shape))

@@ -22,7 +22,8 @@ import compression
 import hosts
 import small_steps
 
-ROUNDS, BUDGET_S = 3, 280
+ROUNDS = 3
+BUDGET_S = 280
 RECORD = "quick"
 
 
@@ -71,11 +72,9 @@ def compare(found: dict[str, list[float]], before: dict[str, float]) -> list[str
     """Prints all headlines; returns those that have fallen."""
     fallen = []
     for name, ratios in found.items():
-        now, noise, then = (
-            statistics.median(ratios),
-            (max(ratios) - min(ratios)) / 2,
-            before.get(name),
-        )
+        now = statistics.median(ratios)
+        noise = (max(ratios) - min(ratios)) / 2
+        then = before.get(name)
         print(
             f"{name:62} {now:6.2f} x +- {noise:.2f}",
             f"(recorded: {then:.2f})" if then else "(not recorded)",

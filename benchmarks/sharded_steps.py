@@ -22,7 +22,9 @@ import common
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 ENVIRONMENTS = {"gpt2": ".venv-hub", "table": ".venv", "pytorch": ".venv-peers"}
-BATCH, LENGTH, VOCABULARY = 2, 64, 50257
+BATCH = 2
+LENGTH = 64
+VOCABULARY = 50257
 
 
 def main() -> None:
@@ -61,13 +63,15 @@ def compare(steps: dict, turns: int) -> dict:
 
     The first side is the baseline, and the first turn a warm-up.
     """
-    seconds, losses = {name: [] for name in steps}, {}
+    seconds = {name: [] for name in steps}
+    losses = {}
     for _ in range(1 + turns):
         for name, step in steps.items():
             start = time.perf_counter()
             losses[name] = float(step())
             seconds[name].append(time.perf_counter() - start)
-    baseline, results = next(iter(seconds.values()))[1:], {}
+    baseline = next(iter(seconds.values()))[1:]
+    results = {}
     for name, (_, *times) in seconds.items():
         ratios = [ours / theirs for ours, theirs in zip(times, baseline, strict=True)]
         ratio, lowest, highest = (round(pick(ratios), 2) for pick in (statistics.median, min, max))
@@ -131,10 +135,8 @@ def table() -> dict:
         return model
 
     random = np.random.default_rng(0)
-    x, y = (
-        random.integers(0, 2_000_000, (1024, 16), "int32"),
-        random.normal(size=(1024, 1)).astype("float32"),
-    )
+    x = random.integers(0, 2_000_000, (1024, 16), "int32")
+    y = random.normal(size=(1024, 1)).astype("float32")
     return compare(keras_steps(build, ["shard_optimizer", "shard_weights"], x, y), 11)
 
 
@@ -161,7 +163,8 @@ def pytorch() -> dict:
                 batch_first=True,
                 norm_first=True,
             )
-            self.blocks, self.norm = nn.ModuleList(block() for _ in range(6)), nn.LayerNorm(768)
+            self.blocks = nn.ModuleList(block() for _ in range(6))
+            self.norm = nn.LayerNorm(768)
 
         def forward(self, x):
             h = nn.functional.embedding(x, self.tokens) + self.positions[:LENGTH]
@@ -179,10 +182,8 @@ def pytorch() -> dict:
         return loss.detach()
 
     torch.distributed.init_process_group("gloo")
-    mesh, models = (
-        init_device_mesh("cpu", (2,)),
-        {"DDP": nn.parallel.DistributedDataParallel(Model()), "FSDP": Model()},
-    )
+    mesh = init_device_mesh("cpu", (2,))
+    models = {"DDP": nn.parallel.DistributedDataParallel(Model()), "FSDP": Model()}
     for module in (*models["FSDP"].blocks, models["FSDP"]):
         fully_shard(module, mesh=mesh)
     tokens = torch.randint(VOCABULARY, (BATCH, LENGTH + 1))[torch.distributed.get_rank() :: 2]

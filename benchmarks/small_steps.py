@@ -22,7 +22,11 @@ import time
 
 import common
 
-WIDTH, CLASSES, BATCH, STEPS, PARTIAL = 64, 10, 32, 400, 3
+WIDTH = 64
+CLASSES = 10
+BATCH = 32
+STEPS = 400
+PARTIAL = 3
 ON_MPI = ("mpirun", "--bind-to", "none", "-np", "2")
 STARTS = {
     "keras": (),
@@ -107,7 +111,10 @@ def make_fit(side):
     import keras
     import tensorflow as tf
 
-    rank, batch, scope, wrap = 0, BATCH, contextlib.nullcontext(), lambda optimizer: optimizer
+    rank = 0
+    batch = BATCH
+    scope = contextlib.nullcontext()
+    wrap = lambda optimizer: optimizer
     if side == "mirrored":
         devices = [tf.config.LogicalDeviceConfiguration()] * 2
         tf.config.set_logical_device_configuration(
@@ -122,14 +129,18 @@ def make_fit(side):
         strategy = tfdist.HierarchicalStrategy(
             communicator=side.partition("-")[2].replace("tensorflow", "tcp")
         )
-        rank, scope = strategy.rank, strategy.scope()
+        rank = strategy.rank
+        scope = strategy.scope()
     elif side == "keras-twice":
-        rank, batch = int(os.environ["OMPI_COMM_WORLD_RANK"]), BATCH // 2
+        rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+        batch = BATCH // 2
     elif side == "horovod":
         import horovod.keras as hvd
 
         hvd.init()
-        rank, batch, wrap = hvd.rank(), BATCH // hvd.size(), hvd.DistributedOptimizer
+        rank = hvd.rank()
+        batch = BATCH // hvd.size()
+        wrap = hvd.DistributedOptimizer
     with scope:
         model = keras.Sequential(
             [keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "relu"), keras.layers.Dense(CLASSES)]
@@ -184,7 +195,8 @@ def make_ddp(side):
     torch.set_num_threads(1)
     layers = [torch.nn.Linear(WIDTH, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, CLASSES)]
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
-    optimizer, loss_of = torch.optim.SGD(model.parameters(), 0.01), torch.nn.CrossEntropyLoss()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    loss_of = torch.nn.CrossEntropyLoss()
     x, y = (torch.from_numpy(part) for part in rows())
     parts = [
         (x[at : at + BATCH // 2], y[at : at + BATCH // 2].long())

@@ -29,7 +29,8 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent / "fit_sides"))
 from keras_sides import build, loss_function
 from turns import BATCHES, RATE, samples, STEPS
 
-EPOCHS, SHOWN = 8, 10
+EPOCHS = 8
+SHOWN = 10
 
 
 class Profile(keras.callbacks.Callback):
@@ -37,13 +38,17 @@ class Profile(keras.callbacks.Callback):
 
     def __init__(self, folder: str, epoch: int = EPOCHS):
         super().__init__()
-        self.epochs_s, self.cpu_s, self._folder, self._epoch = [], [], folder, epoch
+        self.epochs_s = []
+        self.cpu_s = []
+        self._folder = folder
+        self._epoch = epoch
 
     def on_epoch_begin(self, epoch, logs=None):
         """Starts the clock."""
         if epoch == self._epoch:
             tf.profiler.experimental.start(self._folder)
-        self._start_s, self._start_cpu_s = time.perf_counter(), time.process_time()
+        self._start_s = time.perf_counter()
+        self._start_cpu_s = time.process_time()
 
     def on_epoch_end(self, epoch, logs=None):
         """Stops it."""
@@ -85,7 +90,8 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
     found = collections.defaultdict(collections.Counter)
     for plane in trace.planes:
         for line in plane.lines:
-            times, callers = found[re.sub(r"[/_]?-?\d+", "", line.name)], []
+            times = found[re.sub(r"[/_]?-?\d+", "", line.name)]
+            callers = []
             for event in sorted(line.events, key=lambda each: (each.offset_ps, -each.duration_ps)):
                 name = plane.event_metadata[event.metadata_id].name
                 name = re.sub(r"[._]\d+", "", name.rpartition("/" if "PyFunc" in name else ":")[2])

@@ -18,7 +18,10 @@ import time
 
 import common
 
-SLEEP_S, RANKS, STEPS, ROUNDS = 0.04, 4, 60, 7
+SLEEP_S = 0.04
+RANKS = 4
+STEPS = 60
+ROUNDS = 7
 SIDES = ("every step", "BoundedStaleness(3)")
 
 
@@ -75,12 +78,14 @@ def work() -> None:
         tfdist.HierarchicalStrategy(["CPU:0"], sync=sync)
         for sync in (None, tfdist.sync.BoundedStaleness(3))
     ]
-    rank, rng = strategies[0].rank, np.random.default_rng(strategies[0].rank)
+    rank = strategies[0].rank
+    rng = np.random.default_rng(strategies[0].rank)
     kinds = {
         "each slow at random": lambda: rng.exponential(SLEEP_S),
         "one always slower": lambda: SLEEP_S * (1 + (rank == 1)),
     }
-    x, y = np.ones((16 * STEPS, 32), "float32"), np.ones((16 * STEPS, 1), "float32")
+    x = np.ones((16 * STEPS, 32), "float32")
+    y = np.ones((16 * STEPS, 1), "float32")
     models = []
     for strategy in strategies:
         with strategy.scope():

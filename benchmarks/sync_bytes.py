@@ -13,7 +13,8 @@ import statistics
 import common
 import hosts
 
-RATE_MBIT, EVERY_STEPS = 100, 50
+RATE_MBIT = 100
+EVERY_STEPS = 50
 SIDES = {"every step": 2, f"DiLoCo({EVERY_STEPS})": EVERY_STEPS}
 """How many steps are measured at a time."""
 

@@ -101,19 +101,23 @@ class BatchSizeRamp(RateFactor):
                 "one.",
                 schedule=schedule,
             )
-        self.schedule, self._decay = schedule, _decay_of(schedule)
+        self.schedule = schedule
+        self._decay = _decay_of(schedule)
         self.needs_steps = self._decay is not None and self._decay.needs_steps
-        self.mode, self.max_batch_size, self.max_step_batch_size = (
-            mode,
-            max_batch_size,
-            max_step_batch_size,
-        )
-        self.growth, self.patience, self.monitor = factor, patience, monitor
+        self.mode = mode
+        self.max_batch_size = max_batch_size
+        self.max_step_batch_size = max_step_batch_size
+        self.growth = factor
+        self.patience = patience
+        self.monitor = monitor
         self._plateau = Plateau(monitor, patience)
         self._control: Any = None  # a `BatchControl` while `fit` runs
-        self._grown, self._has_ended = 1.0, False
+        self._grown = 1.0
+        self._has_ended = False
         # Functions are not compared between ranks.
-        self._ask, self._first_ranks, self._asked = ask_for, 0, 0
+        self._ask = ask_for
+        self._first_ranks = 0
+        self._asked = 0
 
     def factor(self, epoch: float) -> float:
         if self._control is None:
@@ -156,7 +160,8 @@ class BatchSizeRamp(RateFactor):
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_end(logs)
         self._control.set(self._control.first_samples)
-        self._control, self._has_ended = None, True
+        self._control = None
+        self._has_ended = True
 
     def get_config(self) -> dict[str, object]:
         schedule = self.schedule
@@ -177,7 +182,8 @@ class BatchSizeRamp(RateFactor):
 
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
-        self._grown, self._has_ended = state["grown"], False
+        self._grown = state["grown"]
+        self._has_ended = False
         self._first_ranks = state.get("first_ranks", self._first_ranks)  # 0.1.0 did not save it
         self._plateau.state = state["plateau"]
 

@@ -114,18 +114,18 @@ class CheckpointAndResume(ControlCallback):
             check_number(
                 "every_steps", every_steps, lambda n: n >= 1, "a number of steps, 1 or more"
             )
-        self.directory, self.every_epochs, self.keep = (
-            storage_at(directory).location,
-            every_epochs,
-            keep,
-        )
+        self.directory = storage_at(directory).location
+        self.every_epochs = every_epochs
+        self.keep = keep
         self.every_steps = every_steps
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
         self._shuffles: ShuffleState | None = None
         self._begun_at = self._saved = -1
         self._saved_step = self._step = self._next_step = 0
-        self._ended, self._has_warned, self._has_skipped = 0, False, False
+        self._ended = 0
+        self._has_warned = False
+        self._has_skipped = False
         # Of this epoch; 0 until its first has ended, None if all ranks take as many.
         self._common_steps: int | None = 0
         self._script: dict[str, object] = {}
@@ -133,8 +133,11 @@ class CheckpointAndResume(ControlCallback):
         self._final_weights: list[Shard] = []
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
-        runner, storage = self._runner(), storage_at(self.directory)
-        self._begun_at, self._resumed, self._about = -1, None, {}
+        runner = self._runner()
+        storage = storage_at(self.directory)
+        self._begun_at = -1
+        self._resumed = None
+        self._about = {}
         discard(self.model)
         # Grappler could otherwise order a step's arithmetic differently in the process that
         # resumes.
@@ -163,7 +166,9 @@ class CheckpointAndResume(ControlCallback):
             self._saved = self._ended = self._resumed.position.epoch
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._epoch, self._saved_step, self._common_steps = epoch, 0, 0
+        self._epoch = epoch
+        self._saved_step = 0
+        self._common_steps = 0
         if self._begun_at < 0:
             self._begun_at = epoch
             if self._resumed is not None:
@@ -190,7 +195,9 @@ class CheckpointAndResume(ControlCallback):
             self._resumed.after_first_step(logs)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._ended, self._next_step, self._resumed = epoch + 1, 0, None
+        self._ended = epoch + 1
+        self._next_step = 0
+        self._resumed = None
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved and not self._runner().recovery.is_joining:
@@ -208,7 +215,8 @@ class CheckpointAndResume(ControlCallback):
         """
         self._end_resumption()
         epochs = running_fit().epochs
-        position, replay = epochs.position_between_epochs(self._ended, has_begun=False), None
+        position = epochs.position_between_epochs(self._ended, has_begun=False)
+        replay = None
         if self._next_step:
             self._runner().sync.end_steps()  # a round may be due; a second call does nothing
             position = position._replace(epoch=self._epoch, step=self._next_step)
@@ -228,13 +236,11 @@ class CheckpointAndResume(ControlCallback):
         """Finishes the background write when `fit` returns or raises, without waiting for ranks
         that have died.
         """
-        writer, self._writer, self._resumed, self._shuffles, self._final_weights = (
-            self._writer,
-            None,
-            None,
-            None,
-            [],
-        )
+        writer = self._writer
+        self._writer = None
+        self._resumed = None
+        self._shuffles = None
+        self._final_weights = []
         if writer is not None:
             writer.close()
 
@@ -319,17 +325,13 @@ class CheckpointAndResume(ControlCallback):
         }
 
     def _write(self, *, waits: bool, overrides: dict[str, Shard] | None = None) -> None:
-        runner, writer, position = (
-            self._runner(),
-            self._writer,
-            TrainingPosition(**self._about["place"]),
-        )
+        runner = self._runner()
+        writer = self._writer
+        position = TrainingPosition(**self._about["place"])
         if writer is None:
             return
-        self._saved, self._saved_step = (
-            self._saved if position.step else position.epoch,
-            position.step,
-        )
+        self._saved = self._saved if position.step else position.epoch
+        self._saved_step = position.step
         drain(self.model)
 
         def prepare() -> None:
@@ -356,7 +358,8 @@ class CheckpointAndResume(ControlCallback):
         """Saves the best weights if `EarlyStopping` has restored them, so that a rerun of the
         script ends with them too.
         """
-        saved, self._final_weights = self._final_weights, []
+        saved = self._final_weights
+        self._final_weights = []
         if not saved:
             return
         now = self._weights()

@@ -50,12 +50,17 @@ class CosineAnnealing(RateFactor):
         check_number("T_mult", T_mult, lambda t: t >= 1, "a number of 1 or more")
         check_number("minimum", minimum, lambda m: 0 <= m <= 1, "a factor in [0, 1]")
         check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")
-        self.T_0, self.T_mult, self.minimum, self.start_epoch = T_0, T_mult, minimum, start_epoch
+        self.T_0 = T_0
+        self.T_mult = T_mult
+        self.minimum = minimum
+        self.start_epoch = start_epoch
 
     def factor(self, epoch: float) -> float:
         if epoch < self.start_epoch:
             return 1.0
-        since, length = epoch - self.start_epoch, self.T_0
+        since = epoch - self.start_epoch
+        length = self.T_0
         while since >= length * (1 - 1e-9):
-            since, length = since - length, length * self.T_mult
+            since = since - length
+            length = length * self.T_mult
         return self.minimum + (1 - self.minimum) / 2 * (1 + math.cos(math.pi * since / length))

@@ -46,7 +46,9 @@ class CyclicalLearningRate(RateFactor):
         check_number("minimum", minimum, lambda m: 0 <= m < 1, "a factor in [0, 1)")
         check_number("step_epochs", step_epochs, lambda n: n > 0, "a number of epochs above 0")
         check_known("shape", shape, ("triangular", "triangular2"))
-        self.minimum, self.step_epochs, self.shape = minimum, step_epochs, shape
+        self.minimum = minimum
+        self.step_epochs = step_epochs
+        self.shape = shape
 
     def factor(self, epoch: float) -> float:
         cycle = math.floor(epoch / (2 * self.step_epochs))

@@ -53,7 +53,9 @@ class GradientNoise(ControlCallback):
         check_number("eta", eta, lambda e: e >= 0, "a variance, 0 or more")
         check_number("gamma", gamma, lambda g: g >= 0, "an exponent, 0 or more")
         check_number("seed", seed, lambda s: s == int(s), "an integer")
-        self.eta, self.gamma, self.seed = eta, gamma, int(seed)
+        self.eta = eta
+        self.gamma = gamma
+        self.seed = int(seed)
 
     def variance(self, step: float | tf.Tensor) -> float | tf.Tensor:
         """sigma_t^2 of an update, counted from 0."""

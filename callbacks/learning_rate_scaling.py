@@ -58,7 +58,9 @@ class LearningRateScaling(RateFactor):
                 "batch_size", batch_size, lambda b: b >= 1, "a number of samples, 1 or more"
             )
         check_known("rule", rule, ("linear", "sqrt"))
-        self.base_batch_size, self.rule, self.batch_size = base_batch_size, rule, batch_size
+        self.base_batch_size = base_batch_size
+        self.rule = rule
+        self.batch_size = batch_size
         self.scale = self._scale(batch_size or base_batch_size)
 
     def factor(self, epoch: float) -> float:

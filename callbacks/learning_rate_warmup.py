@@ -47,12 +47,15 @@ class LearningRateWarmup(RateFactor):
         if start is not None:
             check_number("start", start, lambda s: 0 < s <= 1, "a factor in (0, 1]")
         check_known("shape", shape, ("linear", "exponential"))
-        self.epochs, self.start, self.shape = epochs, start, shape
+        self.epochs = epochs
+        self.start = start
+        self.shape = shape
 
     def factor(self, epoch: float) -> float:
         if epoch >= self.epochs:
             return 1.0
-        start, progress = self._start_factor(), epoch / self.epochs
+        start = self._start_factor()
+        progress = epoch / self.epochs
         return float(
             start + (1 - start) * progress if self.shape == "linear" else start ** (1 - progress)
         )

@@ -65,12 +65,12 @@ class OptimizerHandover(ControlCallback):
                 "`interval_epochs` must be (start, end) with 0 <= start <= end.",
                 interval_epochs=interval_epochs,
             )
-        self.center_epoch, self.period_epochs, self.interval_epochs = (
-            center_epoch,
-            period_epochs,
-            interval,
-        )
-        self._last, self._name, self._optimizer = 0.0, "", None
+        self.center_epoch = center_epoch
+        self.period_epochs = period_epochs
+        self.interval_epochs = interval
+        self._last = 0.0
+        self._name = ""
+        self._optimizer = None
 
     def share(self, epoch: float) -> float:
         """The share of the second optimizer at a training position, in epochs."""

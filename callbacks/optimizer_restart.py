@@ -75,8 +75,10 @@ class OptimizerRestart(ControlCallback):
             )
         self.epochs = None if epochs is None else list(epochs)
         self.slots = None if slots is None else list(slots)
-        self.every_epochs, self.residuals = every_epochs, residuals
-        self.monitor, self.patience = monitor, patience
+        self.every_epochs = every_epochs
+        self.residuals = residuals
+        self.monitor = monitor
+        self.patience = patience
         self._plateau = Plateau(monitor or "", patience)
         self._is_due = False
 

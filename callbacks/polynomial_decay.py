@@ -51,12 +51,10 @@ class PolynomialDecay(RateFactor):
         )
         check_number("power", power, lambda p: p > 0, "a number above 0")
         check_number("minimum", minimum, lambda f: 0 <= f <= 1, "a factor in [0, 1]")
-        self.epochs, self.power, self.minimum, self.start_epoch = (
-            epochs,
-            power,
-            minimum,
-            start_epoch,
-        )
+        self.epochs = epochs
+        self.power = power
+        self.minimum = minimum
+        self.start_epoch = start_epoch
 
     def factor(self, epoch: float) -> float:
         progress = min(1.0, max(0.0, (epoch - self.start_epoch) / (self.epochs - self.start_epoch)))

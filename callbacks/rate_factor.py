@@ -106,7 +106,8 @@ class RateProduct:
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, params: dict[str, object]) -> None:
         # Keras gives all callbacks of a `fit` the same `params`.
-        self._optimizer, self.params = optimizer, params
+        self._optimizer = optimizer
+        self.params = params
         self._variable = rate_variable(optimizer)
         self.owners: list[RateFactor] = []
         self.rate = self._base = read_number(self._variable)  # `rate` is that of the last batch
@@ -138,7 +139,8 @@ class RateProduct:
             factor for owner, factor in factors.items() if owner.momentum_correction
         )
         self.rate = self._base * math.prod(factors.values())
-        before, self._in_velocities = self._in_velocities, corrected
+        before = self._in_velocities
+        self._in_velocities = corrected
         if before and abs(corrected - before) > _TOLERANCE * before:
             self._mover = self._mover or create_rate_setter(
                 self._variable, velocities(self._optimizer)

@@ -19,7 +19,8 @@ from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 # After 10 losses, the start of a moving average with this smoothing has a weight of a third.
-_SMOOTHING, _MIN_LOSSES = 0.9, 10
+_SMOOTHING = 0.9
+_MIN_LOSSES = 10
 
 
 class _Snapshot:
@@ -28,23 +29,21 @@ class _Snapshot:
     """
 
     def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
-        self._model, self.epoch, self.batch = model, epoch, batch
+        self._model = model
+        self.epoch = epoch
+        self.batch = batch
         drain(model)
         product = RateProduct.of_models.get(model)
         self.rate = None if product is None else product.get_state()
-        self._strategy, self._runner = (
-            model.distribute_strategy,
-            runner_of(model.distribute_strategy),
-        )
+        self._strategy = model.distribute_strategy
+        self._runner = runner_of(model.distribute_strategy)
         rate = rate_variable(model.optimizer) if has_rate_variable(model.optimizer) else None
         self._values = self._runner.state.snapshot(
             each for each in training_variables(model) if each is not rate
         )
         self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
-        self.position, self.restore_read_ahead = (
-            None if skip_batches else data_position(),
-            keep_read_ahead(model),
-        )
+        self.position = None if skip_batches else data_position()
+        self.restore_read_ahead = keep_read_ahead(model)
 
     def restore(self) -> None:
         # Its state was created by its first step, after the snapshot.
@@ -119,18 +118,24 @@ class RollbackOnDivergence(RateFactor):
         check_number(
             "max_rollbacks", max_rollbacks, lambda n: n >= 1, "a number of times, 1 or more"
         )
-        self.threshold, self.every_steps, self.skip_batches = threshold, every_steps, skip_batches
-        self.rate_factor, self.max_rollbacks = rate_factor, max_rollbacks
+        self.threshold = threshold
+        self.every_steps = every_steps
+        self.skip_batches = skip_batches
+        self.rate_factor = rate_factor
+        self.max_rollbacks = max_rollbacks
         self.rollbacks = 0
         self._divergence = Divergence(threshold)
         self._newest: _Snapshot | None = None
         self._good: _Snapshot | None = None
         # Joining workers receive these, so that they take snapshots with the others and never
         # restore one that the others lack.
-        self._snapshot_batch, self._is_new = 0, False
+        self._snapshot_batch = 0
+        self._is_new = False
         # Logs are running means: the batch at which metrics were reset, the batches since, and
         # their mean loss.
-        self._first, self._seen, self._mean = 0, 0.0, 0.0
+        self._first = 0
+        self._seen = 0.0
+        self._mean = 0.0
 
     def factor(self, epoch: float) -> float:
         return self.rate_factor**self.rollbacks
@@ -148,7 +153,9 @@ class RollbackOnDivergence(RateFactor):
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
-        self._first, self._seen, self._mean = 0, 0, 0.0
+        self._first = 0
+        self._seen = 0
+        self._mean = 0.0
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         super().on_train_batch_begin(batch, logs)
@@ -159,7 +166,8 @@ class RollbackOnDivergence(RateFactor):
         )
         if is_due and (batches_of_update(self.model.optimizer)[0] == 0 or self._newest is None):
             self._newest = _Snapshot(self.model, self._epoch, batch, skip_batches=self.skip_batches)
-            self._snapshot_batch, self._is_new = batch, True
+            self._snapshot_batch = batch
+            self._is_new = True
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         measured = batch - loss_lag(self.model) + 1
@@ -169,7 +177,8 @@ class RollbackOnDivergence(RateFactor):
         if self._divergence.is_reached(loss):
             self._roll_back(batch, loss)
         elif self._is_new and measured > self._snapshot_batch:
-            self._good, self._is_new = self._newest, False
+            self._good = self._newest
+            self._is_new = False
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_end(epoch, logs)
@@ -198,9 +207,11 @@ class RollbackOnDivergence(RateFactor):
             raise UnsupportedError(
                 "`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs)
             )
-        mean, seen = float(logs["loss"]), batch + 1 - self._first
+        mean = float(logs["loss"])
+        seen = batch + 1 - self._first
         loss = (mean * seen - self._mean * self._seen) / (seen - self._seen)
-        self._mean, self._seen = mean, seen
+        self._mean = mean
+        self._seen = seen
         return loss
 
     def _roll_back(self, batch: int, loss: float) -> None:
@@ -210,15 +221,19 @@ class RollbackOnDivergence(RateFactor):
                 "lower learning rate.",
                 max_rollbacks=self.max_rollbacks, loss=loss, epoch=self._epoch, batch=batch, rollbacks=self.rollbacks,
             )  # fmt: skip
-        good, self.rollbacks = self._good, self.rollbacks + 1
+        good = self._good
+        self.rollbacks = self.rollbacks + 1
         good.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
         if is_rewound := rewind(good.position):
             good.restore_read_ahead()
         self.model.reset_metrics()
-        self._first, self._seen, self._mean = batch + 1, 0, 0.0
-        self._newest, self._is_new = None, False
+        self._first = batch + 1
+        self._seen = 0
+        self._mean = 0.0
+        self._newest = None
+        self._is_new = False
         if getattr(self.model.distribute_strategy, "is_chief", True):
             _log.warning(
                 "Epoch %d, batch %d: the loss is %g. Rolling back to epoch %d, batch %d; the "
@@ -248,7 +263,8 @@ class Divergence:
             self._threshold is not None and loss > self._threshold * abs(best)
         ):
             return True
-        total, count = _SMOOTHING * total + (1 - _SMOOTHING) * loss, count + 1
+        total = _SMOOTHING * total + (1 - _SMOOTHING) * loss
+        count = count + 1
         if count >= _MIN_LOSSES:
             best = min(best, total / (1 - _SMOOTHING**count))
         self.state = {"sum": total, "count": count, "best": best}

@@ -37,7 +37,8 @@ class StepTime(keras.callbacks.Callback):
     def __init__(self) -> None:
         super().__init__()
         self._times_s: list[float] = []
-        self._start_s, self._first = 0.0, 0
+        self._start_s = 0.0
+        self._first = 0
         self._first_done = False
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
@@ -47,7 +48,8 @@ class StepTime(keras.callbacks.Callback):
         self._times_s = []
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._start_s, self._first = time.perf_counter(), batch
+        self._start_s = time.perf_counter()
+        self._first = batch
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._first_done:

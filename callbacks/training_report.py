@@ -99,13 +99,16 @@ class TrainingReport(keras.callbacks.Callback):
             raise MissingPackageError(
                 "`TrainingReport` needs matplotlib: pip install 'tfdist[report]'."
             )
-        self.directory, self.port = local_folder(directory), port
+        self.directory = local_folder(directory)
+        self.port = port
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
         self._writers: dict[str, tf.summary.SummaryWriter] = {}
         self._endpoint: Endpoint | None = None
         self._clock: Any = None  # a `StepClock` while `fit` runs
-        self._steps, self._first, self._is_first = 0, 0, True
+        self._steps = 0
+        self._first = 0
+        self._is_first = True
         self._start_s = self._spent_s = 0.0
         self._before = self._now = (0.0, 0.0, 0.0, 0)
         self._counters_before: dict[str, float] = {}
@@ -116,7 +119,8 @@ class TrainingReport(keras.callbacks.Callback):
         self._clock = StepClock()
         group_of(self.model.distribute_strategy).measure_steps(self._clock)
         retrace_train_step(self.model)
-        self._is_first, self._has_advised = True, False
+        self._is_first = True
+        self._has_advised = False
         if self._is_chief():
             self._open_endpoint()  # now, so that a port in use fails before the first epoch
 
@@ -124,7 +128,8 @@ class TrainingReport(keras.callbacks.Callback):
         self._begin_count()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._start_s, self._first = time.perf_counter(), batch
+        self._start_s = time.perf_counter()
+        self._first = batch
         self._clock.begin_step()
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -161,7 +166,8 @@ class TrainingReport(keras.callbacks.Callback):
             writer.close()
         if self._endpoint is not None:
             self._endpoint.close()
-        self._writers, self._endpoint = {}, None
+        self._writers = {}
+        self._endpoint = None
         if self._rows and self._is_chief():
             epochs = [int(row["epoch"]) for row in self._rows]
             names = list(
@@ -222,11 +228,13 @@ class TrainingReport(keras.callbacks.Callback):
 
     def _begin_count(self) -> None:
         self._steps, self._spent_s, self._counters_before = 0, 0.0, self._counters()
-        self._before, self._counts = self._clock.read(), True
+        self._before = self._clock.read()
+        self._counts = True
 
     def _end_count(self) -> None:
         if self._counts:
-            self._now, self._counts = self._clock.read(), False
+            self._now = self._clock.read()
+            self._counts = False
 
     def _sizes(self, numbers: dict[str, float]) -> dict[str, float]:
         samples = step_batch_size() or math.nan

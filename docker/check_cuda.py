@@ -21,7 +21,8 @@ def loads(framework: ctypes.CDLL, library: str) -> bool:
     """Calls `tsl::internal::DsoLoader::Get...DsoHandle`, which returns an `absl::StatusOr<void*>`
     through a hidden pointer.
     """
-    name, result = f"Get{library}DsoHandle", (ctypes.c_size_t * 2)()
+    name = f"Get{library}DsoHandle"
+    result = (ctypes.c_size_t * 2)()
     getattr(framework, f"_ZN3tsl8internal9DsoLoader{len(name)}{name}Ev")(result)
     return result[0] == ABSL_OK
 

@@ -19,7 +19,8 @@ def _fences(app, what, name, obj, options, lines):
     """Docstrings draw their pictures between three backticks, as in Markdown; autodoc reads
     reStructuredText.
     """
-    inside, result = False, []
+    inside = False
+    result = []
     for line in lines:
         if line.strip() == "```":
             inside = not inside

@@ -26,7 +26,10 @@ from tfdist import callbacks
 from tfdist.optimizers import DGC, LARS
 from tfdist.pipeline import PipelineModel
 
-EPOCHS, BATCH, LARGE, LAYERS = 6, 256, 4096, 8
+EPOCHS = 6
+BATCH = 256
+LARGE = 4096
+LAYERS = 8
 
 
 class Task(NamedTuple):
@@ -160,7 +163,8 @@ def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
 def staged(task: Task, schedule: str, *, splits: bool = False) -> Any:
     """Trains a deeper model as a pipeline, with one stage per device."""
     stages = len(tf.config.list_logical_devices("CPU"))
-    layers, balance = network(task, LAYERS - 1, width=128), [LAYERS // stages] * stages
+    layers = network(task, LAYERS - 1, width=128)
+    balance = [LAYERS // stages] * stages
     model = PipelineModel(
         layers, None, schedule, 1, balance=balance, async_microbatches=stages if splits else 1
     )
@@ -233,7 +237,8 @@ def report(found: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Pat
             variants = by_method.get(method, {})
             print(f"{task}: {method}")
             for variant, accuracies in variants.items():
-                mean, spread = statistics.mean(accuracies), statistics.pstdev(accuracies)
+                mean = statistics.mean(accuracies)
+                spread = statistics.pstdev(accuracies)
                 points = mean - statistics.mean(next(iter(variants.values())))
                 print(f"  {variant:34} {mean:6.2f} % +- {spread:.2f}   {points:+.2f} points")
             panel.boxplot(

@@ -6,12 +6,15 @@ from typing import Any
 
 import numpy as np
 
-SIDE, LARGE = 24, 48
+SIDE = 24
+LARGE = 48
 CLASSES = string.digits + string.ascii_letters
 FONTS = ("DejaVuSans*", "DejaVuSerif*", "STIXGeneral*", "cm[brst]*10")
 OTHERS = ("Display", "cmsy10")
 """Fonts that have no letters."""
-ALPHABET, WINDOW, BLOCK = string.ascii_lowercase + " .", 16, 1000
+ALPHABET = string.ascii_lowercase + " ."
+WINDOW = 16
+BLOCK = 1000
 
 Split = tuple[np.ndarray, np.ndarray]
 

@@ -11,5 +11,6 @@ def load_images() -> tuple[tuple[np.ndarray, np.ndarray], tuple[np.ndarray, np.n
 
     images, labels = mnist_data()
     order = np.random.default_rng(0).permutation(len(images))
-    images, labels = images[order].astype("float32") / 255, labels[order].astype("int32")
+    images = images[order].astype("float32") / 255
+    labels = labels[order].astype("int32")
     return (images[:4000], labels[:4000]), (images[4000:], labels[4000:])

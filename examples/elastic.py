@@ -53,11 +53,13 @@ class Report(keras.callbacks.Callback):
     ranks = 0
 
     def on_epoch_begin(self, epoch, logs=None):
-        self.last_s, self.longest_s = time.perf_counter(), 0.0
+        self.last_s = time.perf_counter()
+        self.longest_s = 0.0
 
     def on_train_batch_end(self, batch, logs=None):
         now_s = time.perf_counter()
-        self.longest_s, self.last_s = max(self.longest_s, now_s - self.last_s), now_s
+        self.longest_s = max(self.longest_s, now_s - self.last_s)
+        self.last_s = now_s
 
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy

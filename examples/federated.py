@@ -104,11 +104,10 @@ def report(found: dict[str, list[list[float]]], options: argparse.Namespace) -> 
     figure = Figure(figsize=(6, 4), layout="constrained")
     panel = figure.subplots()
     for name, runs in found.items():
-        ends, reached = (
-            [100 * statistics.mean(run[-10:]) for run in runs],
-            [rounds_to_target(run) for run in runs],
-        )
-        mean, spread = statistics.mean(ends), statistics.pstdev(ends)
+        ends = [100 * statistics.mean(run[-10:]) for run in runs]
+        reached = [rounds_to_target(run) for run in runs]
+        mean = statistics.mean(ends)
+        spread = statistics.pstdev(ends)
         print(
             f"{name:8} {mean:.2f} % +- {spread:.2f} in the last ten rounds; {100 * TARGET:.0f} % "
             f"after {reached} rounds"

@@ -18,7 +18,10 @@ import tfdist
 from tfdist import callbacks
 from tfdist.optimizers import DGC, LARS
 
-EPOCHS, FIRST_BATCH, RATE, SPARSITY = 6, 256, 0.1, 0.99
+EPOCHS = 6
+FIRST_BATCH = 256
+RATE = 0.1
+SPARSITY = 0.99
 TASKS = {"images": load_images, "text": load_text}
 TRUST = {"images": 0.08, "text": 0.12}
 

@@ -107,7 +107,8 @@ def draw(
     """A light shape of any size, somewhere on dark and noisy paper."""
     y, x = np.mgrid[: SIZE[0], : SIZE[1]]
     left, top, radius = random.uniform((20, 20, 10), (44, 44, 20))
-    paper, ink = random.uniform(0, 110, 3), random.uniform(145, 255, 3)
+    paper = random.uniform(0, 110, 3)
+    ink = random.uniform(145, 255, 3)
     inside = is_inside((x - left) / radius, (y - top) / radius)
     return (np.where(inside[..., None], ink, paper) + random.normal(0, 10, (*SIZE, 3))).clip(0, 255)
 

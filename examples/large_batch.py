@@ -57,13 +57,12 @@ class Until(keras.callbacks.Callback):
 
     def __init__(self, data: Any, accuracy: float, every_steps: int, max_steps: float) -> None:
         super().__init__()
-        self._data, self._accuracy, self._every_steps, self._max_steps = (
-            data,
-            accuracy,
-            every_steps,
-            max_steps,
-        )
-        self._steps, self._begun_s = 0, time.perf_counter()
+        self._data = data
+        self._accuracy = accuracy
+        self._every_steps = every_steps
+        self._max_steps = max_steps
+        self._steps = 0
+        self._begun_s = time.perf_counter()
         self.steps = self.seconds = math.inf
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
@@ -83,7 +82,8 @@ class Trainer:
     """Trains one model repeatedly from new weights, without retracing."""
 
     def __init__(self, task: Task, optimizer: Any, batch: int) -> None:
-        self._task, self._batch = task, batch
+        self._task = task
+        self._batch = batch
         self._model = task.build(keras)
         self._model.compile(optimizer, "sparse_categorical_crossentropy", jit_compile=False)
         x, y = task.data
@@ -95,7 +95,8 @@ class Trainer:
 
     def search(self, rates: Sequence[float]) -> float:
         """The learning rate that reaches the target first; a run is stopped once it cannot win."""
-        best, max_steps = rates[0], float(STEPS)
+        best = rates[0]
+        max_steps = float(STEPS)
         for rate in rates:
             steps = self.run(rate, 100, max_steps).steps
             best, max_steps = (rate, steps) if steps < max_steps else (best, max_steps)

@@ -17,7 +17,11 @@ import numpy as np
 from digits import load_images
 from matplotlib.figure import Figure
 
-LAYERS, WIDTH, BATCH, EPOCHS, MOMENTUM = 8, 64, 32, 15, 0.9
+LAYERS = 8
+WIDTH = 64
+BATCH = 32
+EPOCHS = 15
+MOMENTUM = 0.9
 RATES = {4: 0.01, 8: 0.002}
 # The accuracy after an epoch jumps, since the rate stays: a mean over the last epochs is compared.
 LAST = 5
@@ -102,7 +106,8 @@ def make_path(keras, optimizer):
     class Path(keras.callbacks.Callback):
         def __init__(self):
             super().__init__()
-            self.weights, self.velocities = [], []
+            self.weights = []
+            self.velocities = []
 
         def on_train_batch_end(self, batch, logs=None):
             if self.params["steps"] * 2 > len(self.weights):
@@ -144,7 +149,8 @@ def flat(arrays):
 def report(found, errors, options) -> None:
     lines = []
     for (stages, schedule), accuracies in found.items():
-        mean, spread = statistics.mean(accuracies), statistics.pstdev(accuracies)
+        mean = statistics.mean(accuracies)
+        spread = statistics.pstdev(accuracies)
         lines.append(f"{stages} stages  {schedule:10} {mean:.2f} +- {spread:.2f} %")
     for stages in RATES:
         stale, predicted = (np.mean(errors[stages, name]) for name in ("stale", "spectrain"))

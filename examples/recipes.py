@@ -135,7 +135,8 @@ RECIPES = {
 def main() -> None:
     options = read_options()
     strategy = tfdist.distribute()
-    data, variants = load_images(), RECIPES[options.recipe]
+    data = load_images()
+    variants = RECIPES[options.recipe]
     found: dict[str, list[Run]] = {name: [] for name in variants}
     for seed, name in itertools.product(range(options.seeds), variants):
         keras.utils.set_random_seed(seed)
@@ -185,12 +186,14 @@ def report(found: dict[str, list[Run]], options: argparse.Namespace) -> None:
     first = next(iter(found.values()))
     base = np.mean([run.accuracies[-1] for run in first])
     for name, runs in found.items():
-        accuracies, updates = np.array([run.accuracies for run in runs]), runs[0].updates
+        accuracies = np.array([run.accuracies for run in runs])
+        updates = runs[0].updates
         cells = [
             f"{each.mean():6.2f} % +- {each.std():.2f}"
             for each in (accuracies[:, HALFWAY - 1], accuracies[:, -1])
         ]
-        points, part = accuracies[:, -1].mean() - base, updates / first[0].updates
+        points = accuracies[:, -1].mean() - base
+        part = updates / first[0].updates
         print(
             f"  {name:34} {'   '.join(cells)}   {points:+.2f} points   {updates} updates "
             f"({part:.0%})"

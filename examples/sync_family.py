@@ -130,7 +130,8 @@ def load_text() -> tuple[tuple[np.ndarray, np.ndarray], tuple[np.ndarray, np.nda
     )
     offsets = np.random.default_rng(0).choice(len(letters) - LETTERS, 24_000, replace=False)
     windows = letters[offsets[:, None] + np.arange(LETTERS + 1)].astype("int32")
-    x, y = windows[:, :-1], kinds[windows[:, -1]]
+    x = windows[:, :-1]
+    y = kinds[windows[:, -1]]
     return (x[:16_000], y[:16_000]), (x[16_000:], y[16_000:])
 
 
@@ -146,10 +147,8 @@ def report(
         base = statistics.mean(found[task, variants[0]])
         print(f"{task}: test accuracy over {options.seeds} seeds")
         for position, variant in enumerate(variants):
-            mean, spread = (
-                statistics.mean(found[task, variant]),
-                statistics.pstdev(found[task, variant]),
-            )
+            mean = statistics.mean(found[task, variant])
+            spread = statistics.pstdev(found[task, variant])
             print(f"  {variant:30} {mean:6.2f} % +- {spread:.2f}   {mean - base:+.2f} points")
             panel.errorbar(
                 [mean - base], [position], xerr=[spread], marker="o", capsize=3, color="C0"

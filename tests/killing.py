@@ -22,7 +22,8 @@ from tests.harness import launch_command, launch_environ, Layout, RANK_PROGRAM
 from tests.preloaded import preloaded
 from tfdist import HierarchicalStrategy
 
-EPOCHS, STEPS = 5, 8
+EPOCHS = 5
+STEPS = 8
 _FILES = "TFDIST_TEST_FILES"
 
 
@@ -39,7 +40,8 @@ def train() -> None:
     from tests.callbacks.test_checkpoint_and_resume import Noise, run, shuffled
 
     checkpoints, weights = os.environ[_FILES].split(os.pathsep)
-    strategy, settings = HierarchicalStrategy(), {"every_steps": 3}
+    strategy = HierarchicalStrategy()
+    settings = {"every_steps": 3}
     model, _ = run(
         checkpoints,
         EPOCHS,

@@ -14,7 +14,8 @@ KERAS_3 = not keras.__version__.startswith("2.")
 # Uneven on 3 or 4 replicas; the last batch has 1 sample, which leaves replicas without any.
 BATCH = 10
 _RNG = np.random.default_rng(0)
-X, Y = _RNG.normal(size=(21, 4)).astype("float32"), _RNG.normal(size=(21, 2)).astype("float32")
+X = _RNG.normal(size=(21, 4)).astype("float32")
+Y = _RNG.normal(size=(21, 2)).astype("float32")
 
 
 def replicas():
@@ -138,7 +139,9 @@ class Heads(keras.Model):
         return self.heads[0](x)
 
     def train_step(self, data):
-        (x, y), pairs, logs = data, [], {}
+        x, y = data
+        pairs = []
+        logs = {}
         for (name, loss_of), head in self.cases():
             with tf.GradientTape() as tape:
                 logs[name] = loss_of(y, head(x), head)
@@ -150,7 +153,8 @@ class Heads(keras.Model):
 
 def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled):
     """The weights and the logs of each step, by the name of the loss."""
-    model, seen = Heads(losses, changes), []
+    model = Heads(losses, changes)
+    seen = []
     model.compile(keras.optimizers.SGD(0.1), **compiled)
     recorder = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda batch, logs: seen.append(dict(logs))
@@ -191,7 +195,9 @@ def assert_as_one_process(strategy, key, compute):
 @contextlib.contextmanager
 def logged(level=logging.WARNING):
     """The lines that tfdist logs in here at exactly this level."""
-    lines, handler, logger = [], logging.Handler(), logging.getLogger("tfdist")
+    lines = []
+    handler = logging.Handler()
+    logger = logging.getLogger("tfdist")
     handler.emit = lambda record: record.levelno == level and lines.append(record.getMessage())
     before = logger.level
     logger.setLevel(logging.INFO)

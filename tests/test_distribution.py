@@ -48,7 +48,8 @@ def built(tmp_path_factory):
         pytest.importorskip(
             tool, reason="it is in the extra `dev`, which this environment does not have"
         )
-    folder, source = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("source")
+    folder = tmp_path_factory.mktemp("dist")
+    source = tmp_path_factory.mktemp("source")
     # A build stages its files in the source folder under a fixed name, and each pytest-xdist worker
     # runs this fixture for itself.
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(*NOT_SOURCE), dirs_exist_ok=True)
@@ -104,7 +105,8 @@ def test_the_description_is_fit_to_be_shown(built):
 
 
 def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
-    home, empty = tmp_path / "environment", tmp_path / "empty"
+    home = tmp_path / "environment"
+    empty = tmp_path / "empty"
     install(next(built.glob("*.whl")), home)
     empty.mkdir()
     (empty / "train.py").write_text(PROGRAM.format(site=str(home)))

@@ -142,7 +142,8 @@ def test_missing_unknown_and_misplaced_markers_are_refused():
 
 
 def test_results_that_the_benchmark_page_states_in_words():
-    parts, cases = stored("preemption")["parts"], stored("memory")["cases"]
+    parts = stored("preemption")["parts"]
+    cases = stored("memory")["cases"]
     for launcher in ("tensorflow", "horovodrun", "mpirun"):
         assert parts[launcher]["steps_lost"] == parts[launcher]["largest_weight_difference"] == 0
     assert not any(case["left"] for case in parts["orphans"].values())

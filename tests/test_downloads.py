@@ -22,7 +22,8 @@ def archive():
 
 @on_ranks(Layout(3, 1, "mpi"))
 def test_nobody_sees_a_part_of_a_file():
-    strategy, seen = HierarchicalStrategy(), []
+    strategy = HierarchicalStrategy()
+    seen = []
     with strategy.chief_first():
         seen.append(os.path.exists("flowers.tar.gz"))
         if not seen[0]:

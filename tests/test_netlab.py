@@ -99,7 +99,8 @@ def test_a_command_that_fails_or_hangs_is_an_error():
 def test_a_sum_between_hosts_crosses_the_wire_once(launcher, tmp_path):
     """With two ranks a host, no more leaves a host than one rank alone would have sent."""
     skip_unless_installed(launcher)
-    script, horovodrun = tmp_path / "work.py", tmp_path / "launch.py"
+    script = tmp_path / "work.py"
+    horovodrun = tmp_path / "launch.py"
     script.write_text(forked("from tests.test_netlab import work; work()"))
     horovodrun.write_text(
         forked("from horovod.runner.launch import run_commandline; run_commandline()")
@@ -131,7 +132,8 @@ def work():
     import tfdist
     from tfdist.integration.optimizers.reduction import all_reduce_gradients
 
-    length, sent_bytes = 2**21, {}
+    length = 2**21
+    sent_bytes = {}
     for compression in ("none", "bf16", "int8"):
         strategy = tfdist.HierarchicalStrategy(compression=compression)
 

@@ -41,7 +41,8 @@ class Trained:
     """The picklable result of training in one process."""
 
     def __init__(self, model, history):
-        self.weights, self.history = model.get_weights(), history
+        self.weights = model.get_weights()
+        self.history = history
         self.names = [variable.name for variable in model.variables]
         self.updates = int(model.optimizer.iterations.numpy())
 
@@ -97,7 +98,8 @@ def _key(model, data, fit, compile_kwargs):
     """
 
     class Call:
-        method, arguments = "fit", {}
+        method = "fit"
+        arguments = {}
 
     Call.model = model
     fit = {name: _plain(value) for name, value in (fit or {}).items()}

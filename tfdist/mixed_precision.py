@@ -227,7 +227,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         }
 
     def _set_limits(self, min_scale: float, max_skipped_steps: int) -> None:
-        self._min_scale, self._max_skipped_steps = min_scale, max_skipped_steps
+        self._min_scale = min_scale
+        self._max_skipped_steps = max_skipped_steps
         with tf.init_scope():
             skipped = tf.Variable(0, dtype=tf.int64, trainable=False, name="skipped_steps")
         # A closure hides it from variable tracking, so that saved files match those of Keras's
@@ -238,7 +239,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self, distribution: tf.distribute.Strategy, values: list[Gradient], step: _Step
     ) -> tf.Tensor:
         distribution.extended.call_for_each_replica(step, args=(values,))
-        scale, count = self.scale_variable, self.good_steps
+        scale = self.scale_variable
+        count = self.good_steps
         steps = count.read_value() + 1
         grows = steps >= tf.cast(self.dynamic_growth_steps, steps.dtype)
         doubled = 2.0 * scale.read_value()
@@ -250,7 +252,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     def _skip(self, staleness: int) -> tf.Tensor:
         # The count is negative while gradients of an earlier scale arrive, which say nothing about
         # the current one.
-        scale, count = self.scale_variable.read_value(), self.good_steps.read_value()
+        scale = self.scale_variable.read_value()
+        count = self.good_steps.read_value()
         is_current = count >= 0
         skipped = self._skipped().read_value() + tf.cast(is_current, tf.int64)
         self._skipped().assign(skipped)

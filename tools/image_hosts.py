@@ -25,7 +25,8 @@ from tests.netlab import Lab, why_not
 from tests.rank import ROOT
 
 ACCURACY = 0.97
-HOSTFILE, DISCOVERY = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
+HOSTFILE = "/etc/mpi/hostfile"
+DISCOVERY = "/etc/mpi/discover_hosts.sh"
 # As the operator sets them in the launcher's pod.
 OF_OPERATOR = {
     "K_MPI_JOB_ROLE": "launcher",
@@ -69,7 +70,8 @@ def train_by_compose(lab: Lab, image: str) -> None:
 def train_by_mpijob(lab: Lab, image: str) -> None:
     """Trains on two workers from a separate launcher, then elastically with the loss of one."""
     job = _load("mpijob.yaml")
-    name, replicas = job["metadata"]["name"], job["spec"]["mpiReplicaSpecs"]
+    name = job["metadata"]["name"]
+    replicas = job["spec"]["mpiReplicaSpecs"]
     start, serve = (
         replicas[kind]["template"]["spec"]["containers"][0]["command"]
         for kind in ("Launcher", "Worker")
@@ -124,7 +126,9 @@ class Container:
     """
 
     def __init__(self, lab: Lab, image: str, names: Sequence[str], index: int) -> None:
-        self._lab, self.name, self._index = lab, names[index], index
+        self._lab = lab
+        self.name = names[index]
+        self._index = index
         addresses = [
             f"--add-host={name}:{lab.address(host)}"
             for name, host in zip(names, lab.hosts, strict=False)

@@ -105,7 +105,8 @@ def draw_fault(panel, title, pattern, job):
     ]
     if not said:
         sys.exit(f"{title}, and the job did not say so:\n{output(job.lines)}")
-    said_s, over_s = said[0][0] - job.fault_s, job.ended_s - job.fault_s
+    said_s = said[0][0] - job.fault_s
+    over_s = job.ended_s - job.fault_s
     panel.barh(0, over_s, color="silver")
     panel.plot(said_s, 0, "o", clip_on=False)
     panel.text(0, -0.8, said[0][1], color="tab:blue", va="top")

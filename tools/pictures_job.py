@@ -14,7 +14,9 @@ import numpy as np
 import tfdist
 from tfdist.callbacks import CheckpointAndResume
 
-FAULT_STEP, EVERY_STEPS, STUCK_S = 95, 25, 75
+FAULT_STEP = 95
+EVERY_STEPS = 25
+STUCK_S = 75
 
 
 def main():
@@ -65,10 +67,8 @@ class Steps(keras.callbacks.Callback):
         self.fault = fault
 
     def on_train_batch_end(self, batch, logs=None):
-        step, rank = (
-            int(self.model.optimizer.iterations.numpy()),
-            self.model.distribute_strategy.rank,
-        )
+        step = int(self.model.optimizer.iterations.numpy())
+        rank = self.model.distribute_strategy.rank
         if rank == 0:
             with pathlib.Path("steps.txt").open("a") as file:
                 print(step, logs["loss"], file=file)

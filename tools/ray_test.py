@@ -63,7 +63,8 @@ def compare(folder):
                 f"{list(weights)}."
             )
         first, second = weights.values()
-        between, off = np.abs(first - second).max(), np.abs(first - plain).max()
+        between = np.abs(first - second).max()
+        off = np.abs(first - plain).max()
         result = (
             f"{' and '.join(weights)}: weights differ by {between:.1e}, and by {off:.1e} from "
             "those of one process"
@@ -126,7 +127,8 @@ def train_and_die(config):
 
     import tfdist
 
-    strategy, folder = tfdist.distribute(), config["folder"]
+    strategy = tfdist.distribute()
+    folder = config["folder"]
     killed = folder / "killed"
 
     def die(epoch, logs):

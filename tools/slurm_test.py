@@ -101,7 +101,8 @@ def run_in_allocation(cluster: "Cluster") -> str:
 
 def start_again(cluster: "Cluster") -> str:
     """Kills a node while a job trains; returns the log line with which it resumes."""
-    script, files = cluster.folder / "long.py", cluster.folder / "files"
+    script = cluster.folder / "long.py"
+    files = cluster.folder / "files"
     script.write_text(LONG)
     job = cluster.submit("docker/slurm.sbatch", script, files)
     cluster.until(lambda: len(list(files.glob("epoch-*"))) > 1)

@@ -56,10 +56,8 @@ class CustomStep(keras.Model):
 
 def fit(model: keras.Model, name: str, turns: Turns, rank: int = 0, size: int = 1) -> None:
     """The first epoch is a `fit` of its own: callbacks for each step would slow down the others."""
-    data, options = (
-        samples(name, rank, size),
-        {"batch_size": BATCHES[name] // size, "shuffle": False, "verbose": 0},
-    )
+    data = samples(name, rank, size)
+    options = {"batch_size": BATCHES[name] // size, "shuffle": False, "verbose": 0}
     first = keras.callbacks.LambdaCallback(
         on_batch_end=lambda step, logs: step or turns.report(logs["loss"])
     )
@@ -83,12 +81,10 @@ def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
     import tensorflow as tf
     from mpi4py import MPI
 
-    comm, model, optimizer, loss_of = (
-        MPI.COMM_WORLD,
-        build(name),
-        keras.optimizers.Adam(RATE),
-        loss_function(),
-    )
+    comm = MPI.COMM_WORLD
+    model = build(name)
+    optimizer = keras.optimizers.Adam(RATE)
+    loss_of = loss_function()
     variables = model.trainable_variables
     optimizer.build(variables)
     sizes = [1, *(math.prod(variable.shape) for variable in variables)]
@@ -131,7 +127,8 @@ def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
 
 
 def main(side: str, folder: str, epochs: str, *models: str) -> None:
-    turns, jit_compile = Turns(folder, int(epochs)), not side.endswith("graph")
+    turns = Turns(folder, int(epochs))
+    jit_compile = not side.endswith("graph")
     if side.startswith("tfdist"):
         import tfdist
 

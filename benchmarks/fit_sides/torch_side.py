@@ -64,7 +64,8 @@ def train(name: str, turns: Turns, size: int) -> None:
 
 
 def main(side: str, folder: str, epochs: str, *models: str) -> None:
-    turns, size = Turns(folder, int(epochs)), int(os.environ["OMPI_COMM_WORLD_SIZE"])
+    turns = Turns(folder, int(epochs))
+    size = int(os.environ["OMPI_COMM_WORLD_SIZE"])
     torch.distributed.init_process_group(
         "gloo", init_method=os.environ["STORE"], rank=turns.rank, world_size=size
     )

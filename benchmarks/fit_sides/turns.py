@@ -16,7 +16,8 @@ RATE = 1e-4
 
 def samples(model: str, rank: int = 0, size: int = 1) -> tuple[np.ndarray, np.ndarray]:
     """The inputs and labels of an epoch; of each global batch, those of one rank."""
-    rng, count = np.random.default_rng(0), BATCHES[model] * STEPS[model]
+    rng = np.random.default_rng(0)
+    count = BATCHES[model] * STEPS[model]
     if model == "transformer":
         x = rng.integers(0, 1000, (count, 64), np.int32)
         y = np.roll(x, -1, 1)
@@ -36,7 +37,8 @@ class Turns:
 
     def __init__(self, folder: str, epochs: int) -> None:
         self.rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
-        self.epochs, self._folder = epochs, pathlib.Path(folder)
+        self.epochs = epochs
+        self._folder = pathlib.Path(folder)
         self._start_s = 0.0
         (self._folder / f"{os.getpid()}.pid").touch()
 

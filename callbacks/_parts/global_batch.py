@@ -49,7 +49,8 @@ class BatchControl:
     def __init__(
         self, optimizer: keras.optimizers.Optimizer, mode: str, max_step_size: int | None
     ) -> None:
-        self._mode, self._max_step_size = mode, max_step_size
+        self._mode = mode
+        self._max_step_size = max_step_size
         data = fit_data()
         self._dataset = data.x
         self._ramp = ramp_of(data.x) if isinstance(data.x, tf.data.Dataset) else None

@@ -20,7 +20,8 @@ class Plateau:
 
     def __init__(self, monitor: str, patience: int) -> None:
         check_number("patience", patience, lambda p: p >= 1, "a number of epochs, 1 or more")
-        self.monitor, self.patience = monitor, patience
+        self.monitor = monitor
+        self.patience = patience
         self.state: dict[str, float] = {"best": math.inf, "waited": 0}  # saved in checkpoints
 
     def is_reached(self, logs: dict[str, float]) -> bool:
@@ -35,13 +36,12 @@ class Plateau:
             raise InvalidArgumentError(
                 f"`monitor` must be a key of the logs: {sorted(logs)}.", monitor=self.monitor
             )
-        value, best, waited = (
-            float(logs[self.monitor]),
-            self.state["best"],
-            self.state["waited"] + 1,
-        )
+        value = float(logs[self.monitor])
+        best = self.state["best"]
+        waited = self.state["waited"] + 1
         if value < best - _MIN_DELTA:
-            best, waited = value, 0
+            best = value
+            waited = 0
         is_over = waited >= self.patience
         self.state = {"best": best, "waited": 0 if is_over else waited}
         return is_over

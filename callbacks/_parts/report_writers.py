@@ -129,7 +129,8 @@ class Endpoint:
             ) from error
         if port in _open:
             _open[port].close()
-        self._port, self._registry = port, prometheus_client.CollectorRegistry()
+        self._port = port
+        self._registry = prometheus_client.CollectorRegistry()
         self._gauge = prometheus_client.Gauge
         self._gauges: dict[str, prometheus_client.Gauge] = {}
         self._server, self._thread = prometheus_client.start_http_server(

@@ -44,13 +44,13 @@ class Resumption:
     def __init__(
         self, model: keras.Model, checkpoint: Checkpoint, epochs: int, shuffles: ShuffleState
     ) -> None:
-        self._shuffles, self._counts = shuffles, checkpoint.about.get("shuffles", {})
-        self._model, self._about, self._runner = (
-            model,
-            checkpoint.about,
-            runner_of(model.distribute_strategy),
-        )
-        self.position, self._epochs = TrainingPosition(**self._about["place"]), epochs
+        self._shuffles = shuffles
+        self._counts = checkpoint.about.get("shuffles", {})
+        self._model = model
+        self._about = checkpoint.about
+        self._runner = runner_of(model.distribute_strategy)
+        self.position = TrainingPosition(**self._about["place"])
+        self._epochs = epochs
         self._start = TrainingPosition(**(self._about.get("replay") or self._about["place"]))
         self._is_stopped = bool(self._about.get("stopped")) and bool(
             callbacks_of(keras.callbacks.EarlyStopping)

@@ -33,14 +33,20 @@ class ShuffleState:
     """
 
     def __init__(self, call: Call) -> None:
-        self._call, self._has_warned, self._epoch = call, False, -1
+        self._call = call
+        self._has_warned = False
+        self._epoch = -1
         self._recorded: Counts = {}
         self._find_shuffles()
         self._initial = list(map(times_shuffled, self._shuffles))
 
     def _find_shuffles(self) -> None:
-        data, call = self._call.epochs.distributed_dataset, self._call
-        datasets, self._interleaves, self._has_clients, is_own = [], False, False, False
+        data = self._call.epochs.distributed_dataset
+        call = self._call
+        datasets = []
+        self._interleaves = False
+        self._has_clients = False
+        is_own = False
         if isinstance(data, RankDataset):
             # Distributing per-rank data would communicate.
             validation = (
@@ -48,10 +54,8 @@ class ShuffleState:
                 if is_per_rank(call.arguments.get("validation_data"))
                 else validation_data(data, call)
             )
-            self._interleaves, self._has_clients = (
-                interleaves(data, validation, call),
-                bool(data._source.client_datasets),
-            )
+            self._interleaves = interleaves(data, validation, call)
+            self._has_clients = bool(data._source.client_datasets)
             datasets = [*(data._source.client_datasets or [data._source.undecoded])]
             is_own = data.is_per_rank and data._strategy.size > 1
         own = datasets[:] if is_own else []  # the counts are rank 0's

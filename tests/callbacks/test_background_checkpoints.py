@@ -142,10 +142,8 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
 def test_ranks_that_are_lost_while_they_write_are_replaced():
     """Rank 1 dies in a save of its local weights within the epoch, and rank 0 in the last save."""
     strategy = HierarchicalStrategy(sync=LocalSGD(3))
-    fatal, write = (
-        {1: "epoch-000000-step", 0: "epoch-000002"}.get(strategy.rank, "none"),
-        Folder.write,
-    )
+    fatal = {1: "epoch-000000-step", 0: "epoch-000002"}.get(strategy.rank, "none")
+    write = Folder.write
 
     def write_or_die(self, name, *args, **kwargs):
         if name.startswith(fatal):
@@ -167,7 +165,8 @@ def test_only_rank_0_writes_to_a_url():
     with mock.patch("socket.gethostname", return_value=f"host{os.getpid()}"):
         strategy = HierarchicalStrategy()
     assert strategy.topology.num_hosts == 2
-    model, saved = model_of(sgd, strategy), []
+    model = model_of(sgd, strategy)
+    saved = []
     paths = ["local.weights.h5", "ram://model.weights.h5"]
     with mock.patch.object(saving, "_PRIVATE_SCHEMES", ()):
         manager = tf.train.CheckpointManager(

@@ -34,7 +34,9 @@ class Seen(keras.callbacks.Callback):
 
     def __init__(self):
         super().__init__()
-        self.steps, self.expected, self.rates = [], [], []
+        self.steps = []
+        self.expected = []
+        self.rates = []
 
     def on_epoch_begin(self, epoch, logs=None):
         self.steps.append(0)
@@ -58,7 +60,8 @@ def dataset_of(count=48):
 
 
 def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs):
-    model, seen = mlp(), Seen()
+    model = mlp()
+    seen = Seen()
     model.compile(optimizer or sgd(), "mse")
     x = {"x": rampable(dataset_of(), 4)} if data is None else data
     history = model.fit(

@@ -200,7 +200,8 @@ class Stop(keras.callbacks.Callback):
 
     def __init__(self, epoch, step):
         super().__init__()
-        self.position, self.epoch = (epoch, step), 0
+        self.position = (epoch, step)
+        self.epoch = 0
 
     def on_epoch_begin(self, epoch, logs=None):
         self.epoch = epoch
@@ -525,7 +526,8 @@ def test_killed_at_any_moment(layout, tmp_path):
     them.
     """
     skip_unless_installed(layout.launcher)
-    rng, moments = np.random.default_rng(), (4, 13) if layout.launcher == "none" else (25,)
+    rng = np.random.default_rng()
+    moments = (4, 13) if layout.launcher == "none" else (25,)
     assert start(layout, tmp_path, "whole", None)
     assert [
         start(layout, tmp_path, "killed", steps, rng.uniform(0, 0.05)) for steps in moments

@@ -54,7 +54,8 @@ def test_noise_decays_with_the_optimizers_iterations_across_fits():
         keras.utils.set_random_seed(1)
         model = big_model()
         model.compile(keras.optimizers.SGD(1.0), "mse")
-        zeros, steps = (np.zeros((8, 100)), np.zeros((8, 200))), [model.get_weights()[0]]
+        zeros = (np.zeros((8, 100)), np.zeros((8, 200)))
+        steps = [model.get_weights()[0]]
         note = keras.callbacks.LambdaCallback(
             on_train_batch_end=lambda batch, logs: steps.append(model.get_weights()[0])
         )
@@ -99,7 +100,8 @@ def test_after_a_fit_that_was_interrupted():
         def on_train_batch_end(self, batch, logs=None):
             raise InterruptedError
 
-    model, zeros = big_model(), (np.zeros((8, 100)), np.zeros((8, 200)))
+    model = big_model()
+    zeros = (np.zeros((8, 100)), np.zeros((8, 200)))
     model.compile(keras.optimizers.SGD(1.0), "mse")
     with pytest.raises(InterruptedError):
         model.fit(*zeros, batch_size=8, verbose=0, callbacks=[GradientNoise(1.0), Interrupt()])
@@ -143,9 +145,7 @@ def test_the_same_on_every_replica_as_of_one_device():
             inputs = keras.Input((100,))
             model = OwnStep(inputs, keras.layers.Dense(200, use_bias=False)(inputs))
             model.compile(optimizer(1.0))
-        before, zeros = (
-            model.get_weights()[0],
-            (np.zeros((8 * batches, 100)), np.zeros((8 * batches, 200))),
-        )
+        before = model.get_weights()[0]
+        zeros = (np.zeros((8 * batches, 100)), np.zeros((8 * batches, 200)))
         model.fit(*zeros, batch_size=8, verbose=0, callbacks=[GradientNoise(eta=0.25)])
         assert abs(moved(model, before).std() - 0.5) < 0.5 / 40000**0.5 * 4

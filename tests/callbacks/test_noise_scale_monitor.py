@@ -34,13 +34,12 @@ def sample_gradients(model, x, y):
 def reference(parts, scale=1.0):
     """The noise scale of one step in which the replicas have these samples' gradients."""
     parts = [part for part in parts if len(part)]
-    replicas, samples = len(parts), sum(map(len, parts))
+    replicas = len(parts)
+    samples = sum(map(len, parts))
     small = sum(len(part) / samples * np.sum(part.mean(0) ** 2) for part in parts)
     big = np.sum(np.concatenate(parts).mean(0) ** 2)
-    noise, signal = (
-        samples * (small - big) / (replicas - 1),
-        (replicas * big - small) / (replicas - 1),
-    )
+    noise = samples * (small - big) / (replicas - 1)
+    signal = (replicas * big - small) / (replicas - 1)
     return scale * max(0.0, noise) / signal if signal > 0 else np.inf
 
 
@@ -111,7 +110,8 @@ def test_matches_the_reference_and_the_covariance():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_it_changes_no_compressed_gradient():
-    x, found = np.random.default_rng(0).normal(size=(16, 200)).astype("float32"), []
+    x = np.random.default_rng(0).normal(size=(16, 200)).astype("float32")
+    found = []
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=1)
         for callbacks in ([], [NoiseScaleMonitor()]):
@@ -138,7 +138,8 @@ def test_the_batch_follows_it():
     history = model.fit(
         rampable(samples, 4), callbacks=[NoiseScaleMonitor(0.9), ramp], **fit
     ).history
-    sizes, grown = [4], 1.0
+    sizes = [4]
+    grown = 1.0
     for scale in history["noise_scale"][:-1]:
         grown = min(scale / 4, grown * 2) if scale / 4 > grown else grown
         sizes.append(min(32, round(4 * grown)))

@@ -46,7 +46,8 @@ class Shares(keras.callbacks.Callback):
 
 
 def fit(optimizer, callbacks, **kwargs):
-    model, shares = mlp(), Shares()
+    model = mlp()
+    shares = Shares()
     model.compile(optimizer, "mse")
     arguments = {"epochs": 5, "batch_size": 12, **kwargs}
     history = model.fit(

@@ -96,11 +96,13 @@ def test_restart_epochs():
 
 def test_when_the_loss_stops_falling():
     model = build(lambda: keras.optimizers.SGD(0.0, momentum=0.9))
-    callback, cleared = OptimizerRestart(monitor="loss", patience=2), []
+    callback = OptimizerRestart(monitor="loss", patience=2)
+    cleared = []
     callback._restart = cleared.append
     fit(model, 6, [callback])
     assert cleared == [3, 5]
-    callback, cleared = OptimizerRestart(monitor="val_loss", patience=1), []
+    callback = OptimizerRestart(monitor="val_loss", patience=1)
+    cleared = []
     callback._restart = cleared.append
     fit(model, 6, [callback], validation_data=some_data(), validation_freq=2)
     assert cleared == [4]
@@ -108,7 +110,8 @@ def test_when_the_loss_stops_falling():
 
 def test_selected_state_and_residuals():
     model = fit(build(OPTIMIZERS["DGC"]))
-    kernel, optimizer = model.trainable_variables[0], model.optimizer
+    kernel = model.trainable_variables[0]
+    optimizer = model.optimizer
     before = optimizer.slot("residual", kernel).numpy()
     assert np.any(before)
     OptimizerRestart(every_epochs=1)

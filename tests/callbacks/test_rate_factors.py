@@ -114,7 +114,8 @@ def test_the_rate_follows_initial_epoch_not_the_iterations():
     """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115,
     horovod#1921).
     """
-    whole, resumed = build(), build()
+    whole = build()
+    resumed = build()
     fit(whole, two())
     resumed.set_weights(whole.get_weights())
     np.testing.assert_allclose(
@@ -186,7 +187,8 @@ def test_between_epochs_the_optimizer_holds_the_base(tmp_path):
         def on_epoch_end(self, epoch, logs=None):
             found.append(float(np.array(self.model.optimizer.learning_rate)))
 
-    found, model = [], build()
+    found = []
+    model = build()
     fit(model, [StepDecay({0: 0.5}), Between()], epochs=2)
     assert [*found, float(np.array(model.optimizer.learning_rate))] == pytest.approx(
         [0.4, 0.4, 0.4]

@@ -22,7 +22,8 @@ class Poison(keras.callbacks.Callback):
 
     def __init__(self, *batches, value=np.nan):
         super().__init__()
-        self.batches, self.value = list(batches), value
+        self.batches = list(batches)
+        self.value = value
 
     def on_train_batch_end(self, batch, logs=None):
         if batch in self.batches:
@@ -74,7 +75,8 @@ def test_rolls_back_and_replays_the_data():
 
 
 def test_logs_are_means_but_it_looks_at_each_batch():
-    rollback, losses = RollbackOnDivergence(), [1.0, 2.0, 9.0, 0.5]
+    rollback = RollbackOnDivergence()
+    losses = [1.0, 2.0, 9.0, 0.5]
     means = np.cumsum(losses) / np.arange(1, 5)
     found = [rollback._loss_of_batch(batch, {"loss": mean}) for batch, mean in enumerate(means)]
     np.testing.assert_allclose(found, losses)

@@ -31,7 +31,8 @@ class Pair(keras.Model):
         self.halves = [
             keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)]) for _ in range(2)
         ]
-        self.first, self.others = keras.optimizers.Adam(0.05), [keras.optimizers.Adagrad(0.1)]
+        self.first = keras.optimizers.Adam(0.05)
+        self.others = [keras.optimizers.Adagrad(0.1)]
         self(X)
         self.compile(self.compiled_with())
 
@@ -106,7 +107,8 @@ def test_one_may_scale_the_loss(tmp_path):
     ("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"]
 )
 def test_all_roll_back(every_steps, good_samples):
-    strategy, broken = tfdist.HierarchicalStrategy(), X.copy()
+    strategy = tfdist.HierarchicalStrategy()
+    broken = X.copy()
     broken[8] = np.nan
     found = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
     indices = [*range(good_samples), *range(12, 16)]

@@ -78,7 +78,8 @@ def test_a_pipeline_over_ranks_resumes():
             pathlib.Path("run/epoch-000002.tfdist").unlink()
         return model, history.epoch
 
-    (whole, _), (parts, epochs) = train(), train()
+    whole, _ = train()
+    parts, epochs = train()
     assert epochs == [1]
     assert any(pathlib.Path("run").glob("*.shard"))
     assert_same_weights(parts, whole)

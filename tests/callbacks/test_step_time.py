@@ -37,7 +37,8 @@ def test_steps_that_are_taken_at_once_are_counted(monkeypatch):
         "tfdist.callbacks.step_time.time",
         types.SimpleNamespace(perf_counter=itertools.count().__next__),
     )
-    callback, logs = StepTime(), {}
+    callback = StepTime()
+    logs = {}
     callback.set_params({"steps": 10})
     callback.on_train_begin()
     callback.on_epoch_begin(0)

@@ -137,7 +137,8 @@ class Asking(keras.callbacks.Callback):
 
 
 def test_prometheus_is_served_while_training(tmp_path):
-    (port,), asking = free_ports(1), Asking()
+    (port,) = free_ports(1)
+    asking = Asking()
     asking.port = port
     model = mlp()
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(0.1), initial_scale=8)
@@ -221,7 +222,8 @@ def fit_batches(strategy, data, callbacks, **kwargs):
 
 @on_ranks(Layout(1, 1), Layout(1, 2))
 def test_slow_input_is_reported():
-    lines, report = [], TrainingReport("slow")
+    lines = []
+    report = TrainingReport("slow")
     log = logging.getLogger("tfdist.callbacks.training_report")
     log.setLevel(logging.INFO)
     handler = logging.Handler()

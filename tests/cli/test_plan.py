@@ -278,7 +278,8 @@ def test_encodings_and_wrong_numbers(files, name, number):
         2,
         "--json",
     ]
-    text, clean = (files / name).read_text(), json.loads(run(*argv).output)
+    text = (files / name).read_text()
+    clean = json.loads(run(*argv).output)
     for encoding in ("utf-8-sig", "utf-16"):
         (files / name).write_text(text, encoding)
         assert json.loads(run(*argv).output) == clean
@@ -303,7 +304,8 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
 
     is_first = create_communicator().control.rank == 0
     with tempfile.TemporaryDirectory() as folder:
-        model, saved = pathlib.Path(folder, "model.keras"), pathlib.Path(folder, "ours.json")
+        model = pathlib.Path(folder, "model.keras")
+        saved = pathlib.Path(folder, "ours.json")
         argv = [
             "plan",
             model,

@@ -48,10 +48,8 @@ def test_the_verdict(plan, limits, verdict):
 
 
 def test_a_file_with_nested_frozen_shared_and_sparse_layers(plan):
-    shared, tokens = (
-        keras.layers.Dense(8, use_bias=False),
-        keras.Input((None,), dtype="int32", name="tokens"),
-    )
+    shared = keras.layers.Dense(8, use_bias=False)
+    tokens = keras.Input((None,), dtype="int32", name="tokens")
     frozen = keras.Sequential([keras.Input((None, 8)), keras.layers.Dense(8, trainable=False)])
     keras.Model(
         {"tokens": tokens}, shared(frozen(shared(keras.layers.Embedding(1000, 8)(tokens))))

@@ -72,7 +72,9 @@ def test_a_member_stays_and_offers_a_worker_only_to_the_next_run(change, runs, c
     pytest.importorskip("pysyncobj")
     from tfdist.cli.member import member
 
-    roster, trained, pauses = Roster(), [], []
+    roster = Roster()
+    trained = []
+    pauses = []
     roster.offer("a:1", "a:2")
     roster.begin(1, ["a:1"])
     log = mock.Mock(roster=roster, change=lambda name, *values: getattr(roster, name)(*values))

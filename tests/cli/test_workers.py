@@ -299,7 +299,8 @@ def test_a_new_worker_gets_the_slot_of_the_one_that_it_replaces():
     assert workers._take_slot(0) == "0/3"
     workers._running = {"first": 0}
     assert workers._take_slot(1) == "1/3"
-    workers._running, workers._hosts = {"second": 1}, ["localhost"] * 3
+    workers._running = {"second": 1}
+    workers._hosts = ["localhost"] * 3
     assert workers._take_slot(2) == "0/3"
 
 

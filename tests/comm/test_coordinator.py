@@ -25,7 +25,9 @@ class ThreadControl(ControlPlane):
     """One rank of several in this process; only what a coordinator needs."""
 
     def __init__(self, rank, size, shared):
-        self.rank, self.size, self._shared = rank, size, shared
+        self.rank = rank
+        self.size = size
+        self._shared = shared
 
     def all_gather_array(self, array):
         self._shared["rows"][self.rank] = array

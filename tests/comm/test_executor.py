@@ -31,7 +31,10 @@ class FakeCoordinator:
     """A coordinator that records its barriers, and how many of them overlap."""
 
     def __init__(self, duration_s=0.0):
-        self.purposes, self.overlaps, self.ended, self._duration_s = [], 0, 0, duration_s
+        self.purposes = []
+        self.overlaps = 0
+        self.ended = 0
+        self._duration_s = duration_s
         self._lock = threading.Lock()
 
     def barrier(self, purpose, value=0, fingerprint=0):
@@ -213,7 +216,8 @@ def test_nothing_is_sent_in_a_graph_before_a_barrier():
 
 
 def test_a_message_waits_for_the_end_of_the_barrier():
-    coordinator, barriers_before = FakeCoordinator(duration_s=0.2), []
+    coordinator = FakeCoordinator(duration_s=0.2)
+    barriers_before = []
 
     class Recording(Doubling):
         def all_reduce(self, tensors, name):

@@ -136,10 +136,8 @@ def test_ranks_that_wait_within_a_step_raise_and_none_takes_another(run, monkeyp
         transport = TcpTransport(
             coordinator._control._transport._mesh, interrupt=coordinator.monitor.interrupt
         )
-        tensors, reason = (
-            TcpControlPlane(transport.among([[0, 1, 2]])),
-            "rank 1 left (KeyError: 'boom')",
-        )
+        tensors = TcpControlPlane(transport.among([[0, 1, 2]]))
+        reason = "rank 1 left (KeyError: 'boom')"
         expected = (
             pytest.raises(KeyError) if rank == 1 else refused(RankMismatchError, ranks=reason)
         )

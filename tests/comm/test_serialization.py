@@ -63,7 +63,8 @@ def test_values_keep_their_types_and_contents():
 
 
 def test_damaged_messages_raise_one_type_of_error():
-    rng, refused = random.Random(0), 0
+    rng = random.Random(0)
+    refused = 0
     for _ in range(3000):
         data = bytearray(dumps(draw(rng)))
         with pytest.raises(CommunicationError):
@@ -92,7 +93,8 @@ def test_a_message_chooses_neither_code_nor_an_allocation():
 
 
 def test_what_cannot_be_sent_is_named(monkeypatch):
-    cycle, large = [], dumps(bytes(100))
+    cycle = []
+    large = dumps(bytes(100))
     cycle.append(cycle)
     monkeypatch.setattr(serialization, "MAX_BYTES", 99)
     for value, name in [

@@ -15,7 +15,8 @@ import tensorflow as tf
 
 import tfdist
 
-BATCH_SIZE, EPOCHS = 8, 4
+BATCH_SIZE = 8
+EPOCHS = 4
 
 
 def dataset(*, shuffled=False):
@@ -251,7 +252,8 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
 
     Returns its outcome as plain values, or None if it was interrupted.
     """
-    case, steps = TRAININGS[name], []
+    case = TRAININGS[name]
+    steps = []
     # Without it, several ranks of 0.1.0 shuffle in another order at each launch.
     keras.utils.set_random_seed(0)
     with strategy.scope():
@@ -262,7 +264,8 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
         if interrupt and steps[-1] == case.stop:
             raise InterruptedError
 
-    epochs, callbacks = [], case.callbacks(folder)
+    epochs = []
+    callbacks = case.callbacks(folder)
     follow = keras.callbacks.LambdaCallback(
         on_epoch_begin=lambda epoch, logs: epochs.append(epoch), on_train_batch_begin=begin_step
     )

@@ -68,9 +68,7 @@ def train(name, folder, epochs):
         strategy = tfdist.HierarchicalStrategy(**settings())
     with strategy.scope():
         model = create_model()
-    data, resume = (
-        None if name == "federated" else cases.dataset(),
-        tfdist.callbacks.CheckpointAndResume(folder, keep=1),
-    )
+    data = None if name == "federated" else cases.dataset()
+    resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1)
     history = model.fit(data, epochs=epochs, shuffle=False, verbose=0, callbacks=[resume])
     return {"epochs": history.epoch, "weights": cases.weights_of(model)}

@@ -53,10 +53,8 @@ def step(optimizer, weights, gradient):
 
 
 def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
-    kernel, bias = (
-        tf.Variable([[3.0, 4.0]], name="dense/kernel"),
-        tf.Variable([2.0, 0.0], name="dense/bias"),
-    )
+    kernel = tf.Variable([[3.0, 4.0]], name="dense/kernel")
+    bias = tf.Variable([2.0, 0.0], name="dense/bias")
     optimizer = decoupled(LARS)(
         0.1,
         learning_rate=1.0,

@@ -59,11 +59,9 @@ def differences(name, before, now):
 
 
 def test_differences_are_noticed():
-    a, b, c = (
-        ["a", "POSITIONAL_OR_KEYWORD", None],
-        ["b", "POSITIONAL_OR_KEYWORD", "1"],
-        ["c", "KEYWORD_ONLY", None],
-    )
+    a = ["a", "POSITIONAL_OR_KEYWORD", None]
+    b = ["b", "POSITIONAL_OR_KEYWORD", "1"]
+    c = ["c", "KEYWORD_ONLY", None]
     assert list(differences("f", [a], [a, b])) == []
     assert list(differences("f", [a, b], [b, c])) == [
         "f: a is missing",
@@ -78,7 +76,8 @@ def test_differences_are_noticed():
 def test_nothing_public_is_missing(release):
     with archive(release) as file:
         api = json.loads(file.read("api.json"))
-    commands, found = public_api.options(), []
+    commands = public_api.options()
+    found = []
     for name, before in api.items():
         found += differences(
             name,
@@ -143,7 +142,8 @@ OLD_NAMES = {
 
 @pytest.mark.parametrize("old", sorted(MOVED_MODULES.keys() - {"tfdist.collectives"}))
 def test_a_moved_module_has_the_objects_of_its_successor(old):
-    name, module = OLD_NAMES.get(old, old.rpartition(".")[2]), importlib.import_module(old)
+    name = OLD_NAMES.get(old, old.rpartition(".")[2])
+    module = importlib.import_module(old)
     with pytest.warns(
         DeprecationWarning, match=f"{old}.{name} is deprecated: use {MOVED_MODULES[old]}.{name}"
     ) as caught:
@@ -185,10 +185,8 @@ def test_spectrain_staleness_is_the_formula_of_the_paper():
     with pytest.warns(DeprecationWarning, match="use count_staleness"):
         from tfdist.pipeline.schedule import spectrain_staleness
     for stages in range(1, 7):
-        forward, backward = (
-            [k // 2 + stages - k - 1 for k in range(stages)],
-            [k // 2 for k in range(stages)],
-        )
+        forward = [k // 2 + stages - k - 1 for k in range(stages)]
+        backward = [k // 2 for k in range(stages)]
         assert spectrain_staleness(stages) == schedule.Staleness(tuple(forward), tuple(backward))
 
 

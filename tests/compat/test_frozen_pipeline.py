@@ -23,7 +23,8 @@ def plain_weights():
     """Two epochs with the weights that the old release trained, and one with those that the script
     asks for.
     """
-    model, optimizer = frozen_pipeline.network(), frozen_pipeline.adam()
+    model = frozen_pipeline.network()
+    optimizer = frozen_pipeline.adam()
     before = list(model.trainable_weights)
     after = list(frozen_pipeline.with_changes(model).trainable_weights)
     model.trainable = True
@@ -122,10 +123,8 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         build_optimizers(cases.compiled(model, OPTIMIZERS[name]()), Checkpoint({}, {}))
         return model
 
-    old, new = (
-        built(frozen_pipeline.network()),
-        built(frozen_pipeline.with_changes(frozen_pipeline.network())),
-    )
+    old = built(frozen_pipeline.network())
+    new = built(frozen_pipeline.with_changes(frozen_pipeline.network()))
     arrays = numbered(old) | {
         "kept own 0/0, 64 bytes/rest": np.ones(16),
         "kept v 0/steps": np.ones(()),
@@ -177,7 +176,8 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
             for weight in frozen_pipeline.weights(model.model)
         ]
 
-    old, new = built(()), built((0, 3))
+    old = built(())
+    new = built((0, 3))
     load(old, numbered(old))
     load(
         new,

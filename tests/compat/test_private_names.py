@@ -40,7 +40,8 @@ def test_this_version_has_them(module, names):
 
 def test_none_is_left_out():
     """A private name that the package uses and does not define is one of theirs."""
-    used, defined = set(), set()
+    used = set()
+    defined = set()
     for path in [*(ROOT / "tfdist").rglob("*.py"), *(ROOT / "callbacks").rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.FunctionDef | ast.ClassDef):

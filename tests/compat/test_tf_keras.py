@@ -79,7 +79,8 @@ def assert_as_one_process(train):
 def assert_refused(strategy, keras):
     remedy = f"TFDIST_KERAS={keras.__name__} "
     with strategy.scope():
-        model, optimizer = build(keras), keras.optimizers.SGD()
+        model = build(keras)
+        optimizer = keras.optimizers.SGD()
         with pytest.raises(
             LaunchError, match=f"{remedy}.*package='{keras.__name__}', method='fit'"
         ):
@@ -118,7 +119,8 @@ def tf_keras_program():
         found += fit(
             build(tf.keras, with_custom_step(tf.keras)), tf.keras.optimizers.legacy.SGD(0.1)
         )
-        optimizer, decay = tfdist.optimizers.LARS(1.0), tfdist.callbacks.CosineAnnealing(T_0=2)
+        optimizer = tfdist.optimizers.LARS(1.0)
+        decay = tfdist.callbacks.CosineAnnealing(T_0=2)
         assert isinstance(optimizer, tf_keras.optimizers.Optimizer)
         assert isinstance(decay, tf_keras.callbacks.Callback)
         return found + fit(build(tf.keras), optimizer, decay)
@@ -170,7 +172,8 @@ def choices():
         (tf_keras.optimizers.SGD, tf_keras),
         (tf_keras.optimizers.legacy.SGD, tf_keras),
     ):
-        choice, patch = KerasChoice(), mock.Mock()
+        choice = KerasChoice()
+        patch = mock.Mock()
         choice.when_chosen(patch)
         assert not patch.called
         create()

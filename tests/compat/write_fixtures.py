@@ -61,10 +61,8 @@ def write_checkpoints(out, ranks, only=None):
     for name, case in cases.TRAININGS.items():
         if case.ranks != ranks or only not in (None, name):
             continue
-        strategy, folder = (
-            tf.distribute.get_strategy() if name == "pipeline" else shared,
-            out / "checkpoints" / name,
-        )
+        strategy = tf.distribute.get_strategy() if name == "pipeline" else shared
+        folder = out / "checkpoints" / name
         outcome = cases.train(name, strategy, folder, interrupt=True)
         if outcome is None:
             copy = out.parent / "resumed" / name
@@ -86,7 +84,8 @@ def write_features(out, is_chief):
     from tests.compat import feature_cases
 
     for name in feature_cases.FEATURES:
-        folder, copy = out / name, out.parent / "resumed features" / name
+        folder = out / name
+        copy = out.parent / "resumed features" / name
         feature_cases.train(name, folder, 2)
         if is_chief:
             shutil.copytree(folder, copy)

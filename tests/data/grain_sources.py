@@ -8,7 +8,8 @@ class Numbers:
     """Samples that are numbers, and the list of those that were fetched."""
 
     def __init__(self, count):
-        self.count, self.fetched = count, []
+        self.count = count
+        self.fetched = []
 
     def __len__(self):
         return self.count

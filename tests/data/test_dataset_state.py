@@ -46,7 +46,8 @@ def elastic(dataset):
     batches = unmapped_batches(
         GlobalInput(rewrite_for_ranks(dataset, 0), WORLD, is_whole=True).plan
     )
-    replica, count = tf.constant(0, tf.int64), tf.constant(2, tf.int64)
+    replica = tf.constant(0, tf.int64)
+    count = tf.constant(2, tf.int64)
     shards = batches.dataset.flat_map(
         no_autograph(lambda batch: batches.shard(batch, [replica], count))
     )

@@ -36,7 +36,8 @@ def test_the_likely_cause(on_rank_1, pattern):
 
 
 def test_the_differing_ranks_are_named():
-    first, second = 5 * 2**20 + 3, 6 * 2**20 + 3
+    first = 5 * 2**20 + 3
+    second = 6 * 2**20 + 3
     text = explain_difference([first, 0, second, first], [json.dumps(FACTS)] * 4)
     assert "different samples on rank 0, 3 and rank 2, seen at batch 3 of the dataset" in text
 

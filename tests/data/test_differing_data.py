@@ -22,8 +22,10 @@ from tfdist.errors import RankMismatchError
 KERAS_3 = not keras.__version__.startswith("2.")
 PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 Dataset = tf.data.Dataset
-SAMPLES, BATCH = 16, 8
-EYE, ZEROS = np.eye(SAMPLES, dtype="float32"), np.zeros((SAMPLES, 1), "float32")
+SAMPLES = 16
+BATCH = 8
+EYE = np.eye(SAMPLES, dtype="float32")
+ZEROS = np.zeros((SAMPLES, 1), "float32")
 
 
 def samples(order=slice(None)):

@@ -36,7 +36,8 @@ def create_group():
 def check_shards(source, group, expected):
     for index, (element, whole) in enumerate(zip(source.dataset, expected, strict=True)):
         group.all_reduce_max = lambda length, whole=whole: tf.constant(whole.shape[1], tf.int64)
-        shards, size = [], 2 + index % 2
+        shards = []
+        size = 2 + index % 2
         for rank in range(size):
             group.global_world = world(rank, size)
             shards += source.shards(element)
@@ -50,7 +51,8 @@ def check_shards(source, group, expected):
     SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}),
 )
 def test_datasets(chain):
-    make, group = CHAINS[chain][0], create_group()
+    make = CHAINS[chain][0]
+    group = create_group()
     expected = batches_of(make)
     tf.random.set_seed(1)
     source = _MappedInput(GlobalInput(make(), group.global_world, is_whole=True), group)
@@ -59,7 +61,8 @@ def test_datasets(chain):
 
 
 def test_grain():
-    grain, group = pytest.importorskip("grain"), create_group()
+    grain = pytest.importorskip("grain")
+    group = create_group()
     batches = (
         grain.MapDataset.range(50).shuffle(seed=1).map(lambda number: (number, -number)).batch(7)
     )
@@ -72,7 +75,8 @@ def test_grain():
 
 
 def test_only_prefetched_batches_are_decoded_twice():
-    decoded, group = [], create_group()
+    decoded = []
+    group = create_group()
 
     def decode(number):
         return tf.ensure_shape(

@@ -93,7 +93,9 @@ def train_sharing(case, *callbacks, transform=lambda samples: samples):
     )
     model.compile(keras.optimizers.SGD(0.2), "mse")
     # Keras 2 makes only one pass.
-    samples, given, hooks = shuffled(count=12 if keras.__version__ >= "3" else 24), {}, {}
+    samples = shuffled(count=12 if keras.__version__ >= "3" else 24)
+    given = {}
+    hooks = {}
     data = transform(samples).batch(2)
     if "callback" in case:
         hooks = dict.fromkeys(
@@ -177,7 +179,8 @@ def test_the_order_does_not_depend_on_prefetching():
 
 def check_join(name):
     expected = once(f"join {name}", lambda: train(name))
-    strategy, may_join = tfdist.distribute(), pathlib.Path("join")
+    strategy = tfdist.distribute()
+    may_join = pathlib.Path("join")
     while JOINING in os.environ and not may_join.exists():
         time.sleep(0.05)
 

@@ -68,10 +68,8 @@ def test_only_the_name_of_a_path_counts():
 
 
 def test_classes_count_wherever_they_are():
-    cats, dogs = (
-        [f"/a/cats/{number}.png" for number in range(2)],
-        [f"/a/dogs/{number}.png" for number in range(2)],
-    )
+    cats = [f"/a/cats/{number}.png" for number in range(2)]
+    dogs = [f"/a/dogs/{number}.png" for number in range(2)]
     elsewhere = [name.replace("/a/", "/scratch/rank1/") for name in cats + dogs]
     assert int(fingerprint_of(tf.constant(cats + dogs))) == int(
         fingerprint_of(tf.constant(elsewhere))
@@ -82,7 +80,8 @@ def test_classes_count_wherever_they_are():
 
 
 def test_labels_alone():
-    first, second = (tf.zeros([2, 4]), tf.constant([1, 2])), (tf.ones([2, 4]), tf.constant([1, 2]))
+    first = (tf.zeros([2, 4]), tf.constant([1, 2]))
+    second = (tf.ones([2, 4]), tf.constant([1, 2]))
     assert int(fingerprint_of(first, "labels")) == int(fingerprint_of(second, "labels"))
     assert int(fingerprint_of(first, "labels")) != int(
         fingerprint_of((first[0], tf.constant([2, 1])), "labels")

@@ -96,7 +96,8 @@ def test_a_plain_map_is_parallelized_as_in_one_process():
 
 
 def test_an_iterator_that_is_slow_to_end_does_not_hold_up_the_next_epoch():
-    may_end, has_ended = threading.Event(), threading.Event()
+    may_end = threading.Event()
+    has_ended = threading.Event()
     iterator = iter(
         HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(
             tf.data.Dataset.range(8).batch(4)

@@ -22,7 +22,8 @@ L = keras.layers
 SAMPLES, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 samples
 STEPS = 3
 KERAS_3 = not keras.__version__.startswith("2.")
-NAMES, SIZES = ("a", "b"), (3, 2)
+NAMES = ("a", "b")
+SIZES = (3, 2)
 PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 
 
@@ -161,7 +162,8 @@ def assert_same(results, expected, kind):
 
 def of_one_process(num_inputs):
     inputs, y, weight = some_data(num_inputs)
-    plain, x = build(num_inputs), ONE_BY_ONE["arrays"](inputs)
+    plain = build(num_inputs)
+    x = ONE_BY_ONE["arrays"](inputs)
     return one_by_one(plain, x, y, weight), on_batches(plain, x, y, weight)
 
 
@@ -311,7 +313,8 @@ class NeedsStaticBatchSize(keras.layers.Layer):
 def test_models_are_built_by_what_a_replica_is_given():
     strategy = tfdist.HierarchicalStrategy()
     rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(16, 3)).astype("float32"), rng.normal(size=(16, 1)).astype("float32")
+    x = rng.normal(size=(16, 3)).astype("float32")
+    y = rng.normal(size=(16, 1)).astype("float32")
 
     def fit(scope, layers, data, **kwargs):
         keras.utils.set_random_seed(0)

@@ -31,7 +31,8 @@ EXAMPLES = tf.constant(
 )
 
 normalization = keras.layers.Normalization(mean=[1.0, 2.0, 3.0, 4.0], variance=[1.0, 2.0, 3.0, 4.0])
-resizing, rescaling = keras.layers.Resizing(4, 5), keras.layers.Rescaling(1 / 127.5, offset=-1)
+resizing = keras.layers.Resizing(4, 5)
+rescaling = keras.layers.Rescaling(1 / 127.5, offset=-1)
 strings = keras.layers.StringLookup(vocabulary=["1", "22"])
 buckets = keras.layers.Discretization(bin_boundaries=[-0.5, 0.5])
 

@@ -17,9 +17,12 @@ from tfdist.errors import UnsupportedError
 
 Dataset = tf.data.Dataset
 POLICY = tf.data.experimental.AutoShardPolicy
-SAMPLES_OF_FILES, FILLING_BYTES = (6, 2, 5, 7, 4), 100_000
-SAMPLES, BATCH = sum(SAMPLES_OF_FILES), 8
-EYE, FAR = np.eye(SAMPLES, dtype="float32"), np.float32([99])
+SAMPLES_OF_FILES = (6, 2, 5, 7, 4)
+FILLING_BYTES = 100_000
+SAMPLES = sum(SAMPLES_OF_FILES)
+BATCH = 8
+EYE = np.eye(SAMPLES, dtype="float32")
+FAR = np.float32([99])
 
 
 def files():
@@ -77,7 +80,8 @@ def bytes_read():
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_each_file_is_read_by_one_rank():
     os.chdir(os.environ["TMPDIR"])
-    strategy, names = tfdist.HierarchicalStrategy(), files()
+    strategy = tfdist.HierarchicalStrategy()
+    names = files()
     readers = {
         "one after the other": Dataset.from_tensor_slices(names).flat_map(tf.data.TFRecordDataset),
         "interleaved": Dataset.from_tensor_slices(names).interleave(
@@ -106,7 +110,8 @@ def test_each_file_is_read_by_one_rank():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_wrong_use_of_a_policy_is_reported():
     os.chdir(os.environ["TMPDIR"])
-    strategy, names = tfdist.HierarchicalStrategy(), files()
+    strategy = tfdist.HierarchicalStrategy()
+    names = files()
     for listed, facts in (
         (names[:1], {"files": 1, "ranks": 2}),
         (names[strategy.rank :], {"different_file_lists": 2}),

@@ -31,10 +31,8 @@ class Rows(PyDataset):
     def __init__(self, seed=0, **kwargs):
         super().__init__(**kwargs)
         rng = np.random.default_rng(seed)
-        self.x, self.y = (
-            rng.normal(size=(ROWS, 3)).astype("float32"),
-            rng.normal(size=(ROWS, 1)).astype("float32"),
-        )
+        self.x = rng.normal(size=(ROWS, 3)).astype("float32")
+        self.y = rng.normal(size=(ROWS, 1)).astype("float32")
         self.read = 0
 
     def __len__(self):
@@ -155,7 +153,8 @@ def pairs(count=ROWS):
     """A grain dataset of samples, and the list of those that were fetched."""
     import grain
 
-    whole, fetched = Rows(), []
+    whole = Rows()
+    fetched = []
 
     def fetch(number):
         fetched.append(number)

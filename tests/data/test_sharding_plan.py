@@ -84,7 +84,8 @@ def test_a_map_is_deferred_if_its_input_is_small():
 
 
 def test_the_size_of_a_sample_is_counted_once():
-    source, resize = Node("source", element_bytes=10_000), Node("map", element_bytes=5_000)
+    source = Node("source", element_bytes=10_000)
+    resize = Node("map", element_bytes=5_000)
     assert plan_sharding(
         chain("source", "shuffle", "repeat", "take", "map", "batch", source=source, map=resize)
     ).is_sharded

@@ -29,10 +29,8 @@ from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 
 @on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
 def test_losses_of_all_conventions_in_one_step():
-    strategy, losses = (
-        tfdist.HierarchicalStrategy(),
-        LOSSES | GRAPH_LOSSES | dict.fromkeys(CHANGES, LOSSES["mean"]),
-    )
+    strategy = tfdist.HierarchicalStrategy()
+    losses = LOSSES | GRAPH_LOSSES | dict.fromkeys(CHANGES, LOSSES["mean"])
     losses["over_count"] = losses["summed_by_hand"] = LOSSES["sum"]
     with logged() as warnings:
         assert_as_one_process(strategy, "conventions", lambda: train_heads(losses, CHANGES))
@@ -51,7 +49,8 @@ def test_the_number_of_replicas_is_recognized_wherever_it_was_read():
     strategy = tfdist.HierarchicalStrategy()
 
     def train():
-        early, per_replica = replicas(), BATCH // replicas()
+        early = replicas()
+        per_replica = BATCH // replicas()
 
         def described(y, p, layer):
             assert f"{replicas()} replicas"

@@ -38,7 +38,9 @@ RECENT_S = 2.0
 SLOTS = (1, 1, 2)  # of the test hosts; the first has the launcher, so it is not cut off
 # Horovod ends all processes when one is lost while it starts: ranks get the time to reconfigure.
 PAUSES_S = {"auto": 0.0, "horovod": 4.0}
-EPOCHS, STEPS, BATCH = 60, 8, 24
+EPOCHS = 60
+STEPS = 8
+BATCH = 24
 
 
 def train(folder: str) -> None:
@@ -133,7 +135,10 @@ class Job:
     """A job of which the ranks are disturbed."""
 
     def __init__(self, folder: pathlib.Path, draw: random.Random, lab: Lab | None) -> None:
-        self.folder, self._draw, self.events, self._lab = folder, draw, [], lab
+        self.folder = folder
+        self._draw = draw
+        self.events = []
+        self._lab = lab
         self._output = open(folder / "output.txt", "w")
         environ = {
             **os.environ,
@@ -179,7 +184,8 @@ class Job:
 
     def disturb(self) -> None:
         """Does something to some ranks, of which one that has trained is left."""
-        ranks, trained = self.ranks(), self.trained()
+        ranks = self.ranks()
+        trained = self.trained()
         young = [pid for pid, steps in ranks.items() if not steps]
         kinds = {
             "kill one": trained[1:],
@@ -221,10 +227,8 @@ class Job:
 
     def _kill_who_saves(self) -> None:
         """Waits until a rank is about to finish a checkpoint."""
-        begun, end_s = (
-            {log: log.stat().st_size for log in self.folder.glob("*.log")},
-            time.monotonic() + 5,
-        )
+        begun = {log: log.stat().st_size for log in self.folder.glob("*.log")}
+        end_s = time.monotonic() + 5
         while time.monotonic() < end_s and self.process.poll() is None:
             for log, size in begun.items():
                 if "saves\n" in log.read_text()[size:]:  # steps go on meanwhile
@@ -239,13 +243,15 @@ class Job:
         Raises:
             TimeoutError: If no rank gets on.
         """
-        last, since_s = -1, time.monotonic()
+        last = -1
+        since_s = time.monotonic()
         next_s = since_s + 8
         while self.process.poll() is None:
             time.sleep(0.05)
             now = sum(log.stat().st_size for log in self.folder.glob("*.log"))
             if now != last:
-                last, since_s = now, time.monotonic()
+                last = now
+                since_s = time.monotonic()
             limit_s = HANGS_AFTER_S if now else STARTS_WITHIN_S
             if time.monotonic() - since_s > limit_s:
                 for pid in self.ranks():  # output.txt will say where they hang
@@ -302,7 +308,9 @@ def main() -> int:
     import numpy as np
 
     os.environ["SOAK_ENGINE"] = options.engine
-    draw, events, failed = random.Random(options.seed), 0, 0
+    draw = random.Random(options.seed)
+    events = 0
+    failed = 0
     with tempfile.TemporaryDirectory() as name:
         subprocess.run([sys.executable, __file__, "--train", name], check=True)
         with np.load(pathlib.Path(name, "weights-1.npz")) as file:
@@ -311,7 +319,8 @@ def main() -> int:
     with contextlib.nullcontext() if why_not() else Lab(len(SLOTS)) as lab:
         while events < options.events:
             job, wrong = soak(draw, lab, options.events - events, expected)
-            events, failed = events + len(job.events), failed + bool(wrong)
+            events = events + len(job.events)
+            failed = failed + bool(wrong)
             print(f"{len(job.events)} events: {wrong or 'as if left alone'}", flush=True)
             if wrong:
                 print(f"    {job.folder}: {job.events}", flush=True)

@@ -30,7 +30,10 @@ if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 JOB = Layout(2, 1, "tensorflow", lost=(1,), most=3)
-BATCH, STEPS, EPOCHS, WIDTH = 22, 5, 4, 72
+BATCH = 22
+STEPS = 5
+EPOCHS = 4
+WIDTH = 72
 X, Y = np.random.default_rng(0).normal(size=(2, BATCH * STEPS - 4, WIDTH)).astype("float32")
 
 
@@ -41,7 +44,9 @@ class Churn(keras.callbacks.Callback):
 
     def __init__(self):
         super().__init__()
-        self.coordinator, self.sizes, self.epoch = tf.distribute.get_strategy()._coordinator, [], 0
+        self.coordinator = tf.distribute.get_strategy()._coordinator
+        self.sizes = []
+        self.epoch = 0
 
     def get_state(self):
         return {}
@@ -134,7 +139,8 @@ def train_on_dataset(decoded, callbacks=()):
 @on_ranks(JOB)
 def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
     expected = once("elastic sharded input", lambda: train_on_dataset([]))
-    runner, decoded = distribute().extended.runner, []
+    runner = distribute().extended.runner
+    decoded = []
     with mock.patch.object(runner, "run", wraps=runner.run) as traced:
         assert_close(train_on_dataset(decoded, [Churn()]), expected)
     assert len(decoded) == len(X) // 2
@@ -192,7 +198,8 @@ def train_on_rows(rows, callbacks=(), jit=False):
 
 
 def check_partial_reads(compression, atol, jit=False, **options):
-    expected, rows = once("elastic rows", lambda: train_on_rows(Rows())), Rows()
+    expected = once("elastic rows", lambda: train_on_rows(Rows()))
+    rows = Rows()
     strategy = distribute(compression=compression, **options)
     found = train_on_rows(rows, [Churn()], jit)
     assert_close(found, expected, atol)
@@ -231,7 +238,8 @@ def linear_model(optimizer, jit=False):
 
 
 def gradient(step):
-    x, y = X[step * BATCH :][:BATCH], Y[step * BATCH :][:BATCH]
+    x = X[step * BATCH :][:BATCH]
+    y = Y[step * BATCH :][:BATCH]
     return x.T @ y / len(x)
 
 
@@ -250,7 +258,9 @@ def check_conservation(strategy, optimizer, jit=False):
     """All gradients are applied once, but for the residuals that ranks still have, or had when they
     were lost or fell behind.
     """
-    model, churn, step = linear_model(optimizer, jit), Churn(), ReplayableStep._step
+    model = linear_model(optimizer, jit)
+    churn = Churn()
+    step = ReplayableStep._step
 
     def step_and_record(*arguments, **keywords):
         logs = step(*arguments, **keywords)

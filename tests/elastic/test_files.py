@@ -95,7 +95,8 @@ def test_an_evicted_rank_writes_nothing_when_it_wakes():
     one, and when a `fit` ends.
     """
     strategy = tfdist.distribute()
-    mesh, file = strategy.extended.runner.recovery.members.mesh, pathlib.Path("model.keras")
+    mesh = strategy.extended.runner.recovery.members.mesh
+    file = pathlib.Path("model.keras")
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
 

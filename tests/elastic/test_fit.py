@@ -31,7 +31,8 @@ PLACES = {
     6: (12, "evaluate"),
 }
 """Which rank dies in which step, and where in it; rank 2 is left."""
-STEPS, EPOCHS = 6, 3
+STEPS = 6
+EPOCHS = 3
 
 
 class Death(keras.callbacks.Callback):
@@ -39,7 +40,9 @@ class Death(keras.callbacks.Callback):
 
     def __init__(self, step, phase):
         super().__init__()
-        self.step, self.phase, self.steps = step, phase, 0
+        self.step = step
+        self.phase = phase
+        self.steps = 0
 
     def check(self, phase):
         if phase == self.phase and self.steps >= self.step:
@@ -149,7 +152,9 @@ def test_a_rank_that_finishes_first_does_not_count_as_lost():
     model.compile("sgd", "mse")
     model.fit(x, y, verbose=0)
     expected = model.evaluate(x, y, verbose=0)
-    send, sent, last = TcpTransport.send, [], None
+    send = TcpTransport.send
+    sent = []
+    last = None
 
     def send_late(self, view, destination):
         sent.append(destination)
@@ -224,7 +229,9 @@ class Batches(keras.utils.PyDataset):
 
     def __init__(self, x, y):
         super().__init__()
-        self.x, self.y, self.order = x, y, np.arange(len(x))
+        self.x = x
+        self.y = y
+        self.order = np.arange(len(x))
 
     def __len__(self):
         return len(self.x) // 16
@@ -244,10 +251,8 @@ def train_twice(kind, callbacks=()):
     keras.utils.set_random_seed(3)
     x, y = some_rows(64)
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=5).batch(16)
-    others, samples = (
-        tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16),
-        Batches(x, y),
-    )
+    others = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(64, seed=6).batch(16)
+    samples = Batches(x, y)
     model = keras.Sequential(
         [keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)]
     )
@@ -299,7 +304,8 @@ def test_a_joining_worker_shuffles_training_and_validation_data_alike():
 
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_a_worker_with_other_settings_cannot_join():
-    is_joining, refused = JOINING in os.environ, pathlib.Path("refused")
+    is_joining = JOINING in os.environ
+    refused = pathlib.Path("refused")
     tfdist.distribute()
     x, y = some_rows(32)
     model = keras.Sequential([keras.layers.Dense(1)])
@@ -335,7 +341,8 @@ def test_the_batch_grows_with_the_ranks():
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)])
     model.compile(keras.optimizers.SGD(0.01), "mse")
     data = rampable(tf.data.Dataset.from_tensor_slices((x, y)), 16)
-    ramp, scaling = BatchSizeRamp("ranks"), LearningRateScaling(base_batch_size=16)
+    ramp = BatchSizeRamp("ranks")
+    scaling = LearningRateScaling(base_batch_size=16)
     rates = []
     note = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda batch, logs: rates.append(float(model.optimizer.learning_rate))

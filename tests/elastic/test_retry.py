@@ -36,8 +36,11 @@ class Step(Operation):
     """All-reduces a number into `values`; can be undone, and sent to other ranks."""
 
     def __init__(self, control, values, fail=lambda: None):
-        self.control, self.values, self.fail = control, values, fail
-        self.before, self.after = list(values), None
+        self.control = control
+        self.values = values
+        self.fail = fail
+        self.before = list(values)
+        self.after = None
 
     def run(self):
         self.values[0] += int(self.control.all_gather_array(np.ones(1, np.int64)).sum())
@@ -61,7 +64,9 @@ class JoinedJob(StaticJob):
     """The same, which a worker joins while rank 1 is lost."""
 
     def __init__(self, control, rank):
-        self.control, self.rank, self.transfers = control, rank, 0
+        self.control = control
+        self.rank = rank
+        self.transfers = 0
 
     def has_join_requests(self):
         return self.transfers == 0
@@ -99,7 +104,8 @@ def test_a_rank_that_is_behind_receives_the_committed_result():
     """
 
     def work(rank, mesh, control, retrier):
-        values, results = [0], []
+        values = [0]
+        results = []
         for step in range(4):
 
             def fail(step=step):

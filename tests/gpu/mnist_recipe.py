@@ -14,10 +14,12 @@ import numpy as np
 import tfdist
 
 folder = pathlib.Path(sys.argv[1])
-name, path = "one_device", ""
+name = "one_device"
+path = ""
 if "--one-device" not in sys.argv:
     strategy = tfdist.distribute(algorithm="hierarchical")
-    name, path = f"rank{strategy.rank}", strategy.gradient_path
+    name = f"rank{strategy.rank}"
+    path = strategy.gradient_path
 
 keras.utils.set_random_seed(0)
 keras.mixed_precision.set_global_policy("mixed_float16")

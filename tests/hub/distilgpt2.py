@@ -29,7 +29,8 @@ def tokenize():
 
 
 def compare():
-    features, batch = this_case(), once((PRESET, "batch"), tokenize)
+    features = this_case()
+    batch = once((PRESET, "batch"), tokenize)
 
     def losses(features):
         """Each epoch is one step on the same batch, so each loss shows the update before it."""

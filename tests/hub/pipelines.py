@@ -15,7 +15,8 @@ def text_and_lora():
         keras.utils.set_random_seed(0)
         task = tiny.causal_lm(takes_text=True)
         task.backbone.enable_lora(2)
-        model, loss = wrap(task), keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+        model = wrap(task)
+        loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(keras.optimizers.SGD(1.0), loss, weighted_metrics=None, jit_compile=False)
         history = model.fit(
             TEXTS,
@@ -26,15 +27,14 @@ def text_and_lora():
             verbose=0,
         ).history
         task = task if model is task else model.unpipelined()
-        task.sampler, task.jit_compile = keras_hub.samplers.GreedySampler(), False
+        task.sampler = keras_hub.samplers.GreedySampler()
+        task.jit_compile = False
         return task.generate("the"), np.concatenate(
             [history["loss"], history["val_loss"], *map(np.ravel, task.get_weights())]
         )
 
-    found, expected = (
-        results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b")),
-        results(lambda task: task),
-    )
+    found = results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b"))
+    expected = results(lambda task: task)
     assert found[0] == expected[0]
     np.testing.assert_allclose(found[1], expected[1], atol=1e-5)
 

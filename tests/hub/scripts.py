@@ -31,7 +31,8 @@ def weights_of(preset):
 
 
 def example():
-    preset, text = tiny_preset(), pathlib.Path(f"text{this_rank()}")
+    preset = tiny_preset()
+    text = pathlib.Path(f"text{this_rank()}")
     text.write_text(
         "the quick brown fox jumps over the lazy dog and then it runs back to the woods to sleep "
         "in a den"

@@ -108,7 +108,8 @@ class _Graph:
 
     def _in_order(self) -> list[str]:
         """The names of all nodes, each after its inputs, but for those of a loop's next round."""
-        order, seen = [], set()
+        order = []
+        seen = set()
         for start in self._nodes:
             stack = [(start, False)]
             while stack:

@@ -36,7 +36,8 @@ def test_single_batches_of_the_size_of_a_shard():
     or the other way round.
     """
     x, y = some_data(32)
-    batch, options = (x[:8], y[:8], y[:8, 0] + 1), {"batch_size": 16, "verbose": 0}
+    batch = (x[:8], y[:8], y[:8, 0] + 1)
+    options = {"batch_size": 16, "verbose": 0}
 
     def run(model):
         return [

@@ -31,15 +31,14 @@ def fit(callbacks, epochs=4):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_are_written_once():
-    strategy, written = tfdist.distribute(), []
+    strategy = tfdist.distribute()
+    written = []
     save = keras.Model.save
     keras.Model.save = lambda self, path, *args, **kwargs: (
         written.append(str(path)) or save(self, path, *args, **kwargs)
     )
-    log, board = (
-        keras.callbacks.CSVLogger("log.csv"),
-        keras.callbacks.TensorBoard("board", histogram_freq=1),
-    )
+    log = keras.callbacks.CSVLogger("log.csv")
+    board = keras.callbacks.TensorBoard("board", histogram_freq=1)
     checkpoint = keras.callbacks.ModelCheckpoint("model.keras", monitor="loss", save_best_only=True)
     whole, history = fit([[log, board], checkpoint])  # Keras takes lists of lists
     assert checkpoint.best == min(history.history["loss"])

@@ -120,7 +120,8 @@ def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
     Each loss has an output of its own, which no other loss changes.
     """
     keras.utils.set_random_seed(0)
-    inputs, names = keras.Input((5,)), {case: re.sub(r"\W+", "_", case) for case in losses}
+    inputs = keras.Input((5,))
+    names = {case: re.sub(r"\W+", "_", case) for case in losses}
     model = keras.Model(
         inputs,
         {name: keras.layers.Dense(3, "softplus", name=name)(inputs) for name in names.values()},
@@ -165,7 +166,8 @@ def test_losses_are_those_of_one_process():
             ),
         )
     if KERAS_3:  # in a custom training loop, a Keras loss is already scaled
-        strategy, loss = tfdist.HierarchicalStrategy(), keras.losses.MeanSquaredError()
+        strategy = tfdist.HierarchicalStrategy()
+        loss = keras.losses.MeanSquaredError()
         batches = strategy.experimental_distribute_dataset(
             tf.data.Dataset.from_tensor_slices((ONE_HOT, X[:, :3])).batch(BATCH)
         )

@@ -114,18 +114,15 @@ def test_a_metric_that_adds_sums_gathers_nothing():
 class Logging(keras.Sequential):
     def __init__(self, layers):
         super().__init__(layers)
-        self.mean, self.weighted = (
-            keras.metrics.Mean(name="mean"),
-            keras.metrics.Mean(name="weighted"),
-        )
-        self.sum, self.steps, self.mae = (
-            keras.metrics.Sum(name="sum"),
-            keras.metrics.Sum(name="steps"),
-            keras.metrics.MeanAbsoluteError(),
-        )
+        self.mean = keras.metrics.Mean(name="mean")
+        self.weighted = keras.metrics.Mean(name="weighted")
+        self.sum = keras.metrics.Sum(name="sum")
+        self.steps = keras.metrics.Sum(name="steps")
+        self.mae = keras.metrics.MeanAbsoluteError()
 
     def test_step(self, data):
-        y, p = data[1], self(data[0])
+        y = data[1]
+        p = self(data[0])
         positive = tf.reduce_sum(tf.cast(y > 0, tf.int32))
         self.mean.update_state(tf.reduce_sum(errors(y, p)) / BATCH)
         self.weighted.update_state(

@@ -29,7 +29,8 @@ def test_noise_on_a_weight_is_the_same_on_all_ranks():
 
 
 def test_constraints_and_gradients_do_not_count_as_random():
-    weight, found = tf.Variable([1.0, 2.0]), []
+    weight = tf.Variable([1.0, 2.0])
+    found = []
 
     @tf.function(autograph=False)
     def step():

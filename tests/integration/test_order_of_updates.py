@@ -16,7 +16,8 @@ class Critic(keras.Model):
 
     def __init__(self):
         super().__init__()
-        self.first, self.last = L.Dense(4, activation="tanh"), L.Dense(1)
+        self.first = L.Dense(4, activation="tanh")
+        self.last = L.Dense(1)
 
     def call(self, inputs):
         return self.last(self.first(inputs))

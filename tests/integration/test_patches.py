@@ -101,10 +101,12 @@ def test_every_patch_has_a_reason():
 @on_ranks(Layout(1, 2))
 def test_patches_are_undone_and_installed_again():
     undo_all()
-    expected, before = train(), callables()
+    expected = train()
+    before = callables()
     with tfdist.HierarchicalStrategy().scope():
         np.testing.assert_allclose(train(), expected, atol=1e-5)
-    layer, metric = dense(2, 1), define_metric()
+    layer = dense(2, 1)
+    metric = define_metric()
     installed = {each.name for each in patches.PATCHES if each._originals}
     targets = {(owner, name) for each in patches.PATCHES for owner, name, _ in each._originals}
     assert {(keras.Model, "fit"), (OwnCall, "__call__"), (metric, "update_state")} <= targets

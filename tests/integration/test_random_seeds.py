@@ -25,10 +25,12 @@ def test_each_replica_draws_other_numbers():
     keras.utils.set_random_seed(1)
     strategy = tfdist.HierarchicalStrategy()
     with strategy.scope():
-        dropout, noise = keras.layers.Dropout(0.5), keras.layers.GaussianNoise(1.0, seed=3)
+        dropout = keras.layers.Dropout(0.5)
+        noise = keras.layers.GaussianNoise(1.0, seed=3)
 
     def draw():
-        ones, shape = tf.ones((1, 64)), (1, 64)
+        ones = tf.ones((1, 64))
+        shape = (1, 64)
         return (
             dropout(ones, training=True),
             noise(ones, training=True),
@@ -60,7 +62,8 @@ class Features(keras.layers.Layer):
 
     def build(self, shape):
         with tf.init_scope():
-            self.of_build, self.of_call = tf.random.normal((1, 8)), None
+            self.of_build = tf.random.normal((1, 8))
+            self.of_call = None
 
     def call(self, x):
         if self.of_call is None and not tf.executing_eagerly():
@@ -72,7 +75,8 @@ class Features(keras.layers.Layer):
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_a_layer_draws_once_is_the_same_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()
-    eager, traced = Features(), Features()
+    eager = Features()
+    traced = Features()
     strategy.run(lambda: eager(tf.ones((1, 8))))
     tf.function(lambda: strategy.run(lambda: traced(tf.ones((1, 8)))))()
     assert_equal_on_all_ranks(

@@ -30,8 +30,10 @@ def plain(structure):
 
 def check_reduce(strategy):
     count = strategy.num_replicas_in_sync
-    found, numbers = strategy.run(tf.function(values)), range(count)
-    total, mean = sum(numbers), sum(numbers) / count
+    found = strategy.run(tf.function(values))
+    numbers = range(count)
+    total = sum(numbers)
+    mean = sum(numbers) / count
     sums = {
         "int64": total + count,
         "in a list": [total, [[total] * 3] * 2],

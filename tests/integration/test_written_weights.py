@@ -84,7 +84,8 @@ class Perturbed(keras.Sequential):
 
 @on_ranks(Layout(1, 2))
 def test_weights_that_an_optimizer_updates_are_not_reduced_again():
-    sent, publish_variables = [], runner.publish_variables
+    sent = []
+    publish_variables = runner.publish_variables
 
     def noting(step, *args):
         publish_variables(step, *args)
@@ -126,7 +127,8 @@ def test_a_manual_sparse_update_is_that_of_one_process():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_weights_that_diverge_in_the_last_epoch_are_restored_and_logged():
-    records, handler = [], logging.Handler()
+    records = []
+    handler = logging.Handler()
     handler.emit = records.append
     logging.getLogger("tfdist").addHandler(handler)
     logging.getLogger("tfdist").setLevel(logging.INFO)

@@ -44,7 +44,8 @@ def test_the_ends_are_the_optimizers_themselves():
 
 
 def test_an_optimizer_with_share_zero_may_diverge():
-    variables, blend = some_variables(), Blend(sgd(), sgd(3e38))
+    variables = some_variables()
+    blend = Blend(sgd(), sgd(3e38))
     apply(blend, [100 * gradient for gradient in some_gradients(variables, 0)], variables)
     assert all(np.isfinite(variable.numpy()).all() for variable in variables)
 
@@ -74,13 +75,15 @@ def fitted(optimizer, *callbacks, epochs=2):
 def test_rates_noise_and_restarts_reach_both():
     for share, plain in ((0.0, sgd), (1.0, adam)):
         callbacks = lambda: [LearningRateWarmup(2), GradientNoise(0.1)]  # noqa: E731
-        mine, other = fitted(with_share(share), *callbacks()), fitted(plain(), *callbacks())
+        mine = fitted(with_share(share), *callbacks())
+        other = fitted(plain(), *callbacks())
         for weight, theirs in zip(mine.get_weights(), other.get_weights(), strict=True):
             np.testing.assert_allclose(weight, theirs, atol=1e-7)
     blend = Blend(adam(), sgd())
     blend.second_share.assign(1.0)
     # With its velocities.
-    mine, other = fitted(blend, LearningRateWarmup(2)), fitted(sgd(), LearningRateWarmup(2))
+    mine = fitted(blend, LearningRateWarmup(2))
+    other = fitted(sgd(), LearningRateWarmup(2))
     for weight, theirs in zip(mine.get_weights(), other.get_weights(), strict=True):
         np.testing.assert_allclose(weight, theirs, atol=1e-7)
     blend = with_share(0.5)

@@ -34,19 +34,24 @@ def state_of(optimizer, variable, name="residual"):
 
 def twin(steps, m, rate, nesterov, chosen_of):
     """Algorithm 1 of the paper in NumPy, given the elements that were chosen in each step."""
-    w, u, v = np.zeros(SHAPE), np.zeros(SHAPE), np.zeros(SHAPE)
+    w = np.zeros(SHAPE)
+    u = np.zeros(SHAPE)
+    v = np.zeros(SHAPE)
     for g, chosen in zip(steps, chosen_of, strict=True):
         u = m * u + g
         v = v + (g + m * u if nesterov else u)
         w = w - rate * np.where(chosen, v, 0)
-        u, v = np.where(chosen, 0, u), np.where(chosen, 0, v)
+        u = np.where(chosen, 0, u)
+        v = np.where(chosen, 0, v)
     return w, u, v
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_equals_its_twin(nesterov):
-    w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(learning_rate=0.5, nesterov=nesterov)
-    steps, chosen_of = gradients_of(0, 6), []
+    w = tf.Variable(tf.zeros(SHAPE))
+    optimizer = make(learning_rate=0.5, nesterov=nesterov)
+    steps = gradients_of(0, 6)
+    chosen_of = []
     for gradient in steps:
         before = w.numpy()
         apply(optimizer, [gradient], [w])
@@ -71,7 +76,8 @@ def test_golden_steps():
     5      6     5.25  2     1.9  10     12.75  2      8.1   1
     ```
     """
-    w, optimizer = tf.Variable(tf.zeros([2, 2])), make(momentum=0.5, sparsity=0.75)
+    w = tf.Variable(tf.zeros([2, 2]))
+    optimizer = make(momentum=0.5, sparsity=0.75)
     steps = []
     for _ in range(5):
         apply(optimizer, [tf.constant([[4.0, 3.0], [2.0, 1.0]])], [w])
@@ -94,11 +100,10 @@ def test_golden_steps():
     st.sampled_from([1e-6, 1.0, 1e4]),
 )
 def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum, values, scale):
-    w, optimizer = (
-        tf.Variable(tf.zeros(SHAPE)),
-        make(momentum=momentum, sparsity=sparsity, values=values),
-    )
-    velocity, residual = np.zeros(SHAPE), np.zeros(SHAPE)
+    w = tf.Variable(tf.zeros(SHAPE))
+    optimizer = make(momentum=momentum, sparsity=sparsity, values=values)
+    velocity = np.zeros(SHAPE)
+    residual = np.zeros(SHAPE)
     for gradient in gradients_of(seed, 4):
         before = w.numpy().astype(np.float64)
         apply(optimizer, [scale * gradient], [w])
@@ -108,15 +113,14 @@ def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum
         np.testing.assert_allclose(
             sent + state_of(optimizer, w), residual + velocity, atol=tolerance
         )
-        velocity, residual = (
-            state_of(optimizer, w, "velocity").astype(np.float64),
-            state_of(optimizer, w).astype(np.float64),
-        )
+        velocity = state_of(optimizer, w, "velocity").astype(np.float64)
+        residual = state_of(optimizer, w).astype(np.float64)
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_zero_sparsity_is_momentum_sgd(nesterov):
-    ours, theirs = tf.Variable(tf.ones(SHAPE)), tf.Variable(tf.ones(SHAPE))
+    ours = tf.Variable(tf.ones(SHAPE))
+    theirs = tf.Variable(tf.ones(SHAPE))
     dgc = make(learning_rate=0.1, sparsity=0.0, nesterov=nesterov, weight_decay=0.01)
     sgd = keras.optimizers.SGD(0.1, momentum=0.9, nesterov=nesterov, weight_decay=0.01)
     for gradient in gradients_of(1, 8):
@@ -143,7 +147,8 @@ def test_weights_of_other_types(dtype):
 
 
 def test_non_finite_values_leave_no_residual():
-    w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0)
+    w = tf.Variable(tf.zeros(SHAPE))
+    optimizer = make(momentum=0.0)
     gradient = gradients_of(8, 1)[0].numpy()
     gradient[3, 4], gradient[5, 6] = np.inf, np.nan
     apply(optimizer, [tf.constant(gradient)], [w])
@@ -152,23 +157,23 @@ def test_non_finite_values_leave_no_residual():
 
 
 def test_the_sample_moves_with_the_steps(monkeypatch):
-    offsets, plain = [], residuals.select
+    offsets = []
+    plain = residuals.select
     monkeypatch.setattr(
         residuals,
         "select",
         lambda *arguments: offsets.append(int(arguments[-1])) or plain(*arguments),
     )
-    w, optimizer = tf.Variable(tf.zeros(SHAPE)), make()
+    w = tf.Variable(tf.zeros(SHAPE))
+    optimizer = make()
     for gradient in gradients_of(7, 3):
         apply(optimizer, [gradient], [w])
     assert offsets == [0, 1, 2]
 
 
 def test_the_ramp():
-    w, optimizer = (
-        tf.Variable(tf.zeros((100, 100))),
-        make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2),
-    )
+    w = tf.Variable(tf.zeros((100, 100)))
+    optimizer = make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2)
     traces = []
 
     @tf.function
@@ -187,7 +192,8 @@ def test_the_ramp():
 
 
 def test_slices():
-    w, optimizer = tf.Variable(tf.zeros((10, 2))), make(momentum=0.0, sparsity=0.5)
+    w = tf.Variable(tf.zeros((10, 2)))
+    optimizer = make(momentum=0.0, sparsity=0.5)
     gradient = tf.IndexedSlices(
         tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2])
     )
@@ -199,7 +205,8 @@ def test_slices():
     ("kwargs", "norm"), [({"clipnorm": 0.5}, 0.5), ({"global_clipnorm": 0.25}, 0.25)]
 )
 def test_clipping(kwargs, norm):
-    w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=0.0, **kwargs)
+    w = tf.Variable(tf.zeros(SHAPE))
+    optimizer = make(momentum=0.0, sparsity=0.0, **kwargs)
     apply(optimizer, gradients_of(3, 1), [w])
     assert np.linalg.norm(w.numpy()) == pytest.approx(norm, rel=1e-5)
 
@@ -250,10 +257,8 @@ def test_over_ranks_nothing_is_lost():
     replicas = strategy.num_replicas_in_sync
     for sparsity, values in ((0.9, "float32"), (0.9, "float16"), (0.5, "float32")):
         with strategy.scope():
-            w, optimizer = (
-                tf.Variable(tf.zeros(SHAPE)),
-                make(momentum=0.0, sparsity=sparsity, values=values),
-            )
+            w = tf.Variable(tf.zeros(SHAPE))
+            optimizer = make(momentum=0.0, sparsity=sparsity, values=values)
             optimizer.build([w])
         step = step_under(strategy, optimizer, w)
         expected = np.zeros(SHAPE)
@@ -272,7 +277,8 @@ def test_over_ranks_nothing_is_lost():
         )
     # Each rank's gradient is clipped to the norm over the square root of their number.
     with strategy.scope():
-        w, optimizer = tf.Variable(tf.zeros(SHAPE)), make(momentum=0.0, sparsity=0.0, clipnorm=0.5)
+        w = tf.Variable(tf.zeros(SHAPE))
+        optimizer = make(momentum=0.0, sparsity=0.0, clipnorm=0.5)
         optimizer.build([w])
     step_under(strategy, optimizer, w)(tf.ones((replicas, *SHAPE)))
     assert np.linalg.norm(strategy.experimental_local_results(w)[0].numpy()) == pytest.approx(
@@ -286,7 +292,8 @@ def test_decay_is_that_of_the_dense_run():
     the gradient).
     """
     strategy = HierarchicalStrategy()
-    x, y = np.ones((16, 400), "float32"), np.zeros((16, 1), "float32")
+    x = np.ones((16, 400), "float32")
+    y = np.zeros((16, 1), "float32")
     x[:, 200:] = 0
     weights = {}
     for name, optimizer in {
@@ -316,10 +323,13 @@ class Said(logging.Handler):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_hold_what_a_rank_keeps():
-    strategy, said = HierarchicalStrategy(), Said()
+    strategy = HierarchicalStrategy()
+    said = Said()
     logging.getLogger("tfdist.optimizers.dgc").addHandler(said)
     with strategy.scope():
-        w, optimizer, loaded = tf.Variable(tf.zeros(SHAPE)), make(), make()
+        w = tf.Variable(tf.zeros(SHAPE))
+        optimizer = make()
+        loaded = make()
         optimizer.build([w])
         loaded.build([w])
     step_under(strategy, optimizer, w)(gradients_of(5, 1, (2, *SHAPE))[0])

@@ -29,7 +29,9 @@ from tfdist.optimizers.sketch import count_sketch
 
 RATES = keras.optimizers.schedules.ExponentialDecay(0.5, 1, 0.8)
 # The sample is all 600 elements, so the selection is exact.
-SPARSITY, SENT, DENSE_STEPS = 0.9375, 38, 2
+SPARSITY = 0.9375
+SENT = 38
+DENSE_STEPS = 2
 WITH_LARS = {"trust_coefficient": 0.2, "weight_decay": 0.1}
 
 
@@ -37,14 +39,14 @@ def twin(steps, nesterov, flush_momentum=False, trust_coefficient=None, weight_d
     """The weights after two dense steps and some sparse ones, given the gradients by step, rank and
     element.
     """
-    w, shared, u, v = (
-        np.ones(steps.shape[2]),
-        0.0,
-        np.zeros(steps.shape[1:]),
-        np.zeros(steps.shape[1:]),
-    )
+    w = np.ones(steps.shape[2])
+    shared = 0.0
+    u = np.zeros(steps.shape[1:])
+    v = np.zeros(steps.shape[1:])
     for number, g in enumerate(steps):
-        rate, is_dense, total = float(RATES(number)), number < DENSE_STEPS, g.sum(0)
+        rate = float(RATES(number))
+        is_dense = number < DENSE_STEPS
+        total = g.sum(0)
         if trust_coefficient:
             norm = np.linalg.norm(
                 total if is_dense or len(g) == 1 else count_sketch(tf.constant(total))
@@ -53,7 +55,8 @@ def twin(steps, nesterov, flush_momentum=False, trust_coefficient=None, weight_d
             known = rate * (is_dense * total + weight_decay * w)
             shared = m * shared + known
             w -= known + m * shared if nesterov else shared
-            g, rate = (not is_dense) * rate * g, 1.0
+            g = (not is_dense) * rate * g
+            rate = 1.0
         u = m * u + g
         v += rate * (g + m * u if nesterov else u)
         is_sent = abs(v) >= np.sort(abs(v))[:, 0 if is_dense else -SENT, None]
@@ -76,11 +79,9 @@ def ramped(first, **rule):
     "rule", [{"flush_momentum": True}, WITH_LARS, {"flush_momentum": True, **WITH_LARS}]
 )
 def test_equals_its_twin(rule, nesterov):
-    w, optimizer, steps = (
-        tf.Variable(tf.ones(SHAPE)),
-        ramped(0.0, nesterov=nesterov, **rule),
-        gradients_of(0, 7),
-    )
+    w = tf.Variable(tf.ones(SHAPE))
+    optimizer = ramped(0.0, nesterov=nesterov, **rule)
+    steps = gradients_of(0, 7)
     for gradient in steps:
         apply(optimizer, [gradient], [w])
     np.testing.assert_allclose(
@@ -90,7 +91,8 @@ def test_equals_its_twin(rule, nesterov):
 
 @pytest.mark.parametrize(("nesterov", "values"), [(False, "float32"), (True, "float16")])
 def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, values):
-    w, steps = tf.Variable(tf.zeros(SHAPE)), gradients_of(1, 5)
+    w = tf.Variable(tf.zeros(SHAPE))
+    steps = gradients_of(1, 5)
     optimizer = make(
         learning_rate=0.1,
         momentum=0.8,
@@ -105,7 +107,8 @@ def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, v
 
 
 def test_a_long_run_converges_and_leaves_no_residual():
-    w, (target,) = tf.Variable(tf.zeros(SHAPE)), gradients_of(2, 1)
+    w = tf.Variable(tf.zeros(SHAPE))
+    (target,) = gradients_of(2, 1)
     optimizer = make(learning_rate=0.001, sparsity=0.99, flush_momentum=True)
     optimizer.build([w])
     step = tf.function(lambda: apply(optimizer, [w - target], [w])).get_concrete_function()
@@ -132,12 +135,10 @@ def test_a_long_run_converges_and_leaves_no_residual():
 )
 def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
     settings = {"learning_rate": RATES, "trust_coefficient": 0.1, **settings}
-    ours, theirs, dgc, lars = (
-        some_variables(),
-        some_variables(),
-        make(**stages, **settings),
-        LARS(**settings),
-    )
+    ours = some_variables()
+    theirs = some_variables()
+    dgc = make(**stages, **settings)
+    lars = LARS(**settings)
     dgc = DGC.from_config(dgc.get_config())
     for step in range(4):
         apply(dgc, some_gradients(ours, step), ours)
@@ -147,7 +148,8 @@ def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
 
 
 def test_a_dense_stage_sends_what_a_sparse_one_has_left():
-    w, (gradient,) = tf.Variable(tf.zeros((3, 3))), gradients_of(4, 1, (3, 3))
+    w = tf.Variable(tf.zeros((3, 3)))
+    (gradient,) = gradients_of(4, 1, (3, 3))
     optimizer = make(
         momentum=0.5, rampup=(0.0,), flush_momentum=True, trust_coefficient=0.1, weight_decay=0.0
     )
@@ -163,7 +165,8 @@ def test_embeddings_have_no_trust_ratio_as_in_lars():
     gradient = tf.IndexedSlices(
         tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2])
     )
-    ours, theirs = tf.Variable(tf.ones((10, 2))), tf.Variable(tf.ones((10, 2)))
+    ours = tf.Variable(tf.ones((10, 2)))
+    theirs = tf.Variable(tf.ones((10, 2)))
     apply(make(sparsity=0.5, **WITH_LARS), [gradient], [ours])
     apply(LARS(1.0, **WITH_LARS), [gradient], [theirs])
     np.testing.assert_array_equal(ours.numpy(), theirs.numpy())
@@ -195,7 +198,8 @@ def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
 @pytest.mark.parametrize("shape", [(3, 5), (256, 128), (500, 300)])
 def test_the_sketch_keeps_the_norm_of_structured_gradients(shape):
     noise = np.random.default_rng(0).normal(size=shape)
-    column, row = noise * (np.arange(shape[1]) == 1), noise * (np.arange(shape[0]) == 1)[:, None]
+    column = noise * (np.arange(shape[1]) == 1)
+    row = noise * (np.arange(shape[0]) == 1)[:, None]
     for x in (noise, np.ones(shape), np.outer(noise[:, 0], noise[0]), column, row):
         assert np.linalg.norm(count_sketch(tf.constant(x))) == pytest.approx(
             np.linalg.norm(x), rel=0.25
@@ -220,7 +224,8 @@ def check_twin(strategy, *rules):
     by_rank = np.reshape(steps, (7, strategy.size, -1, np.prod(SHAPE))).sum(2)
     for rule in rules:
         with strategy.scope():  # with two ranks or more, a sparsity of 0.5 is all-reduced densely
-            w, optimizer = tf.Variable(tf.ones(SHAPE)), ramped(0.5, flush_momentum=True, **rule)
+            w = tf.Variable(tf.ones(SHAPE))
+            optimizer = ramped(0.5, flush_momentum=True, **rule)
             optimizer.build([w])
         step = step_under(strategy, optimizer, w)
         for gradients in steps:

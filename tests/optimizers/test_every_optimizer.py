@@ -107,7 +107,9 @@ def test_saving_and_loading_resume_exactly(name, tmp_path):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_traces_once(name):
-    variables, optimizer, traces = some_variables(), OPTIMIZERS[name](), []
+    variables = some_variables()
+    optimizer = OPTIMIZERS[name]()
+    traces = []
     optimizer.build(variables)
 
     @tf.function
@@ -138,7 +140,8 @@ def test_a_rate_that_follows_a_schedule(name):
 
 
 def test_an_optimizer_that_has_trained_elsewhere_is_refused():
-    optimizer, strategy = sgd(), HierarchicalStrategy()
+    optimizer = sgd()
+    strategy = HierarchicalStrategy()
     apply(optimizer, some_gradients(some_variables(), 0), some_variables())
     with strategy.scope():
         model = mlp()

@@ -14,7 +14,8 @@ from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 
 @pytest.mark.parametrize("kind", ["clipnorm", "global_clipnorm"])
 def test_in_one_replica_it_is_keras_own_clipping(kind):
-    ours, theirs = some_variables(), some_variables()
+    ours = some_variables()
+    theirs = some_variables()
     clip = GlobalClip(keras.optimizers.Adam(0.1), **{kind: 0.5})
     adam = keras.optimizers.Adam(0.1, **{kind: 0.5})
     for step in range(3):
@@ -32,7 +33,8 @@ def test_clipping_follows_the_all_reduce():
     """
     strategy = HierarchicalStrategy()
     with strategy.scope():
-        w, optimizer = tf.Variable(0.0), GlobalClip(keras.optimizers.SGD(1.0), global_clipnorm=1.0)
+        w = tf.Variable(0.0)
+        optimizer = GlobalClip(keras.optimizers.SGD(1.0), global_clipnorm=1.0)
         optimizer.build([w])
 
     def replica():

@@ -65,7 +65,8 @@ def test_nothing_is_sent_but_in_the_last_batch():
 
 
 def test_the_number_can_be_changed_without_a_new_trace():
-    w, optimizer = tf.Variable(0.0), GradientAccumulation(keras.optimizers.SGD(1.0), 2)
+    w = tf.Variable(0.0)
+    optimizer = GradientAccumulation(keras.optimizers.SGD(1.0), 2)
     optimizer.build([w])
     traces = []
 
@@ -91,7 +92,8 @@ def test_the_number_can_be_changed_without_a_new_trace():
 
 
 def test_an_exclusion_reaches_the_other_optimizer():
-    weight, bias = tf.Variable([1.0], name="weight"), tf.Variable([1.0], name="bias")
+    weight = tf.Variable([1.0], name="weight")
+    bias = tf.Variable([1.0], name="bias")
     optimizer = GradientAccumulation(keras.optimizers.SGD(1.0, weight_decay=0.5), 1)
     optimizer.exclude_from_weight_decay(var_names=["bias"])
     optimizer.apply_gradients([(tf.zeros([1]), weight), (tf.zeros([1]), bias)])
@@ -101,7 +103,8 @@ def test_an_exclusion_reaches_the_other_optimizer():
 def test_non_finite_gradients_do_not_persist():
     """It stayed in the buffer for ever (horovod#2957)."""
     for gradients in ((1.0, np.nan), (np.nan, 1.0)):
-        w, optimizer = tf.Variable(0.0), GradientAccumulation(keras.optimizers.SGD(1.0), 2)
+        w = tf.Variable(0.0)
+        optimizer = GradientAccumulation(keras.optimizers.SGD(1.0), 2)
         for gradient in gradients:
             optimizer.apply_gradients([(tf.constant(gradient), w)])
         assert np.isnan(w.numpy())

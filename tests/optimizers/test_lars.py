@@ -15,9 +15,11 @@ from tfdist.optimizers import LARS
 
 def reference(weights, steps, rate, m, beta, eta, epsilon, nesterov):
     """The rule in NumPy, float64, for one variable."""
-    w, v = weights.astype(np.float64), np.zeros_like(weights, np.float64)
+    w = weights.astype(np.float64)
+    v = np.zeros_like(weights, np.float64)
     for g in steps:
-        w_norm, g_norm = np.linalg.norm(w), np.linalg.norm(g)
+        w_norm = np.linalg.norm(w)
+        g_norm = np.linalg.norm(g)
         trust = eta * w_norm / (g_norm + beta * w_norm + epsilon) if w_norm and g_norm else 1.0
         step = rate * trust * (g + beta * w)
         v = m * v - step
@@ -51,7 +53,8 @@ def test_matches_the_reference(nesterov):
 
 
 def plain_momentum(weights, steps, rate, nesterov):
-    w, v = weights.astype(np.float64), 0.0
+    w = weights.astype(np.float64)
+    v = 0.0
     for g in steps:
         v = 0.9 * v - rate * g
         w = w + (0.9 * v - rate * g if nesterov else v)
@@ -64,7 +67,8 @@ def test_golden_steps():
     """
     w = tf.Variable([3.0, 4.0], name="kernel")
     optimizer = LARS(1.0, momentum=0.5, weight_decay=0.0, trust_coefficient=0.1, epsilon=0.0)
-    expected, v = np.array([3.0, 4.0]), np.zeros(2)
+    expected = np.array([3.0, 4.0])
+    v = np.zeros(2)
     for _ in range(5):
         v = 0.5 * v - 0.1 * np.linalg.norm(expected) / 10 * np.array([6.0, 8.0])
         expected = expected + v
@@ -74,7 +78,8 @@ def test_golden_steps():
 
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_without_trust_it_is_momentum_to_the_bit(nesterov):
-    ours, theirs = some_variables(), some_variables()
+    ours = some_variables()
+    theirs = some_variables()
     lars = LARS(0.1, weight_decay=0.0, trust_coefficient=None, nesterov=nesterov)
     sgd = keras.optimizers.SGD(0.1, momentum=0.9, nesterov=nesterov)
     for step in range(5):

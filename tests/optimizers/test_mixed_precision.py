@@ -94,7 +94,8 @@ def a_skipped_step_leaves_residuals_and_accumulators_unchanged(strategy):
         )
         inner = model.optimizer.inner_optimizer
         variable = model.trainable_variables[0]
-        before, weights = inner.slot(name, variable).numpy(), model.get_weights()
+        before = inner.slot(name, variable).numpy()
+        weights = model.get_weights()
         assert np.abs(before).sum() > 0
         x = np.ones((16, 4), "float32")
         x[15] = np.inf
@@ -190,10 +191,8 @@ def test_in_every_layout():
 
 
 def test_the_scale_rises_and_falls():
-    w, optimizer = (
-        tf.Variable(0.0),
-        LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0),
-    )
+    w = tf.Variable(0.0)
+    optimizer = LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0)
     scales = []
     for gradient in (1.0, 1.0, 1.0, np.inf, np.inf, np.inf, np.inf, 1.0, 1.0):
         optimizer.apply_gradients([(tf.constant(gradient), w)])
@@ -206,10 +205,8 @@ def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     monkeypatch.setattr(
         StepRunner, "rescale_residuals", lambda self, factor: factors.append(float(factor))
     )
-    weight, optimizer = (
-        tf.Variable(1.0),
-        LossScaleOptimizer(sgd(), initial_scale=8, dynamic_growth_steps=2),
-    )
+    weight = tf.Variable(1.0)
+    optimizer = LossScaleOptimizer(sgd(), initial_scale=8, dynamic_growth_steps=2)
     optimizer.build([weight])
     for gradient in (np.inf, 1.0, 1.0):
         optimizer.apply_gradients([(tf.constant(gradient), weight)])
@@ -223,7 +220,8 @@ def test_compression_residuals_follow_the_loss_scale(monkeypatch):
 
 
 def test_only_skipped_steps_in_a_row_end_training():
-    w, optimizer = tf.Variable(0.0), LossScaleOptimizer(sgd(), max_skipped_steps=3)
+    w = tf.Variable(0.0)
+    optimizer = LossScaleOptimizer(sgd(), max_skipped_steps=3)
     for gradient in (np.inf, np.inf, 1.0, np.inf, np.inf):
         optimizer.apply_gradients([(tf.constant(gradient), w)])
     with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps=3"):
@@ -294,7 +292,8 @@ def test_wrong_arguments(make, kind, facts):
 def test_keras_own_class_is_refused_in_a_custom_training_loop():
     strategy = HierarchicalStrategy()
     with strategy.scope():
-        w, optimizer = tf.Variable(1.0), keras.optimizers.LossScaleOptimizer(sgd())
+        w = tf.Variable(1.0)
+        optimizer = keras.optimizers.LossScaleOptimizer(sgd())
         optimizer.build([w])
     with pytest.raises(UnsupportedError, match=r"tfdist.mixed_precision.LossScaleOptimizer\(SGD"):
         strategy.run(lambda: optimizer.apply_gradients([(tf.constant(1.0), w)]))

@@ -11,7 +11,8 @@ def is_read_without_a_copy(variable):
 
 @pytest.mark.parametrize("shape", [(60,), (5, 12), (3, 1, 4, 5)])
 def test_values_are_subtracted_at_flat_indices(shape):
-    indices, weights = np.array([0, 7, 59, 7, 23], np.int32), tf.Variable(tf.zeros(shape))
+    indices = np.array([0, 7, 59, 7, 23], np.int32)
+    weights = tf.Variable(tf.zeros(shape))
     tf.function(subtract_at, autograph=False)(weights, indices, tf.range(1.0, 6.0))
     np.testing.assert_array_equal(weights.numpy().ravel(), -np.bincount(indices, np.arange(1, 6)))
     assert is_read_without_a_copy(weights)

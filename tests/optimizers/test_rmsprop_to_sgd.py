@@ -11,7 +11,9 @@ from tfdist.optimizers import RMSpropToSGD
 
 def reference(weights, steps, shares, rate, m, rms, rho, epsilon):
     """The rule in NumPy, float64."""
-    w, mean_square, velocity = weights.astype(np.float64), 0.0, 0.0
+    w = weights.astype(np.float64)
+    mean_square = 0.0
+    velocity = 0.0
     for g, a in zip(steps, shares, strict=True):
         mean_square = rho * mean_square + (1 - rho) * g**2
         velocity = m * velocity - (a + (1 - a) * rms / rate / (np.sqrt(mean_square) + epsilon)) * g
@@ -23,10 +25,8 @@ def test_matches_the_reference():
     variables = some_variables()
     before = [v.numpy() for v in variables]
     optimizer = RMSpropToSGD(0.05, momentum=0.8, rmsprop_rate=1e-3, rho=0.9, epsilon=1e-6)
-    steps, shares = (
-        [some_gradients(variables, step) for step in range(5)],
-        [0.0, 0.1, 0.5, 0.9, 1.0],
-    )
+    steps = [some_gradients(variables, step) for step in range(5)]
+    shares = [0.0, 0.1, 0.5, 0.9, 1.0]
     for gradients, share in zip(steps, shares, strict=True):
         optimizer.sgd_share.assign(share)
         apply(optimizer, gradients, variables)
@@ -48,10 +48,8 @@ def test_golden_steps():
     """Worked out by hand, without momentum: sqrt(m) = 1, 1, 1 for g = 1 after a first step with rho
     = 0.
     """
-    w, optimizer = (
-        tf.Variable(0.0),
-        RMSpropToSGD(0.5, momentum=0.0, rmsprop_rate=0.25, rho=0.0, epsilon=1e-12),
-    )
+    w = tf.Variable(0.0)
+    optimizer = RMSpropToSGD(0.5, momentum=0.0, rmsprop_rate=0.25, rho=0.0, epsilon=1e-12)
     found = []
     for share in (0.0, 0.25, 0.5, 0.75, 1.0):
         optimizer.sgd_share.assign(share)
@@ -62,8 +60,10 @@ def test_golden_steps():
 
 
 def test_with_the_whole_share_it_is_momentum_sgd():
-    ours, theirs = some_variables(), some_variables()
-    optimizer, sgd = RMSpropToSGD(0.1), keras.optimizers.SGD(0.1, momentum=0.9)
+    ours = some_variables()
+    theirs = some_variables()
+    optimizer = RMSpropToSGD(0.1)
+    sgd = keras.optimizers.SGD(0.1, momentum=0.9)
     optimizer.sgd_share.assign(1.0)
     for step in range(5):
         apply(optimizer, some_gradients(ours, step), ours)
@@ -76,7 +76,8 @@ def test_a_rate_that_rises_moves_sgd_alone():
     """In one velocity, divided by the rate, what RMSprop has left there would be multiplied by a
     hundred thousand.
     """
-    w, optimizer = tf.Variable(0.0), RMSpropToSGD(1e-6, rho=0.0)
+    w = tf.Variable(0.0)
+    optimizer = RMSpropToSGD(1e-6, rho=0.0)
     for rate in (1e-6, 1e-6, 0.1):
         optimizer.learning_rate = rate
         before = float(w.numpy())
@@ -85,7 +86,8 @@ def test_a_rate_that_rises_moves_sgd_alone():
 
 
 def test_slices_and_a_rate_of_zero():
-    w, optimizer = tf.Variable(tf.ones([4, 2])), RMSpropToSGD(0.5)
+    w = tf.Variable(tf.ones([4, 2]))
+    optimizer = RMSpropToSGD(0.5)
     apply(
         optimizer,
         [tf.IndexedSlices(tf.constant([[1.0, 2.0]]), tf.constant([2]), tf.constant([4, 2]))],

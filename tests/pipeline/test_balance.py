@@ -70,7 +70,8 @@ def test_parts_and_what_goes_between_them():
 
 
 def test_layers_that_cannot_be_cut():
-    inputs, twice = keras.Input((6,)), L.Dense(6, name="twice")
+    inputs = keras.Input((6,))
+    twice = L.Dense(6, name="twice")
     model = keras.Model(inputs, L.Dense(1)(L.ReLU()(twice(L.ReLU()(twice(inputs))))))
     with refused(UnsupportedError, layer="twice", stages=(0, 1)):
         cut(model, [0, 2])

@@ -30,7 +30,9 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
 
-DATA, TWO, FOUR = some_data(28), Layout(2, 1, "mpi"), Layout(4, 1, "mpi")
+DATA = some_data(28)
+TWO = Layout(2, 1, "mpi")
+FOUR = Layout(4, 1, "mpi")
 # Each of two pipelines splits its own half of a batch into micro-batches.
 INTERLEAVED = [each[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for each in DATA]
 
@@ -72,7 +74,8 @@ def resumed(model, second=None, folder="checkpoints"):
 
 
 def tied(layers):
-    inputs, twice = keras.Input((6,)), dense(6, 1, activation="tanh")
+    inputs = keras.Input((6,))
+    twice = dense(6, 1, activation="tanh")
     return keras.Model(inputs, dense(1, 3)(twice(dense(6, 2)(twice(inputs)))))
 
 
@@ -104,7 +107,8 @@ def test_replicas_of_a_stage_shard_its_optimizer():
             GlobalClip(sgd(use_ema=True, ema_momentum=0.5), global_clipnorm=0.3), 2
         )
 
-    data, state = some_data(35), StateSize()
+    data = some_data(35)
+    state = StateSize()
     expected = once(
         "tied and clipped", lambda: trained(compiled(tied(4), inner()), data=data, batch_size=5)
     )
@@ -132,10 +136,8 @@ def drained(stages, schedule, spans, data=INTERLEAVED):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_pipelines_shard_their_optimizer():
-    expected, state = (
-        once("two layers", lambda: trained(compiled(tanh_chain(2), sgd()))),
-        StateSize(),
-    )
+    expected = once("two layers", lambda: trained(compiled(tanh_chain(2), sgd())))
+    state = StateSize()
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
     assert_close(trained(staged(strategy, sgd), state), expected)
     assert strategy.extended.group.all_gather_stacked(np.array(state.size)).sum() == 49
@@ -169,7 +171,8 @@ def test_rollback_with_batches_in_flight():
     # The last stage sees the first half of a batch in its own step, and the second half in the
     # next.
     for sample, spans in ((7, [(3, 6), (6, 7)]), (16, [(0, 3), (5, 7)]), (27, [(0, 3)])):
-        labels, rollback = DATA[1].copy(), RollbackOnDivergence(every_steps=3)
+        labels = DATA[1].copy()
+        rollback = RollbackOnDivergence(every_steps=3)
         labels[sample] = np.nan
         found = trained(model, rollback, data=(DATA[0], labels), epochs=1)
         assert_close(found, drained(4, "spectrain", spans, DATA))
@@ -254,10 +257,8 @@ def test_preemption_and_replay_with_a_batch_read_ahead():
     warnings.filterwarnings("ignore", "Your input ran out of data|These callbacks have attributes")
     model = staged(tfdist.HierarchicalStrategy(pipelined=True), sgd, "spectrain")
     unknown_length = tf.data.Dataset.from_tensor_slices(DATA).batch(4).filter(lambda x, y: True)
-    start, arguments = (
-        model.model.get_weights(),
-        {"data": [unknown_length], "batch_size": None, "epochs": 1},
-    )
+    start = model.model.get_weights()
+    arguments = {"data": [unknown_length], "batch_size": None, "epochs": 1}
     with pytest.raises(SystemExit):
         trained(
             model,

@@ -24,12 +24,10 @@ class Block(L.Layer):
 
     def __init__(self, gain=1.0, **kwargs):
         super().__init__(**kwargs)
-        self.gain, self.first, self.second, self.dropout = (
-            gain,
-            dense(6, 1),
-            dense(6, 2),
-            L.Dropout(0.5),
-        )
+        self.gain = gain
+        self.first = dense(6, 1)
+        self.second = dense(6, 2)
+        self.dropout = L.Dropout(0.5)
 
     def build(self, shape):
         self.first.build(shape)
@@ -49,7 +47,8 @@ def in_a_model(*layers):
 def fine_tuned():
     """Each block was changed after it was built."""
     keras.utils.set_random_seed(0)
-    frozen, adapted = Block(gain=0.5), Block()
+    frozen = Block(gain=0.5)
+    adapted = Block()
     model = in_a_model(frozen, adapted)
     frozen.first.trainable = False
     frozen.second.activation = tf.sin
@@ -70,7 +69,8 @@ def fine_tuned():
 
 
 def test_frozen_weights_lora_and_changed_attributes():
-    data, plain = some_data(rows=16), compiled(fine_tuned())
+    data = some_data(rows=16)
+    plain = compiled(fine_tuned())
     model = compiled(PipelineModel(fine_tuned(), TWO_STAGES, "gpipe", 2, [1, 2]))
     assert len(model.trainable_weights) == len(plain.trainable_weights)
     np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
@@ -84,7 +84,8 @@ def test_frozen_weights_lora_and_changed_attributes():
     not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable"
 )
 def test_quantized_layers_and_seed_generators():
-    plain, x = in_a_model(Block()), some_data(rows=4)[0]
+    plain = in_a_model(Block())
+    x = some_data(rows=4)[0]
     plain.layers[0].first.quantize("int8")
     plain.layers[0].first.enable_lora(2)
     plain.layers[1].quantize("int8")
@@ -94,11 +95,9 @@ def test_quantized_layers_and_seed_generators():
 
 
 def test_adapted_layers():
-    lookup, normalization, x = (
-        L.IntegerLookup(output_mode="tf_idf"),
-        L.Normalization(),
-        np.array([[3, 5], [5, 8], [9, 5]]),
-    )
+    lookup = L.IntegerLookup(output_mode="tf_idf")
+    normalization = L.Normalization()
+    x = np.array([[3, 5], [5, 8], [9, 5]])
     lookup.adapt(x)
     normalization.adapt(lookup(x))
     plain = keras.Sequential([keras.Input((2,), dtype="int64"), lookup, normalization, dense(1, 1)])
@@ -120,11 +119,9 @@ def test_nested_models_that_were_trained():
         def call(self, x):
             return self.inner(x)
 
-    data, base, head = (
-        some_data(rows=4),
-        keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)]),
-        Head(),
-    )
+    data = some_data(rows=4)
+    base = keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)])
+    head = Head()
     for each in (base, head):
         fit(compiled(each), data, epochs=1)
     base.layers[0].trainable = False

@@ -112,7 +112,8 @@ def test_the_cut_is_that_of_the_first_rank():
     """Each rank measures other times."""
     strategy = tfdist.HierarchicalStrategy(pipelined=True)
     measured = [[0, 1], [0, 3]][strategy.rank]
-    original, pipeline_model.stage_starts = pipeline_model.stage_starts, lambda *_: measured
+    original = pipeline_model.stage_starts
+    pipeline_model.stage_starts = lambda *_: measured
     try:
         with strategy.scope():
             model = compiled(PipelineModel(chain(), None, "stash"))

@@ -31,7 +31,8 @@ from tfdist.optimizers import GradientAccumulation, KFAC
 from tfdist.pipeline import PipelineModel
 from tfdist.sync import LocalSGD
 
-DAMPING, KL_CLIP = 0.3, 0.003
+DAMPING = 0.3
+KL_CLIP = 0.003
 
 
 def kfac():
@@ -54,11 +55,9 @@ class Positions(keras.layers.Layer):
 
 
 def of_all_blocks():
-    layers, words, twice = (
-        keras.layers,
-        keras.Input((4,), dtype="int32"),
-        dense(4, 3, activation="tanh"),
-    )
+    layers = keras.layers
+    words = keras.Input((4,), dtype="int32")
+    twice = dense(4, 3, activation="tanh")
     x = layers.Reshape((2, 2, 3))(
         Positions()(layers.Embedding(9, 3, embeddings_initializer=init(1))(words))
     )
@@ -96,7 +95,8 @@ class Preconditioned(Accumulating):
     def update(self, k, i, gradients):
         self.pending[k].append(np.vstack(gradients))
         if len(self.pending[k]) == 2:
-            gradient, self.pending[k] = np.mean(self.pending[k], 0), []
+            gradient = np.mean(self.pending[k], 0)
+            self.pending[k] = []
             a, g = map(
                 np.concatenate,
                 zip(*(call for n, call in enumerate(self.calls[k]) if n % 4 < 2), strict=True),

@@ -78,7 +78,9 @@ def inputs():
 
 
 def language_model(*, has_head=False):
-    inner, outer, embedding = inputs(), inputs(), Reversible(name="embedding")
+    inner = inputs()
+    outer = inputs()
+    embedding = Reversible(name="embedding")
     x = dense(4, 2, activation="tanh")(embedding(inner["tokens"]))
     x = keras.Model(inner, dense(4, 3)(Gate(name="gated")(x, gate=inner["gate"])))(outer)
     return keras.Model(outer, Head(embedding)(x) if has_head else embedding(x, reverse=True))
@@ -89,13 +91,12 @@ class Subclassed(keras.Model):
 
     def __init__(self, last=lambda self, x, training: x):
         super().__init__()
-        self.embedding, self.first, self.gate, self.second = (
-            Reversible(),
-            dense(4, 2, activation="tanh"),
-            Gate(name="gated"),
-            dense(4, 3),
-        )
-        self.last, self.dropout = last, L.Dropout(0.5)
+        self.embedding = Reversible()
+        self.first = dense(4, 2, activation="tanh")
+        self.gate = Gate(name="gated")
+        self.second = dense(4, 3)
+        self.last = last
+        self.dropout = L.Dropout(0.5)
 
     def call(self, x, training=None):
         x = self.second(
@@ -111,15 +112,11 @@ class Subclassed(keras.Model):
 
 
 def trained(model):
-    tokens, (gate, weights) = (
-        padded()[0],
-        np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32"),
-    )
+    tokens = padded()[0]
+    gate, weights = np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32")
     data = {"tokens": tokens, "gate": gate}, np.roll(tokens, 1, axis=1)
-    loss, accuracy = (
-        keras.losses.SparseCategoricalCrossentropy(from_logits=True),
-        keras.metrics.SparseCategoricalAccuracy(),
-    )
+    loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+    accuracy = keras.metrics.SparseCategoricalAccuracy()
     model.compile(keras.optimizers.SGD(0.1, momentum=0.9), loss, weighted_metrics=[accuracy])
     history = fit(model, data, sample_weight=weights, batch_size=8)
     plain = model.unpipelined() if isinstance(model, PipelineModel) else model
@@ -132,7 +129,8 @@ def expected():
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(4, 1, "mpi"))
 def test_tied_embeddings_and_a_masked_loss_over_ranks():
-    plain, strategy = expected(), HierarchicalStrategy(pipelined=2)
+    plain = expected()
+    strategy = HierarchicalStrategy(pipelined=2)
     with strategy.scope():
         model = PipelineModel(language_model(), schedule="gpipe", microbatches=2)
         assert_close(trained(model), plain)
@@ -182,22 +180,19 @@ def block(seed):
 
 
 def twice():
-    x, shared = keras.Input((6,)), block(1)
+    x = keras.Input((6,))
+    shared = block(1)
     return keras.Model(x, dense(1, 5)(block(3)(shared(shared(x)))))
 
 
 def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
-    data, plain, model = (
-        some_data(rows=8),
-        compiled(twice()),
-        compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6])),
-    )
+    data = some_data(rows=8)
+    plain = compiled(twice())
+    model = compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6]))
     np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
     model.save(path := str(tmp_path / "model.keras"))
-    loaded, top_level = (
-        keras.models.load_model(path),
-        PipelineModel(twice(), TWO_STAGES, balance=[2, 2]),
-    )
+    loaded = keras.models.load_model(path)
+    top_level = PipelineModel(twice(), TWO_STAGES, balance=[2, 2])
     assert loaded.get_config()["balance"] == [1, 6]
     assert [len(part.model.weights) for part in top_level._hidden.cut.parts] == [4, 6]
     top_level.compile_from_config(model.get_compile_config())

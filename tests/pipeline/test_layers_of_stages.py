@@ -24,10 +24,8 @@ L = keras.layers
 
 def of_all_kinds():
     """Words and numbers go in; each stage has a layer that is not a plain matrix."""
-    words, numbers = (
-        keras.Input((5,), dtype="int32", name="words"),
-        keras.Input((5, 3), name="numbers"),
-    )
+    words = keras.Input((5,), dtype="int32", name="words")
+    numbers = keras.Input((5, 3), name="numbers")
     start = keras.initializers.RandomNormal(0, 0.3, seed=1)
     x = L.Embedding(7, 3, embeddings_initializer=start)(words)
     x = L.Concatenate()([x, numbers])
@@ -110,7 +108,8 @@ def test_every_weight_is_given_to_a_pass():
     """Passes with weights that are 0 do not see what the variables hold."""
     model = PipelineModel(of_all_kinds(), 3, "stash", balance="parameters")
     model.compile("sgd", "mse")
-    (x, _), stages = words_and_numbers(4), Stages(model)
+    x, _ = words_and_numbers(4)
+    stages = Stages(model)
 
     @tf.function
     def outputs():
@@ -180,7 +179,8 @@ def test_recomputing_saves_fewer_activations_and_changes_nothing():
             ]
         )
 
-    weights, sizes = [], []
+    weights = []
+    sizes = []
     for recompute in (False, True):
         model = compiled(PipelineModel(wide(), 2, "stash", 2, [3, 3], recompute=recompute))
         fit(model, some_data(32), batch_size=8)
@@ -262,7 +262,8 @@ def test_an_overflow_of_half_precision_skips_the_step():
 
 @on_ranks(Layout(1, 2))
 def test_wrappers_clipping_and_sample_weights():
-    data, weights = some_data(32), np.linspace(0, 2, 32, dtype="float32")
+    data = some_data(32)
+    weights = np.linspace(0, 2, 32, dtype="float32")
 
     def small():
         return keras.Sequential([keras.Input((6,)), dense(6, 0, activation="tanh"), dense(1, 9)])

@@ -28,7 +28,8 @@ def test_literal_times(stages, minibatches, network, host_of, expected):
 
 
 def test_ranks_on_gpus_of_their_own_do_not_slow_each_other_down():
-    slots, costs = gpipe(2, 4), [StageCost(1.0, 2.0, 0.0)] * 2
+    slots = gpipe(2, 4)
+    costs = [StageCost(1.0, 2.0, 0.0)] * 2
     assert passes_s(slots, costs, [(0, 1)], [0, 0], FAST, share_cores=False) == pytest.approx(15.0)
 
 

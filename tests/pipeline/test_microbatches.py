@@ -26,7 +26,8 @@ class Accumulating(Reference):
 
     def __init__(self, stages, schedule, count):
         super().__init__(tanh_chain(stages).get_weights(), stages, schedule)
-        self.count, self.pending = count, [[] for _ in range(stages)]
+        self.count = count
+        self.pending = [[] for _ in range(stages)]
         self.averages = [None] * stages if KERAS_3 else list(self.w)
 
     def steps(self, k, i, staleness):
@@ -66,7 +67,8 @@ def pipeline(stages, schedule, count, optimizer, **options):
 
 @on_ranks(Layout(1))
 def test_microbatches_and_weight_averages():
-    data, model = some_data(24), pipeline(4, "spectrain", 2, sgd(use_ema=True, ema_momentum=0.5))
+    data = some_data(24)
+    model = pipeline(4, "spectrain", 2, sgd(use_ema=True, ema_momentum=0.5))
     fit(model, data)
     assert_close(
         model.model.get_weights(), Accumulating(4, "spectrain", 2).trained(data, 2, averaged=True)
@@ -85,20 +87,19 @@ def test_microbatches_and_weight_averages():
 
 @on_ranks(Layout(1))
 def test_a_changing_loss_scale_xla_and_uneven_microbatches():
-    data, model = (
-        some_data(24),
-        pipeline(
-            3,
-            "stash",
-            3,
-            LossScaleOptimizer(sgd(), 2.0, 2),
-            steps_per_execution=2,
-            jit_compile=True,
-        ),
+    data = some_data(24)
+    model = pipeline(
+        3,
+        "stash",
+        3,
+        LossScaleOptimizer(sgd(), 2.0, 2),
+        steps_per_execution=2,
+        jit_compile=True,
     )
     fit(model, data, batch_size=6)
     assert_close(model.model.get_weights(), Accumulating(3, "stash", 3).trained(data, 2))
-    model, plain = pipeline(2, "stale", 3, sgd()), compiled(tanh_chain(2), sgd())
+    model = pipeline(2, "stale", 3, sgd())
+    plain = compiled(tanh_chain(2), sgd())
     # One batch has no delay.
     assert_close(*(fit(each, some_data(7), batch_size=7).values() for each in (model, plain)))
     assert_close(model.model.get_weights(), plain.get_weights())

@@ -103,7 +103,8 @@ def test_other_schedules_are_those_of_one_process():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_and_callbacks():
-    data, (strategy, model) = some_data(rows=48), over(2, schedule="spectrain")
+    data = some_data(rows=48)
+    strategy, model = over(2, schedule="spectrain")
 
     class Read(keras.callbacks.Callback):
         """Reads what another rank has."""
@@ -186,10 +187,8 @@ def looked_up():
 
 def test_integers_cross_stages():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
-    mine, plain = (
-        compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3])),
-        compiled(looked_up()),
-    )
+    mine = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3]))
+    plain = compiled(looked_up())
     fit(mine, data)
     fit(plain, data)
     assert_close(mine.model.get_weights(), plain.get_weights())
@@ -238,7 +237,8 @@ def test_horovod_is_refused_for_lack_of_point_to_point_messages():
 
 def by_policy(dataset, policy):
     """The rows of `some_data` that a dataset of batches of indices names."""
-    options, data = tf.data.Options(), some_data(48)
+    options = tf.data.Options()
+    data = some_data(48)
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy[policy]
     return dataset.map(lambda rows: tuple(tf.gather(each, rows) for each in data)).with_options(
         options
@@ -282,7 +282,8 @@ def test_each_pipeline_reads_its_own_data():
         )
         assert_trains_on([[0, 1, 2, 3, 20, 21, 22, 23], [4, 5, 6, 7, 24], [8, 9, 10]], model, files)
         if sync is None:
-            batches, rows = [list(range(8)), list(range(8, 12))], tf.data.Dataset.range(12)
+            batches = [list(range(8)), list(range(8, 12))]
+            rows = tf.data.Dataset.range(12)
             assert_trains_on(
                 batches, model, by_policy(rows.shard(4, strategy.rank).batch(2), "OFF")
             )

@@ -87,11 +87,10 @@ def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
     "stash".
     """
     model = build()
-    variables, layers = model.trainable_variables, len(model.layers)
-    weights, velocities = (
-        [np.array(v) for v in variables],
-        [np.zeros(v.shape, "float32") for v in variables],
-    )
+    variables = model.trainable_variables
+    layers = len(model.layers)
+    weights = [np.array(v) for v in variables]
+    velocities = [np.zeros(v.shape, "float32") for v in variables]
     stage_of = [index // 2 * stages // layers for index in range(len(variables))]
     for _ in range(2):
         history = [[weight.copy()] for weight in weights]
@@ -273,5 +272,6 @@ def test_bad_input():
 
 
 def shared():
-    inputs, twice = keras.Input((6,)), L.Dense(6, name="twice")
+    inputs = keras.Input((6,))
+    twice = L.Dense(6, name="twice")
     return keras.Model(inputs, L.Dense(1)(L.ReLU()(twice(L.ReLU()(twice(inputs))))))

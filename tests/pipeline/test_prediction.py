@@ -73,7 +73,10 @@ class Reference:
     """
 
     def __init__(self, weights, stages, schedule, rate=0.1, momentum=0.9):
-        self.stages, self.schedule, self.rate, self.momentum = stages, schedule, rate, momentum
+        self.stages = stages
+        self.schedule = schedule
+        self.rate = rate
+        self.momentum = momentum
         count = len(weights) // stages
         self.w = [[w.copy() for w in weights[k * count : (k + 1) * count]] for k in range(stages)]
         self.v = [[np.zeros_like(w) for w in stage] for stage in self.w]
@@ -81,7 +84,9 @@ class Reference:
 
     def train(self, x, y, batch):
         """One epoch."""
-        self.moving, self.activations, self.back = {}, {}, {}
+        self.moving = {}
+        self.activations = {}
+        self.back = {}
         for slot in one_forward_one_backward(self.stages, len(x) // batch):
             samples = slice(slot.minibatch * batch, (slot.minibatch + 1) * batch)
             if slot.direction == FORWARD:
@@ -102,10 +107,8 @@ class Reference:
         return k == self.stages - 1 and 2 * (n + 1) == len(self.w[k])
 
     def forward(self, k, i, x, y):
-        weights, ends = (
-            self.weights(k, self.steps(k, i, self.s.forward)),
-            [self.moving.pop(i) if k else x],
-        )
+        weights = self.weights(k, self.steps(k, i, self.s.forward))
+        ends = [self.moving.pop(i) if k else x]
         for n, (kernel, bias) in enumerate(zip(weights[::2], weights[1::2], strict=True)):
             end = ends[-1] @ kernel + bias
             ends.append(end if self.is_last(k, n) else np.tanh(end))
@@ -121,7 +124,8 @@ class Reference:
             if self.schedule == "stash"
             else self.weights(k, self.steps(k, i, self.s.backward))
         )
-        back, gradients = self.back.pop(i), []
+        back = self.back.pop(i)
+        gradients = []
         for n in reversed(range(len(ends) - 1)):
             back = back if self.is_last(k, n) else back * (1 - ends[n + 1] ** 2)
             of_l2 = 0 if self.is_last(k, n) else 2 * L2 * weights[2 * n]

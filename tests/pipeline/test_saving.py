@@ -90,7 +90,8 @@ class Watch(keras.callbacks.Callback):
 
 @on_ranks(Layout(1, 3))
 def test_callbacks():
-    data, watch = some_data(rows=24), Watch()
+    data = some_data(rows=24)
+    watch = Watch()
     model = compiled(PipelineModel(chain(), 3, "spectrain", balance="parameters"))
     stop = keras.callbacks.EarlyStopping(
         "val_loss", patience=0, restore_best_weights=True, baseline=-1.0

@@ -61,7 +61,8 @@ def test_every_pass_once_in_an_order_that_data_allow(plan, stages, minibatches):
 
 
 def test_no_stage_idles_between_filling_and_draining():
-    stages, minibatches = 4, 20
+    stages = 4
+    minibatches = 20
     slots = one_forward_one_backward(stages, minibatches)
     for clock in range(2 * stages, 2 * minibatches - 1):
         assert {slot.stage for slot in slots if slot.clock == clock} == set(range(stages))

@@ -120,7 +120,9 @@ def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
             on_train_batch_end=lambda batch, logs: losses.append(float(logs["loss"]))
         )
 
-    sync, data, losses = DiLoCo(4, start_step=1), some_rows(55), []
+    sync = DiLoCo(4, start_step=1)
+    data = some_rows(55)
+    losses = []
     saving = [
         CheckpointAndResume("whole", every_steps=3),
         snapshot("whole", "part", after_steps=7 + 5),
@@ -163,7 +165,8 @@ def two_layers():
 
 @on_ranks(FOUR)
 def test_stages_have_stale_gradients_and_skip_together():
-    sync, data = BoundedStaleness(2), overflowing(9)
+    sync = BoundedStaleness(2)
+    data = overflowing(9)
     found = train_and_resume("stale", sync, scaled, **over_ranks(two_layers, [1, 1], 1), data=data)
     assert distance(found, train(sync, scaled, two_layers, data=data)) < 1e-5
 
@@ -198,7 +201,8 @@ def test_the_pipelines_of_a_host_shard_and_accumulate_together():
     def optimizer():
         return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
 
-    sync, data = LocalSGD(3, scope="hosts"), tuple(each[:48] for each in overflowing(9))
+    sync = LocalSGD(3, scope="hosts")
+    data = tuple(each[:48] for each in overflowing(9))
     expected = once(
         "one host", lambda: trained(compiled(two_layers(), optimizer()), data=data, batch_size=8)
     )

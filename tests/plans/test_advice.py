@@ -70,7 +70,8 @@ def test_predictions_by_hand():
 
 
 def test_the_overhead_is_paid_per_exchange():
-    wire, twice = network(1e9), {"powersgd": Compression(60, 0.0, messages=2)}
+    wire = network(1e9)
+    twice = {"powersgd": Compression(60, 0.0, messages=2)}
     without, with_cost = (
         {
             each.write: each.step_s

@@ -39,7 +39,8 @@ def test_the_highest_load_is_within_grahams_bound(costs, ranks):
 
 
 def test_each_item_has_two_holders_and_little_moves_when_ranks_change():
-    sizes, hosts = [1] * 24, dict(enumerate("aabbcc"))
+    sizes = [1] * 24
+    hosts = dict(enumerate("aabbcc"))
     before = assign_holders(sizes, [hosts] * 24, hosts)
     assert all(hosts[first] != hosts[second] for first, second in before)
     for others in (dict(enumerate("aabbc")), dict(enumerate("aabbccd"))):

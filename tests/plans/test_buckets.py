@@ -4,7 +4,8 @@ from hypothesis import strategies as st
 
 from tfdist.plans.buckets import plan_buckets, plan_gradients
 
-F, D = "float32", "float64"
+F = "float32"
+D = "float64"
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,8 @@ def test_no_bucket_of_a_step_is_more_than_an_eighth_and_the_first_and_last_are_s
 
 @given(st.lists(st.tuples(st.integers(0, 100), st.sampled_from([F, D]))), st.integers(0, 200))
 def test_each_tensor_is_in_one_bucket_of_one_dtype_within_the_threshold(tensors, fusion_bytes):
-    sizes_bytes, dtypes = [size for size, _ in tensors], [dtype for _, dtype in tensors]
+    sizes_bytes = [size for size, _ in tensors]
+    dtypes = [dtype for _, dtype in tensors]
     buckets = plan_buckets(sizes_bytes, dtypes, fusion_bytes)
     assert sorted(index for bucket in buckets for index in bucket) == list(range(len(tensors)))
     for bucket in buckets:

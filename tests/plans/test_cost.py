@@ -8,7 +8,8 @@ from tfdist.plans.cost import Link, Network, profile
 from tfdist.plans.ring import ring
 
 # One rank per host, and free additions: the formulas have alpha and beta only.
-ALPHA, BETA = 1e-4, 1e-8
+ALPHA = 1e-4
+BETA = 1e-8
 WIRE = Network(Link(1e-5, 1e10), Link(ALPHA, 1 / BETA), add_bytes_per_s=1e30)
 
 
@@ -29,15 +30,19 @@ def test_formulas(p, n):
 
 
 def test_formula_of_the_fold():
-    n, p, q = 10**7, 6, 4
+    n = 10**7
+    p = 6
+    q = 4
     expected = 2 * np.log2(q) * ALPHA + 2 * ALPHA + (2 * (q - 1) / q + 2) * n * BETA
     assert predict_s(hosts(p), n, WIRE)["halving_doubling"] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("num_hosts", "k"), [(2, 2), (8, 4), (64, 16)])
 def test_formulas_of_hierarchical_plans(num_hosts, k):
-    n, p = 1.6e7, num_hosts * k
-    inside_s, out_s = 1e-10, BETA
+    n = 1.6e7
+    p = num_hosts * k
+    inside_s = 1e-10
+    out_s = BETA
     parts = 2 * (k - 1) * (1e-5 + n / k * inside_s) + 2 * (num_hosts - 1) * (
         ALPHA + n / num_hosts * out_s
     )

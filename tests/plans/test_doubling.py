@@ -17,7 +17,9 @@ def test_rounds_of_six_ranks():
 def test_each_rank_gets_the_sum_of_all(size):
     turns = [doubling(rank, size) for rank in range(size)]
     assert max(map(len, turns)) <= math.log2(size) + 2
-    has, at, sent = [{rank} for rank in range(size)], [0] * size, {}
+    has = [{rank} for rank in range(size)]
+    at = [0] * size
+    sent = {}
     while any(at[rank] < len(turns[rank]) for rank in range(size)):
         before = list(at)
         for rank in range(size):

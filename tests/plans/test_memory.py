@@ -68,7 +68,8 @@ def compare(name, case):
     """The estimated and the measured MB of the fullest rank, without the data: an array, and its
     tensors as x and as y.
     """
-    estimate, data_mb = estimate_of(name), 3 * case.get("x_mb", 0)
+    estimate = estimate_of(name)
+    data_mb = 3 * case.get("x_mb", 0)
     in_fit = max(max(peaks) for phase, peaks in case["peak_mb"].items() if phase != "after fit")
     return {
         "until fit ends": (estimate.training_bytes / 1e6, in_fit - data_mb),
@@ -138,7 +139,8 @@ def test_a_pipeline_is_as_large_as_its_fullest_stage():
 
 
 def test_the_fewest_hosts():
-    job, limits = Training(kernels(64), 8, 2, 1, 2), Limits(device_bytes=0.5e9)
+    job = Training(kernels(64), 8, 2, 1, 2)
+    limits = Limits(device_bytes=0.5e9)
     first = next(
         hosts
         for hosts in range(1, 99)

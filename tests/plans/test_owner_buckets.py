@@ -5,7 +5,8 @@ from hypothesis import strategies as st
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.buckets import cut_owner_bucket, plan_owner_buckets
 
-F, D = "float32", "float64"
+F = "float32"
+D = "float64"
 
 
 @pytest.mark.parametrize(
@@ -43,7 +44,8 @@ def test_padding_is_bounded(sizes_bytes, ranks, fusion_bytes):
     st.integers(10**4, 10**6),
 )
 def test_messages_are_bounded_and_add_no_padding(tensors, shard_bytes):
-    sizes_bytes, owners = [1004 * size for size, _ in tensors], [owner for _, owner in tensors]
+    sizes_bytes = [1004 * size for size, _ in tensors]
+    owners = [owner for _, owner in tensors]
 
     def longest(chunks):
         return max(

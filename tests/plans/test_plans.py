@@ -93,7 +93,8 @@ def test_cost_of_the_ring(size):
 @pytest.mark.parametrize("size", SIZES)
 def test_cost_of_halving_doubling(size):
     log = size.bit_length() - 1
-    q, extra = 2**log, size - 2**log
+    q = 2**log
+    extra = size - 2**log
     for length in lengths(size):
         plan = halving_doubling(size, length)
         assert len(plan.rounds()) == 2 * log + 2 * bool(extra)
@@ -123,7 +124,8 @@ def test_cost_of_binary_blocks(size):
     ("size", "per_host"), [(4, 2), (6, 3), (8, 4), (12, 2), (16, 1), (16, 16), (600, 8)]
 )
 def test_cost_of_hierarchical_plans(size, per_host):
-    hosts, num_hosts = hosts_of(size, per_host), size // per_host
+    hosts = hosts_of(size, per_host)
+    num_hosts = size // per_host
     for length in (0, 1, 7, 24 * size):
         parts = hierarchical(hosts, length)
         masters = hierarchical_master(hosts, length)
@@ -180,7 +182,8 @@ def test_no_slice_is_sent_and_received_in_one_round(name):
 
 
 def test_a_host_sends_no_more_than_the_wire_needs():
-    hosts, length = hosts_of(8, 4), 800
+    hosts = hosts_of(8, 4)
+    length = 800
     for plan in (
         hierarchical(hosts, length),
         hierarchical_master(hosts, length),

@@ -35,12 +35,12 @@ def test_segments_cover_what_can_be_compiled_and_form_no_cycle(nodes):
 
 
 def test_the_first_bucket_is_sent_before_the_rest_of_the_backward_pass():
-    late_layers, boundary, first_send = Node([], "GPU:0"), Node([0], None), Node([0], None)
-    early_layers, second_bucket, second_send = (
-        Node([0], "GPU:0"),
-        Node([3, 1], "GPU:0"),
-        Node([4], None),
-    )
+    late_layers = Node([], "GPU:0")
+    boundary = Node([0], None)
+    first_send = Node([0], None)
+    early_layers = Node([0], "GPU:0")
+    second_bucket = Node([3, 1], "GPU:0")
+    second_send = Node([4], None)
     update = Node([2, 5], "GPU:0")
     nodes = [late_layers, boundary, first_send, early_layers, second_bucket, second_send, update]
     assert plan_segments(nodes) == [

@@ -40,7 +40,9 @@ def check_resumes(
     Returns how many executions had run at each stop.
     """
     reference, model = (create_model(strategy, **compile_options or {}) for _ in range(2))
-    expected, done, stops = [], [], []
+    expected = []
+    done = []
+    stops = []
     train(
         reference,
         keras.callbacks.LambdaCallback(
@@ -90,7 +92,8 @@ def test_a_signal_to_one_rank_loses_no_step():
 
 @on_ranks(Layout(1))
 def test_updates_and_executions_are_finished():
-    strategy, moments = tfdist.HierarchicalStrategy(), [("on_train_batch_begin", 0)]
+    strategy = tfdist.HierarchicalStrategy()
+    moments = [("on_train_batch_begin", 0)]
     accumulates = {"optimizer": lambda: GradientAccumulation(keras.optimizers.SGD(0.05), 4)}
     assert check_resumes(strategy, moments, compile_options=accumulates) == [4]
     assert check_resumes(strategy, moments, compile_options={"steps_per_execution": 2}) == [1]
@@ -98,7 +101,8 @@ def test_updates_and_executions_are_finished():
 
 @on_ranks(Layout(1))
 def test_the_last_step_of_data_of_unknown_length():
-    strategy, moments = tfdist.HierarchicalStrategy(), [("on_train_batch_begin", 7)]
+    strategy = tfdist.HierarchicalStrategy()
+    moments = [("on_train_batch_begin", 7)]
     assert check_resumes(
         strategy,
         moments,
@@ -110,7 +114,8 @@ def test_the_last_step_of_data_of_unknown_length():
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_local_steps_stop_within_a_round():
     for sync in (LocalSGD(every_steps=100), BoundedStaleness(1)):
-        strategy, moments = tfdist.HierarchicalStrategy(sync=sync), [("on_train_batch_end", 1)]
+        strategy = tfdist.HierarchicalStrategy(sync=sync)
+        moments = [("on_train_batch_end", 1)]
         (stop,) = check_resumes(
             strategy, moments, pause_s=0.05, batches=lambda data: data.repeat(2).batch(2)
         )
@@ -153,7 +158,8 @@ def test_a_pipeline_over_ranks_stops_after_the_step():
 
 @on_ranks(Layout(1))
 def test_the_handler_of_a_script():
-    model, saver = create_model(tfdist.HierarchicalStrategy()), Saver()
+    model = create_model(tfdist.HierarchicalStrategy())
+    saver = Saver()
     signal.signal(signal.SIGUSR1, handler := lambda *_: saver.events.append("handled"))
     with pytest.raises(SystemExit, match="75"):
         train(model, saver)

@@ -131,7 +131,8 @@ def test_slow_network(lab):
     command = f"tfdist run -H {','.join(lab.hosts)} slow_network.py"
     lab.run(f"{command} dense".split(), TIMEOUT_S)
     lab.run(f"{command} compressed --compression powersgd".split(), TIMEOUT_S)
-    dense, compressed = results("dense"), results("compressed")
+    dense = results("dense")
+    compressed = results("compressed")
     assert (
         0
         < sum(rank["sent_bytes"] for rank in compressed)

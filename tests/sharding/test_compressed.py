@@ -23,7 +23,10 @@ from tfdist.errors import IncompatibleFeaturesError
 from tfdist.plans import shards
 from tfdist.state.placement import placement_of
 
-STEPS, SAMPLES, ROWS, WIDTH = 16, 7, 67, 129
+STEPS = 16
+SAMPLES = 7
+ROWS = 67
+WIDTH = 129
 MODEL_BYTES = 4 * (ROWS + 1) * WIDTH * 4
 # Keras 2's optimizers all-reduce their gradients, also when they are sharded.
 PASSES = 1 if KERAS_3 else 2
@@ -72,7 +75,8 @@ def on_hosts(hosts, compression, **options):
 
 def fit(strategy, callbacks, *, epochs=1, tables=False, scales=False, xla=False):
     with strategy.scope(), mock.patch.object(shards, "MIN_TABLE_BYTES", 0):
-        model, optimizer = build(tables), keras.optimizers.SGD(1.0)
+        model = build(tables)
+        optimizer = keras.optimizers.SGD(1.0)
         if scales:
             optimizer = tfdist.mixed_precision.LossScaleOptimizer(
                 optimizer, initial_scale=1.0, dynamic_growth_steps=1
@@ -86,11 +90,9 @@ def fit(strategy, callbacks, *, epochs=1, tables=False, scales=False, xla=False)
 
 def check(hosts, compression, options, *, sent=None, **training):
     """`sent` is what all ranks send between hosts in a step, in units of the model's size."""
-    strategy, plain, counts = (
-        on_hosts(hosts, compression, **options),
-        build(training.get("tables")),
-        [],
-    )
+    strategy = on_hosts(hosts, compression, **options)
+    plain = build(training.get("tables"))
+    counts = []
     with bytes_between_hosts(hosts) as sizes:
         count = keras.callbacks.LambdaCallback(
             on_train_batch_begin=lambda *_, **__: counts.append(sum(sizes))
@@ -98,10 +100,8 @@ def check(hosts, compression, options, *, sent=None, **training):
         model = fit(strategy, [count], **training)
     with tf.GradientTape() as tape:
         loss = tf.reduce_mean(linear(Y, plain(X)))
-    gradients, weights = (
-        [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)],
-        model.get_weights(),
-    )
+    gradients = [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)]
+    weights = model.get_weights()
     errors = [
         np.abs(old - STEPS * g - new).max()
         for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)
@@ -116,10 +116,8 @@ def check(hosts, compression, options, *, sent=None, **training):
 
 
 def check_resume(hosts, compression, options):
-    strategy, folder = (
-        on_hosts(hosts, compression, **options),
-        f"{compression}{next(iter(options))}",
-    )
+    strategy = on_hosts(hosts, compression, **options)
+    folder = f"{compression}{next(iter(options))}"
     model = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)])
     model.fit(np.tile(X, (STEPS, 1)), np.tile(Y, (STEPS, 1)), SAMPLES, verbose=0, shuffle=False)
     resumed = fit(strategy, [tfdist.callbacks.CheckpointAndResume(folder)], epochs=2)

@@ -47,7 +47,8 @@ class Shares(keras.callbacks.Callback):
 
 
 def train(*callbacks, epochs=2, diverges=False, validates=False, **compiled):
-    model, (x, y) = mlp(), some_data(24)
+    model = mlp()
+    x, y = some_data(24)
     x[12] *= np.nan if diverges else 1
     model.compile(keras.optimizers.SGD(0.1, 0.9), "mse", **compiled)
     model.fit(
@@ -93,8 +94,10 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
-    strategy, death = sharding(), killed_after(1)
-    store, death.phase = strategy.extended.runner.weights._store, "backup"
+    strategy = sharding()
+    death = killed_after(1)
+    store = strategy.extended.runner.weights._store
+    death.phase = "backup"
     if strategy.rank == 1:
         store.back_up = lambda variables, back_up=store.back_up: (
             death.check("backup") or back_up(variables)
@@ -153,7 +156,8 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
-    strategy, checkpoints = sharding(), CheckpointAndResume("saved")
+    strategy = sharding()
+    checkpoints = CheckpointAndResume("saved")
     wait = keras.callbacks.LambdaCallback(lambda epoch, logs: checkpoints.wait())
     with strategy.scope(), refused(StateLostError, variable=...):
         train(checkpoints, wait, killed_after(6 if strategy.rank < 2 else 99))
@@ -179,7 +183,8 @@ def test_a_rank_that_exits_serves_what_it_has_trained_outside_of_fit():
 
 
 def lose_rank_1(**options):
-    expected, strategy = once("elastic weights", train), sharding(elastic=True, **options)
+    expected = once("elastic weights", train)
+    strategy = sharding(elastic=True, **options)
     with strategy.scope():
         assert_close(train(killed_after(2 if strategy.rank == 1 else 99), Shares()), expected)
     pathlib.Path(f"done{strategy.rank}").touch()

@@ -57,10 +57,8 @@ def assert_close(found, expected):
 
 class Saver(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
-        rank, slots = (
-            self.model.distribute_strategy.rank,
-            [slot for slot, _ in slots_of(self.model.optimizer)],
-        )
+        rank = self.model.distribute_strategy.rank
+        slots = [slot for slot, _ in slots_of(self.model.optimizer)]
         self.model.save(f"{rank}.keras")
         self.model.save_weights(f"{rank}.weights.h5" if KERAS_3 else f"{rank}.ckpt")
         held = [first_copy(slot).numpy().size for slot in slots]

@@ -61,7 +61,8 @@ def train(optimizer, callbacks=(), fits=1):
     share the layers evenly.
     """
     keras.utils.set_random_seed(1)
-    (x, y), found = np.random.default_rng(0).normal(size=(2, 48, 12)).astype("float32"), []
+    x, y = np.random.default_rng(0).normal(size=(2, 48, 12)).astype("float32")
+    found = []
     hidden = [keras.layers.Dense(units, "tanh") for units in (12, 12, 6)]
     model = keras.Sequential([keras.Input((12,)), *hidden, keras.layers.Dense(12)])
     model.compile(OPTIMIZERS[optimizer](), "mse")
@@ -77,7 +78,8 @@ def train(optimizer, callbacks=(), fits=1):
     Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow")
 )
 def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
-    slots, found = Slots(), {}
+    slots = Slots()
+    found = {}
     for optimizer in OPTIMIZERS:
         expected = once(
             f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2)
@@ -198,7 +200,8 @@ def test_saved_models_hold_the_whole_optimizer_state():
                 slot.numpy()
 
     strategy = HierarchicalStrategy(shard_optimizer=True)
-    executor, sent = strategy.extended.group._executor, []
+    executor = strategy.extended.group._executor
+    sent = []
     to_owners = executor.to_owners
     executor.to_owners = lambda *args: sent.append(args) or to_owners(*args)
     with strategy.scope():
@@ -365,8 +368,10 @@ def train_accumulating(optimizer, callbacks=(), epochs=2, **compiled):
     updates.
     """
     keras.utils.set_random_seed(1)
-    generator, layers = np.random.default_rng(0), keras.layers
-    x, y = generator.integers(0, 11, (49, 3)), generator.normal(size=(49, 2))
+    generator = np.random.default_rng(0)
+    layers = keras.layers
+    x = generator.integers(0, 11, (49, 3))
+    y = generator.normal(size=(49, 2))
     hidden = [layers.Embedding(11, 4), layers.Flatten(), layers.Dense(12, "tanh")]
     model = keras.Sequential([keras.Input((3,), dtype="int64"), *hidden, layers.Dense(2)])
     model.compile(ACCUMULATING[optimizer](), "mse", **compiled)

@@ -51,7 +51,8 @@ class Holders(keras.callbacks.Callback):
 def killed_after(steps):
     death = Death(steps, "callback")
     # Or CheckpointAndResume warns of its attributes.
-    death.get_state, death.set_state = dict, lambda state: None
+    death.get_state = dict
+    death.set_state = lambda state: None
     return death
 
 
@@ -59,7 +60,8 @@ def fall_behind(recovery, at_step):
     """Fails a step on this rank after the others have committed it, as if its last message had not
     arrived.
     """
-    train_step, steps = recovery._train_step, []
+    train_step = recovery._train_step
+    steps = []
 
     def fail_once(*args):
         steps.append(train_step(*args))
@@ -112,7 +114,8 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
 
 def replaced_by_a_joining_worker(strategy):
     """A callback that waits for a third worker, and later preempts the first two."""
-    is_joining, ready = JOINING in os.environ, pathlib.Path("ready")
+    is_joining = JOINING in os.environ
+    ready = pathlib.Path("ready")
     if is_joining:
         recovery = strategy.extended.runner.recovery
         recovery.join = lambda join=recovery.join: ready.touch() or join()
@@ -174,10 +177,8 @@ def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compression_kfac_and_a_rollback_to_before_a_loss():
     place_ranks(pytest.MonkeyPatch(), per_host=1)
-    strategy, sgd = (
-        HierarchicalStrategy(shard_optimizer=True, compression="fp16"),
-        lambda: keras.optimizers.SGD(0.1, 0.9),
-    )
+    strategy = HierarchicalStrategy(shard_optimizer=True, compression="fp16")
+    sgd = lambda: keras.optimizers.SGD(0.1, 0.9)
     alone = HierarchicalStrategy(communicator="local", elastic=False)
 
     def check(name, optimizer, callbacks=(), deaths=(), **settings):
@@ -200,7 +201,8 @@ def test_compression_kfac_and_a_rollback_to_before_a_loss():
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compiling_for_fewer_ranks_leaves_no_trace():
-    strategy, sizes = HierarchicalStrategy(shard_optimizer=True), []
+    strategy = HierarchicalStrategy(shard_optimizer=True)
+    sizes = []
     group = strategy.extended.group
     group.reconfigure = lambda world, reconfigure=group.reconfigure: (
         sizes.append(world.size) or reconfigure(world)
@@ -294,7 +296,8 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
 
 
 def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
-    world, model = World(0, Topology(("a", "a"), (1, 1))), mock.Mock(tfdist_jit_is_auto=False)
+    world = World(0, Topology(("a", "a"), (1, 1)))
+    model = mock.Mock(tfdist_jit_is_auto=False)
     group = mock.Mock(
         global_world=world,
         has_constants=False,

@@ -39,7 +39,8 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
         model = mlp()
         model.compile("adam", "mse")
     assert not any(each.is_on_device for each in placements(model))
-    forward, seen = tf.function(lambda x: model(x)), []
+    forward = tf.function(lambda x: model(x))
+    seen = []
     look = keras.callbacks.LambdaCallback(
         on_batch_end=lambda batch, logs: seen.append(forward(X)) if strategy.rank == 1 else None
     )
@@ -100,7 +101,8 @@ def test_export_and_callbacks_that_change_optimizer_state():
 def test_a_custom_training_loop():
     def train(strategy):
         with strategy.scope():
-            model, optimizer = mlp(), keras.optimizers.Adam(0.01)
+            model = mlp()
+            optimizer = keras.optimizers.Adam(0.01)
 
         def step(x, y):
             with tf.GradientTape() as tape:

@@ -102,7 +102,8 @@ def test_asynchronous_schedules():
 
 def varied():
     """With a table, a frozen layer, a regularizer, and a layer that both stages use."""
-    tokens, tied = keras.Input((4,), dtype="int32"), dense(6, 3, activation="tanh")
+    tokens = keras.Input((4,), dtype="int32")
+    tied = dense(6, 3, activation="tanh")
     h = keras.layers.Flatten()(keras.layers.Embedding(32, 5, init(1))(tokens))
     h = tied(dense(6, 4, kernel_regularizer="l2")(tied(dense(6, 2, trainable=False)(h))))
     return keras.Model(tokens, dense(1, 5)(h))
@@ -146,10 +147,12 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
             ]
         )
 
-    given, strategy = (
-        {"build": build, "optimizer": lambda: keras.optimizers.Adafactor(0.01), "balance": (1, 3)},
-        sharding(pipelined=2),
-    )
+    given = {
+        "build": build,
+        "optimizer": lambda: keras.optimizers.Adafactor(0.01),
+        "balance": (1, 3),
+    }
+    strategy = sharding(pipelined=2)
     with strategy.scope():
         train("gpipe", epochs=1, callbacks=[CheckpointAndResume("saved")], **given)
         found = train(

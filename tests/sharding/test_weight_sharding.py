@@ -22,10 +22,8 @@ from tfdist.plans import shards
 from tfdist.sharding.weights.collectives import ShardCollectives
 
 _random = np.random.default_rng(0)
-TOKENS, TARGETS = (
-    _random.integers(0, 23, (17, 4)).astype("int32"),
-    _random.normal(size=(17, 1)).astype("float32"),
-)
+TOKENS = _random.integers(0, 23, (17, 4)).astype("int32")
+TARGETS = _random.normal(size=(17, 1)).astype("float32")
 FIT = {"batch_size": 8, "epochs": 2}  # the last batch leaves ranks without samples
 
 
@@ -74,10 +72,8 @@ class Tied(keras.Model):
 
     def __init__(self):
         super().__init__()
-        self.table, self.frozen = (
-            keras.layers.Embedding(23, 5, init(1)),
-            dense(5, 2, trainable=False),
-        )
+        self.table = keras.layers.Embedding(23, 5, init(1))
+        self.frozen = dense(5, 2, trainable=False)
         self.conv = keras.layers.Conv1D(5, 3, kernel_initializer=init(3), kernel_regularizer="l2")
         self.adapted = dense(5, 4, activation="tanh")
         self(TOKENS)
@@ -169,7 +165,8 @@ def test_mixed_precision_skips_a_step_on_all_ranks():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_optimizers():
-    strategy, optimizers = sharding(), keras.optimizers
+    strategy = sharding()
+    optimizers = keras.optimizers
     makers = [
         lambda: optimizers.Adafactor(0.01),
         lambda: optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5),
@@ -228,7 +225,8 @@ def test_only_the_rows_that_are_looked_up_travel():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_tables_under_shard_optimizer_with_norms_and_eagerly():
-    shards.MIN_TABLE_BYTES, data = 0, (TOKENS[:16], TARGETS[:16])
+    shards.MIN_TABLE_BYTES = 0
+    data = (TOKENS[:16], TARGETS[:16])
     strategy = tfdist.HierarchicalStrategy(shard_optimizer=True)
     check(strategy, recommender, lambda: keras.optimizers.SGD(0.1, 0.9), data, run_eagerly=True)
     check(strategy, recommender, lambda: tfdist.optimizers.LARS(1.0), data)

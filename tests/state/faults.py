@@ -119,11 +119,14 @@ class Outages:
     """A WSGI application around another, which answers some requests with an error."""
 
     def __init__(self, application):
-        self._application, self._lock = application, threading.Lock()
+        self._application = application
+        self._lock = threading.Lock()
         self.fail()
 
     def fail(self, after=math.inf, count=math.inf):
-        self.requests, self._first, self._last = 0, after, after + count
+        self.requests = 0
+        self._first = after
+        self._last = after + count
 
     def __call__(self, environ, respond):
         with self._lock:
@@ -186,14 +189,16 @@ def fail_bucket(outages, folder, moments):
     assert save_epoch(folder, 1)
     outages.fail()
     assert save_epoch(folder, 2)
-    epoch, failed = 2, 0
+    epoch = 2
+    failed = 0
     for moment, after in enumerate(
         np.random.default_rng(0).integers(outages.requests, size=moments)
     ):
         outages.fail(after)
         is_saved = save_epoch(folder, epoch + moment % 2)
         outages.fail()
-        epoch, failed = epoch + is_saved * (moment % 2), failed + (not is_saved)
+        epoch = epoch + is_saved * (moment % 2)
+        failed = failed + (not is_saved)
         assert loaded_epoch(folder) == epoch
     assert_recovers(folder, epoch + 1)
     return failed

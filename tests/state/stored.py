@@ -20,7 +20,8 @@ class Group:
     """The host collectives of a process group."""
 
     def __init__(self, rank=0, barrier=None, slots=None):
-        self._barrier, self._slots = barrier or threading.Barrier(1), slots or [None]
+        self._barrier = barrier or threading.Barrier(1)
+        self._slots = slots or [None]
         self.rank, self.size, self._thread = rank, len(self._slots), threading.current_thread()
 
     def _gather(self, value, purpose):
@@ -47,7 +48,8 @@ class Group:
 
 def on_threads(size, function):
     """What a function of a group returns on each rank."""
-    barrier, slots = threading.Barrier(size), [None] * size
+    barrier = threading.Barrier(size)
+    slots = [None] * size
     with ThreadPoolExecutor(size) as pool:
         return list(pool.map(lambda rank: function(Group(rank, barrier, slots)), range(size)))
 

@@ -53,7 +53,8 @@ def test_any_number_of_ranks_reads_what_any_number_wrote(
 
     def read(group):
         _, found = newest(Folder(tmp_path / str(0 if is_shared else group.rank)), group)
-        span, mine = part_of(group).span, range(group.rank, writers, readers)
+        span = part_of(group).span
+        mine = range(group.rank, writers, readers)
         np.testing.assert_array_equal(found.read("v0", span), WHOLE[span])
         np.testing.assert_array_equal(found.sum_rows("own1", mine, span), rows[mine].sum(0)[span])
         np.testing.assert_equal({name: found.whole(name) for name in others}, others)
@@ -83,11 +84,9 @@ def test_a_shard_is_read_without_the_memory_for_the_whole(tmp_path):
 
 
 def test_the_snapshot_is_written_while_the_values_change(tmp_path, monkeypatch):
-    may_write, values, writer = (
-        threading.Event(),
-        WHOLE.copy(),
-        CheckpointWriter(Folder(tmp_path), Group(), 1),
-    )
+    may_write = threading.Event()
+    values = WHOLE.copy()
+    writer = CheckpointWriter(Folder(tmp_path), Group(), 1)
     write = Folder.write
     monkeypatch.setattr(Folder, "write", lambda *args: may_write.wait(10) and write(*args))
     writer.prepare({"v0": Shard.whole(values)}, at_epoch(1))
@@ -186,7 +185,9 @@ def test_files_that_users_name_by_epoch_stay():
 def test_a_failed_read_is_never_taken_for_damage(tmp_path, monkeypatch):
     for epoch in (1, 2):
         faults.save_epoch(tmp_path, epoch)
-    read, calls, failing = Folder._read, [], 0
+    read = Folder._read
+    calls = []
+    failing = 0
 
     def read_or_fail(*args):
         calls.append(args)

@@ -16,7 +16,8 @@ class Counter:
     has_local_state = False
 
     def __init__(self, key, count):
-        self.key, self.count = key, count
+        self.key = key
+        self.count = count
 
     def state_dict(self, model):
         return {self.key: np.array(self.count)}
@@ -52,7 +53,8 @@ def model(strategy):
 
 def test_the_keys_of_providers_are_saved_and_loaded(store, model):
     before = store.state_dict(model).keys()
-    first, second = Counter("first count", 3), Counter("second count", 5)
+    first = Counter("first count", 3)
+    second = Counter("second count", 5)
     store.register("first", first)
     store.register("second", second)
     state = store.state_dict(model)
@@ -63,14 +65,16 @@ def test_the_keys_of_providers_are_saved_and_loaded(store, model):
 
 
 def test_a_provider_loads_a_state_that_was_saved_without_it(store, model):
-    state, counter = store.state_dict(model), Counter("count", 3)
+    state = store.state_dict(model)
+    counter = Counter("count", 3)
     store.register("counter", counter)
     store.load_state_dict(model, stored(state))
     assert counter.count == 0
 
 
 def test_weights_and_random_generators_are_saved_and_loaded(store, model):
-    weights, state = model.get_weights(), store.state_dict(model)
+    weights = model.get_weights()
+    state = store.state_dict(model)
     drawn = np.random.random()
     model.set_weights([weight + 1 for weight in weights])
     store.load_state_dict(model, stored(state))
@@ -81,7 +85,8 @@ def test_weights_and_random_generators_are_saved_and_loaded(store, model):
 def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, store):
     with strategy.scope():
         inside = tf.Variable([1.0, 2.0])
-    outside, snapshot = tf.Variable(0.0), store.snapshot()
+    outside = tf.Variable(0.0)
+    snapshot = store.snapshot()
     for _ in range(2):  # a write after a restore must not reach the snapshot's buffer
         inside.assign_add([5.0, 5.0])
         outside.assign_add(1.0)
@@ -94,7 +99,8 @@ def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, sto
 
 def test_a_snapshot_of_some_variables_leaves_the_others(strategy, store):
     with strategy.scope():
-        chosen, other = tf.Variable(1.0), tf.Variable(1.0)
+        chosen = tf.Variable(1.0)
+        other = tf.Variable(1.0)
     snapshot = store.snapshot([chosen])
     chosen.assign(2.0)
     other.assign(2.0)

@@ -24,7 +24,10 @@ from tfdist.compatibility import CONFLICTS
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
 
-INPUTS, BATCH, SAMPLES, EPOCHS = 256, 12, 45, 2
+INPUTS = 256
+BATCH = 12
+SAMPLES = 45
+EPOCHS = 2
 SYNCS = {
     "local SGD": lambda: sync.LocalSGD(2),
     "DiLoCo": lambda: sync.DiLoCo(2, start_step=2),

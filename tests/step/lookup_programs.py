@@ -5,7 +5,8 @@ import numpy as np
 import tensorflow as tf
 from keras import layers
 
-LENGTH, WIDTH = 4, 2
+LENGTH = 4
+WIDTH = 2
 RANDOM = np.random.default_rng(0)
 TOKENS = RANDOM.integers(0, LENGTH, (11, LENGTH))
 TARGETS = RANDOM.normal(size=(11, LENGTH, WIDTH)).astype("float32")
@@ -133,7 +134,9 @@ def accumulation():
 
 
 def custom_loop():
-    strategy, model, optimizer = tf.distribute.get_strategy(), build(), clipped_sgd()
+    strategy = tf.distribute.get_strategy()
+    model = build()
+    optimizer = clipped_sgd()
     optimizer.build(model.trainable_weights)
 
     def step(tokens, targets):

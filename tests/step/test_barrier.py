@@ -28,12 +28,14 @@ def train_holding_the_first_barrier(strategy, **options):
     """The barrier ends only once the replica has tracked its loss, for which it needs its share of
     the global batch.
     """
-    barrier, is_held = strategy._coordinator.barrier, [True]
+    barrier = strategy._coordinator.barrier
+    is_held = [True]
     fit = keras.callbacks.Callback()
 
     def hold(purpose, *values):
         if "train_step" in purpose and is_held and is_held.pop():
-            loss, end_s = first_copy(unwrap(fit.model.metrics[0].total)), time.monotonic() + 60
+            loss = first_copy(unwrap(fit.model.metrics[0].total))
+            end_s = time.monotonic() + 60
             while not loss.numpy():
                 assert time.monotonic() < end_s, "the step waits for the barrier"
                 time.sleep(0.01)
@@ -52,10 +54,8 @@ def train_holding_the_first_barrier(strategy, **options):
 def test_a_replica_computes_during_the_barrier():
     os.environ[COLLECTIVES] = "device"
     tf.config.threading.set_inter_op_parallelism_threads(4)
-    strategy, options = (
-        tfdist.HierarchicalStrategy(),
-        {"optimizer": lambda: "sgd", "loss": lambda: "mse"},
-    )
+    strategy = tfdist.HierarchicalStrategy()
+    options = {"optimizer": lambda: "sgd", "loss": lambda: "mse"}
     expected = train_plain(mlp, some_data(19), fit={"batch_size": 8}, **options)
     for jit_compile in (lambda: False, lambda: True):
         assert_same_training(

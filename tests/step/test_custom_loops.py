@@ -29,7 +29,8 @@ def over_a_captured_dataset(strategy, dataset, step):
 def over_an_argument(strategy, dataset, step):
     @tf.function
     def epoch(batches):
-        total, count = 0.0, 0
+        total = 0.0
+        count = 0
         for batch in batches:
             total += strategy.reduce("SUM", strategy.run(step, batch), axis=None)
             count += 1
@@ -129,16 +130,13 @@ def test_what_scripts_do_around_their_steps():
     alone.
     """
     strategy = tfdist.HierarchicalStrategy()
-    dataset, counted = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH), []
+    dataset = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH)
+    counted = []
     with strategy.scope():
-        model, optimizer = (
-            keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")]),
-            keras.optimizers.SGD(0.0),
-        )
-        mean, checkpoint = (
-            keras.metrics.Mean(),
-            tf.train.Checkpoint(model=model, optimizer=optimizer),
-        )
+        model = keras.Sequential([keras.layers.Dense(1, kernel_initializer="ones")])
+        optimizer = keras.optimizers.SGD(0.0)
+        mean = keras.metrics.Mean()
+        checkpoint = tf.train.Checkpoint(model=model, optimizer=optimizer)
     strategy.broadcast(model, optimizer)
 
     @tf.function

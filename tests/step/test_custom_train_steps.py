@@ -24,10 +24,12 @@ class VariationalAutoencoder(keras.Model):
 
     def __init__(self):
         super().__init__()
-        samples, code = keras.Input((6,)), keras.Input((2,))
+        samples = keras.Input((6,))
+        code = keras.Input((2,))
         self.encoder = keras.Model(samples, [Dense(2)(samples), Dense(2)(samples)])
         self.decoder = keras.Model(code, Dense(6, "sigmoid")(code))
-        self.total, self.divergence = keras.metrics.Mean(name="loss"), keras.metrics.Mean(name="kl")
+        self.total = keras.metrics.Mean(name="loss")
+        self.divergence = keras.metrics.Mean(name="kl")
 
     @property
     def metrics(self):
@@ -95,7 +97,8 @@ class CustomStep(keras.Model):
 
     def __init__(self):
         super().__init__()
-        self.layer, self.measure = Dense(6), keras.losses.MeanSquaredError()
+        self.layer = Dense(6)
+        self.measure = keras.losses.MeanSquaredError()
 
     def call(self, samples):
         return self.layer(samples)
@@ -128,7 +131,9 @@ class UnreducedLosses(keras.Model):
 
     def __init__(self):
         super().__init__()
-        self.of_samples, self.of_pixels, self.of_tasks = Dense(6), Dense(6), Dense(6)
+        self.of_samples = Dense(6)
+        self.of_pixels = Dense(6)
+        self.of_tasks = Dense(6)
 
     def call(self, samples):
         return self.of_samples(samples) + self.of_pixels(samples) + self.of_tasks(samples)

@@ -22,10 +22,8 @@ from tests.rank import this_rank
 from tests.step.feature_sets import draw, FeatureSet, train
 from tfdist.errors import IncompatibleFeaturesError
 
-COUNT, SEED = (
-    int(os.environ.get("TFDIST_TEST_SETS", "2")),
-    int(os.environ.get("TFDIST_TEST_SEED", "0")),
-)
+COUNT = int(os.environ.get("TFDIST_TEST_SETS", "2"))
+SEED = int(os.environ.get("TFDIST_TEST_SEED", "0"))
 ONLY = [
     int(index) for index in os.environ.get("TFDIST_TEST_ONLY", "").split(",") if index
 ] or range(COUNT)
@@ -52,7 +50,8 @@ def launch(sets, layout, folder):
 
     The sets after a failure get a new job.
     """
-    folder, failure = pathlib.Path(tempfile.mkdtemp(dir=folder)), None
+    folder = pathlib.Path(tempfile.mkdtemp(dir=folder))
+    failure = None
     (folder / "sets").write_bytes(pickle.dumps(sets))
     try:
         run_on_ranks(
@@ -130,7 +129,8 @@ def verdict(features, results, expected):
 
 
 def drawn():
-    rng, sets = np.random.default_rng(SEED), {}
+    rng = np.random.default_rng(SEED)
+    sets = {}
     while len(sets) <= max(ONLY):
         sets[draw(rng)] = None
     return {features: index for index, features in enumerate(sets) if index in ONLY}
@@ -138,7 +138,8 @@ def drawn():
 
 @pytest.mark.timeout(0)  # each set has its limit
 def test_random_sets_of_features(tmp_path):
-    sets, verdicts = drawn(), {}
+    sets = drawn()
+    verdicts = {}
     oracles = dict(run([each.oracle for each in sets if not each.conflicts], tmp_path))
     for features, results in run(sets, tmp_path):
         text = verdicts[sets[features]] = verdict(features, results, oracles.get(features.oracle))

@@ -20,11 +20,11 @@ from tests.references import once
 from tests.steps import CHANGES, LOSSES
 from tests.training import dense, init
 
-COUNT, SEED = (
-    int(os.environ.get("TFDIST_TEST_PROGRAMS", "7")),
-    int(os.environ.get("TFDIST_TEST_SEED", "0")),
-)
-FEATURES, STEPS, CLASSES = 5, 4, 3
+COUNT = int(os.environ.get("TFDIST_TEST_PROGRAMS", "7"))
+SEED = int(os.environ.get("TFDIST_TEST_SEED", "0"))
+FEATURES = 5
+STEPS = 4
+CLASSES = 3
 WORDS = ["a", "b", "c"]
 MEANS = ["sum_over_batch_size", "sum", *(["mean", "mean_with_sample_weight"] if KERAS_3 else [])]
 
@@ -141,10 +141,8 @@ def is_flat(program: Program) -> bool:
 def data_of(program: Program):
     rng = np.random.default_rng(program.samples)
     shape = (program.samples,) if is_flat(program) else (program.samples, STEPS)
-    x, labels = (
-        rng.normal(size=(*shape, FEATURES)).astype("float32"),
-        rng.integers(0, CLASSES, shape),
-    )
+    x = rng.normal(size=(*shape, FEATURES)).astype("float32")
+    labels = rng.integers(0, CLASSES, shape)
     if program.masks == "some words":
         x[rng.uniform(size=shape) < 0.4] = 0
     if program.masks == "text":
@@ -217,7 +215,8 @@ def drawn() -> list[Program]:
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"), timeout_s=240 + 10 * COUNT)
 def test_random_programs():
-    strategy, differ = tfdist.HierarchicalStrategy(), []
+    strategy = tfdist.HierarchicalStrategy()
+    differ = []
     for program in drawn():
         expected = once(
             ("program", program),

@@ -33,7 +33,8 @@ OTHER_LAYOUTS = (
     Layout(3, 1, "horovod"),
 )
 L = keras.layers
-CHECKS, CHECKS_OF_BACKENDS = [], []
+CHECKS = []
+CHECKS_OF_BACKENDS = []
 
 
 def check(function):
@@ -176,7 +177,8 @@ def logs_are_global_and_callbacks_act_alike(strategy):
     x, y = some_data(rows=40)
 
     def trained():
-        model, record = mlp(), Record()
+        model = mlp()
+        record = Record()
         model.compile(keras.optimizers.SGD(0.2), "mse", metrics=["mae"])
         callbacks = [
             record,
@@ -362,7 +364,8 @@ def weights_start_equal_and_broadcast(strategy):
     class Unbuilt(keras.Model):
         def __init__(self):
             super().__init__()
-            self.first, self.second = L.Dense(4, activation="tanh"), L.Dense(1)
+            self.first = L.Dense(4, activation="tanh")
+            self.second = L.Dense(1)
 
         def call(self, inputs):
             return self.second(self.first(inputs))
@@ -445,7 +448,8 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     strategy = tfdist.HierarchicalStrategy()
     assert list(tf.data.Dataset.range(16).shuffle(16, seed=3).as_numpy_iterator()) == order
     assert strategy.rank or random.getstate() == before  # Keras draws initial weights from it
-    samples, zeros = np.eye(32, dtype="float32"), np.zeros((32, 1))
+    samples = np.eye(32, dtype="float32")
+    zeros = np.zeros((32, 1))
     with strategy.scope():
         model = keras.Sequential(
             [keras.Input((32,)), L.Dense(1, use_bias=False, kernel_initializer="zeros")]

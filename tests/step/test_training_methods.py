@@ -115,7 +115,8 @@ def once_more(strategy):
 
 def divided_by_the_script(strategy):
     data = tf.data.Dataset.from_tensor_slices((X, Y)).batch(8)
-    model, distributed = compiled(strategy), strategy.experimental_distribute_dataset(data)
+    model = compiled(strategy)
+    distributed = strategy.experimental_distribute_dataset(data)
     history = model.fit(
         distributed, epochs=2, validation_data=distributed, shuffle=False, verbose=0
     ).history
@@ -149,7 +150,8 @@ def optional_batches(strategy):
 
     @tf.function
     def total(iterator):
-        found, batch = tf.zeros(5), iterator.get_next_as_optional()
+        found = tf.zeros(5)
+        batch = iterator.get_next_as_optional()
         while batch.has_value():
             sums = strategy.run(
                 lambda x: tf.reduce_sum(x, 0),
@@ -190,7 +192,8 @@ def a_model_of_one_rank(strategy):
             ]
         )
 
-    model, words = compiled(strategy, model=embedding), np.arange(60).reshape(20, 3) % 40
+    model = compiled(strategy, model=embedding)
+    words = np.arange(60).reshape(20, 3) % 40
     fit(model, words, np.ones((20, 3, 1)))
     if getattr(strategy, "is_chief", True):
         model.save("of one rank.keras")
@@ -232,7 +235,8 @@ def test_the_loss_of_an_output_is_its_mean_over_samples():
     """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know
     beforehand the weight of one sample.
     """
-    strategy, labels = tfdist.HierarchicalStrategy(), {"first": Y[:11], "second": 3 * Y[:11]}
+    strategy = tfdist.HierarchicalStrategy()
+    labels = {"first": Y[:11], "second": 3 * Y[:11]}
     with strategy.scope():
         inputs = keras.Input((5,))
         model = keras.Model(

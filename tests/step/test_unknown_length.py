@@ -45,7 +45,8 @@ def error_of_unknown_length(optimizer=sgd, width=8, **settings):
 
 
 def error_under(strategy, optimizer, width=8):
-    samples, weights = tf.data.Dataset.from_tensor_slices(some_data(32)), []
+    samples = tf.data.Dataset.from_tensor_slices(some_data(32))
+    weights = []
     for data in (samples, samples.filter(lambda x, y: True)):
         with strategy.scope():
             model = keras.Sequential(
@@ -77,10 +78,8 @@ class CustomStep(keras.Sequential):
 
 @on_ranks(Layout(1, 2))
 def test_the_end_decays_no_weights_on_any_device():
-    data, strategy = (
-        tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8),
-        tfdist.HierarchicalStrategy(),
-    )
+    data = tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8)
+    strategy = tfdist.HierarchicalStrategy()
     unknown = data.filter(lambda x, y: True)
 
     def build(kind=keras.Sequential, **arguments):
@@ -143,7 +142,8 @@ def test_a_variable_may_be_created_after_a_read():
 def test_the_end_lets_earlier_steps_of_a_function_finish():
     strategy = tfdist.HierarchicalStrategy()
     with strategy.scope():
-        model, optimizer = keras.Sequential([keras.Input((6,)), dense(300, 1)]), adamw()
+        model = keras.Sequential([keras.Input((6,)), dense(300, 1)])
+        optimizer = adamw()
         optimizer.build(model.weights)
 
     def step(x, y):

@@ -76,7 +76,8 @@ def test_a_script_unchanged():
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_a_chief_and_a_worker():
     config = json.loads(os.environ["TF_CONFIG"])
-    (first, second), rank = config["cluster"]["worker"], config["task"]["index"]
+    first, second = config["cluster"]["worker"]
+    rank = config["task"]["index"]
     task = {"type": ("chief", "worker")[rank], "index": 0}
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setenv(

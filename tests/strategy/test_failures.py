@@ -19,7 +19,8 @@ from tfdist._compat.calls import current_call
 from tfdist.errors import LaunchError, UnsupportedError
 
 BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
-X, Y = np.ones((64, 3), "float32"), np.ones((64, 1), "float32")
+X = np.ones((64, 3), "float32")
+Y = np.ones((64, 1), "float32")
 
 
 def create_model(
@@ -126,7 +127,8 @@ def check_weights_that_differ_in_their_last_number_become_those_of_rank_0():
     with strategy.scope():
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(num_classes)])
         model.compile(keras.optimizers.SGD(0.0), "mse")
-    targets, bias = np.zeros((len(Y), num_classes)), model.layers[0].bias
+    targets = np.zeros((len(Y), num_classes))
+    bias = model.layers[0].bias
     model.fit(Y, targets, verbose=0)
     if strategy.is_chief:
         bias.assign(np.eye(num_classes, dtype="float32")[-1])
@@ -279,7 +281,8 @@ def test_a_rank_that_fails_ends_the_others(launcher, function, message, tmp_path
 def test_what_a_callback_changes_on_rank_0_is_changed_on_all():
     strategy = tfdist.HierarchicalStrategy()
     model = create_model(strategy)
-    rates, sums = [], []
+    rates = []
+    sums = []
 
     def change(epoch, logs):
         if strategy.is_chief and epoch == 1:

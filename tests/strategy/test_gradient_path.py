@@ -47,10 +47,8 @@ def backend(name="mpi", **changes):
 def test_on_gpus(given, can_connect, library, is_local, word):
     path = choose_path(given, {}, on_gpus=True, can_connect=can_connect)
     assert (path.between_ranks, path.has_local_collectives) == (library, is_local)
-    gpus, topology = (
-        ["GPU:0", "GPU:1"],
-        Topology(("a",), (2,)) if given.is_alone else Topology(("a", "b"), (2, 2)),
-    )
+    gpus = ["GPU:0", "GPU:1"]
+    topology = Topology(("a",), (2,)) if given.is_alone else Topology(("a", "b"), (2, 2))
     is_slow, line = describe_path(Devices(gpus, gpus, topology, path), given.name, "auto", [])
     assert (is_slow, word in line) == (library is Library.HOST, True)
 

@@ -65,7 +65,8 @@ def test_properties_of_one_process():
 def test_refusals_with_three_devices():
     strategy = tfdist.HierarchicalStrategy()
     assert strategy.num_replicas_in_sync == 3
-    x, y = np.ones((12, 2), "float32"), np.ones((12, 1), "float32")
+    x = np.ones((12, 2), "float32")
+    y = np.ones((12, 1), "float32")
     with strategy.scope():
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
@@ -86,7 +87,8 @@ def test_refusals_with_three_devices():
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_refuses_a_model_that_is_compiled_outside():
     strategy = tfdist.HierarchicalStrategy()
-    x, y = np.ones((4, 2), "float32"), np.ones((4, 1), "float32")
+    x = np.ones((4, 2), "float32")
+    y = np.ones((4, 1), "float32")
     with strategy.scope():
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")

@@ -22,9 +22,11 @@ def test_without_staleness_it_is_a_step_of_all():
 
 def rule(x, y, kernel, sync, batch_size, rate):
     """The rule in NumPy, for a mean squared error without a bias."""
-    sent, mean_square = [], None
+    sent = []
+    mean_square = None
     for begin in range(0, len(x), batch_size):
-        inputs, targets = x[begin : begin + batch_size], y[begin : begin + batch_size]
+        inputs = x[begin : begin + batch_size]
+        targets = y[begin : begin + batch_size]
         sent.append((2 * inputs.T @ (inputs @ kernel - targets) / len(inputs), kernel))
         if len(sent) > sync.staleness:
             gradient, then = sent.pop(0)

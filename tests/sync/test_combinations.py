@@ -106,10 +106,8 @@ def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_overflows_in_flight_halve_the_loss_scale_once():
-    sync, settings = (
-        BoundedStaleness(2, "delay"),
-        {"data": overflowing(0, 8, 16), "options": {"compression": "int8"}},
-    )
+    sync = BoundedStaleness(2, "delay")
+    settings = {"data": overflowing(0, 8, 16), "options": {"compression": "int8"}}
     with between_hosts():
         model = train_and_resume("late", sync, lambda: LossScaleOptimizer(sgd(), 64.0), **settings)
     assert (model.optimizer.scale, int(model.optimizer.iterations.numpy())) == (16, 14 - 6)
@@ -117,13 +115,14 @@ def test_overflows_in_flight_halve_the_loss_scale_once():
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_stale_accumulated_update_is_skipped_as_a_whole():
-    sync, (x, y) = BoundedStaleness(1), (each[:48] for each in overflowing(9))
-    kernel, velocity, sent = np.ones((6, 1)), 0, np.zeros((6, 1))
+    sync = BoundedStaleness(1)
+    x, y = (each[:48] for each in overflowing(9))
+    kernel = np.ones((6, 1))
+    velocity = 0
+    sent = np.zeros((6, 1))
     for rows in 2 * list(np.arange(48).reshape(3, 16)):
-        arrived, sent = (
-            sent,
-            None if 9 in rows else 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / 16,
-        )
+        arrived = sent
+        sent = None if 9 in rows else 2 * x[rows].T @ (x[rows] @ kernel - y[rows]) / 16
         if arrived is not None:
             velocity = 0.5 * velocity - 0.1 * arrived
             kernel = kernel + velocity
@@ -228,7 +227,8 @@ def test_rounds_of_a_pipeline_average_its_statistics():
         )
 
     # The second rank has no sample of the last batch.
-    sync, data = LocalSGD(3, start_step=2), some_rows(49)
+    sync = LocalSGD(3, start_step=2)
+    data = some_rows(49)
     found = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
     expected = train(sync, sgd, normalized, data=data, options={"devices": ["CPU:0"]})
     assert distance(found, expected) < 1e-5
@@ -246,7 +246,8 @@ def test_hosts_shard_their_optimizer_state():
             (slot,) = [each for each in training_variables(self.model) if each.shape == (40, 2)][1:]
             assert len(placement_of(slot).local_range(slot)) == 40
 
-    sync, options = DiLoCo(3, scope="hosts"), {"shard_optimizer": "hosts"}
+    sync = DiLoCo(3, scope="hosts")
+    options = {"shard_optimizer": "hosts"}
     with between_hosts(ranks_a_host=2):
         found = train_and_resume(
             "shards", sync, sgd, with_table, options=options, callbacks=[Sharded()]

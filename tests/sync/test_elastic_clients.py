@@ -68,7 +68,9 @@ def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():
     if this_rank() >= 3:  # the replacement of the killed rank
         time.sleep(60)
     sync = FederatedAveraging(2, 0.8, 0.1, keras.optimizers.SGD(1.0, momentum=0.5), datasets())
-    strategy, may_join, sizes = tfdist.HierarchicalStrategy(sync=sync), pathlib.Path("join"), []
+    strategy = tfdist.HierarchicalStrategy(sync=sync)
+    may_join = pathlib.Path("join")
+    sizes = []
     while JOINING in os.environ and not may_join.exists():
         time.sleep(0.05)
 

@@ -69,7 +69,8 @@ def rule(x, y, steps_of_rank):
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_lost_rank_costs_its_local_steps_only():
-    strategy, counts = tfdist.HierarchicalStrategy(sync=LocalSGD(4), elastic=True), []
+    strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4), elastic=True)
+    counts = []
 
     class Death(keras.callbacks.Callback):
         """Ends rank 1 in its second round."""
@@ -118,7 +119,8 @@ def check_joining(start_step):
     strategy = tfdist.HierarchicalStrategy(sync=sync, elastic=True)
     model = train(strategy, 16, [Slow()], use_ema=True)
     assert strategy.size == 3
-    kernel, average = np.zeros((8, 1)), None
+    kernel = np.zeros((8, 1))
+    average = None
     for rows in 16 * list(BATCHES):
         kernel = descend(kernel, [rows])
         average = kernel if average is None else 0.99 * average + 0.01 * kernel
@@ -142,7 +144,8 @@ class MidRoundChurn(Churn):
 
     def __init__(self):
         super().__init__()
-        self.before, self.after = [], []
+        self.before = []
+        self.after = []
 
     def on_train_batch_begin(self, batch, logs=None):
         if (self.epoch, batch, this_rank()) == (2, 1, 1):
@@ -171,7 +174,8 @@ def gradient(rows):
 
 def train_with_churn(sync, callbacks=(), jit=False, **options):
     """Gradients do not depend on the weights, so they can be told from the steps."""
-    strategy, churn = distribute(sync=sync, **options), MidRoundChurn()
+    strategy = distribute(sync=sync, **options)
+    churn = MidRoundChurn()
     model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
     optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05, 0.5))
     model.compile(optimizer, lambda y, output: keras.ops.sum(y * output, -1), jit_compile=jit)
@@ -189,10 +193,8 @@ def assert_little_is_lost(model):
 
 
 def check_hosts(callbacks=(), **options):
-    sync, callbacks = (
-        LocalSGD(4, scope="hosts"),
-        [*callbacks, CheckpointAndResume("saved", every_steps=3)],
-    )
+    sync = LocalSGD(4, scope="hosts")
+    callbacks = [*callbacks, CheckpointAndResume("saved", every_steps=3)]
     strategy, churn = train_with_churn(sync, callbacks, most=4, per_host=2, **options)
     assert_little_is_lost(churn.model)
     rows = BATCHES[:, :4] if strategy.rank == 0 else BATCHES[:, 4:]
@@ -248,7 +250,8 @@ def stale_rule(arrived, reconfigured_at):
             kernel = kernel + velocity
         return kernel, velocity
 
-    joined, ends = steps(0, 0, [*BATCHES, *BATCHES]), []
+    joined = steps(0, 0, [*BATCHES, *BATCHES])
+    ends = []
     for place, has_arrived in zip((0, -1), arrived, strict=True):
         own = [
             np.split(rows, 3 if step < reconfigured_at else 2)[place]
@@ -287,7 +290,8 @@ def test_a_rank_misses_the_end_of_any_operation():
     """Every seventh fails on one rank after the others have committed it: checks, rounds, repairs
     and parts of checkpoints.
     """
-    run, numbers = Retrier._run, itertools.count(1)
+    run = Retrier._run
+    numbers = itertools.count(1)
 
     def run_and_miss(self, operation):
         number = next(numbers)
@@ -305,14 +309,13 @@ def test_a_rank_misses_the_end_of_any_operation():
             setattr(operation, name, miss)
         return run(self, operation)
 
-    is_training, Retrier._run = [], run_and_miss
+    is_training = []
+    Retrier._run = run_and_miss
     epochs = keras.callbacks.LambdaCallback(
         on_epoch_begin=lambda epoch, _: is_training.append(1) if epoch < 5 else is_training.clear()
     )
-    hosts, best = (
-        LocalSGD(4, scope="hosts", fragments=2),
-        np.linalg.lstsq(*some_rows(96), rcond=None)[0],
-    )
+    hosts = LocalSGD(4, scope="hosts", fragments=2)
+    best = np.linalg.lstsq(*some_rows(96), rcond=None)[0]
     for sync, options in ((BoundedStaleness(1), {}), (hosts, {"shard_optimizer": "hosts"})):
         strategy = distribute(most=4, per_host=2, sync=sync, elastic=True, **options)
         saving = CheckpointAndResume(type(sync).__name__, every_steps=5)

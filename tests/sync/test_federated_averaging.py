@@ -25,7 +25,8 @@ from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
 from tfdist.sync.policies.clients import ClientInput
 
-BATCH, RATE = 4, 0.05
+BATCH = 4
+RATE = 0.05
 ENDS = [0, 6, 10, 21, 25, 40]
 """Where the samples of each of five clients begin and end."""
 
@@ -57,7 +58,8 @@ def rule(sync, rounds, data):
     """The rule in NumPy, for a mean squared error without a bias; clients use momentum, as does the
     server.
     """
-    kernel, velocity = np.ones((6, 1)), np.zeros((6, 1))
+    kernel = np.ones((6, 1))
+    velocity = np.zeros((6, 1))
     for number in range(rounds):
         chosen = [
             data[client] for client in sample_clients(len(data), sync.fraction, sync.seed, number)
@@ -71,10 +73,12 @@ def rule(sync, rounds, data):
 
 
 def _train(kernel, x, y, sync):
-    own, velocity = kernel, 0
+    own = kernel
+    velocity = 0
     for _ in range(sync.local_epochs):
         for begin in range(0, len(x), BATCH):
-            inputs, targets = x[begin : begin + BATCH], y[begin : begin + BATCH]
+            inputs = x[begin : begin + BATCH]
+            targets = y[begin : begin + BATCH]
             gradient = 2 * inputs.T @ (inputs @ own - targets) / len(inputs) + sync.proximal * (
                 own - kernel
             )
@@ -155,7 +159,8 @@ def test_an_interrupted_round_is_repeated():
 
 def check_each_client_may_weigh_its_classes():
     strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging())
-    model, (x, _) = linear_model(strategy), clients()[strategy.rank]
+    model = linear_model(strategy)
+    x, _ = clients()[strategy.rank]
     weights = {0: 1.0, 1: 2.0 + strategy.rank}
     model.fit(
         x,
@@ -224,11 +229,9 @@ def shuffled_datasets():
 @pytest.mark.parametrize("local_epochs", [1, 2])
 def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_epochs):
     def last_rounds(first):
-        sync, number, orders = (
-            FederatedAveraging(local_epochs, 0.8, clients=shuffled_datasets()),
-            [0],
-            [],
-        )
+        sync = FederatedAveraging(local_epochs, 0.8, clients=shuffled_datasets())
+        number = [0]
+        orders = []
         source = ClientInput(sync, sync.clients[0], lambda: number[0])
         for number[0] in range(first, 5):
             source.begin_reading(source.clients())
@@ -241,7 +244,8 @@ def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_
 
 def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, **settings):
     """Four rounds of clients that reshuffle; returns the weights and the last loss."""
-    data, outer = shuffled_datasets(), keras.optimizers.SGD(1.0, momentum=0.5)
+    data = shuffled_datasets()
+    outer = keras.optimizers.SGD(1.0, momentum=0.5)
     sync = FederatedAveraging(2, 0.8, 0.1, outer, data if is_simulated else None)
     strategy = tfdist.HierarchicalStrategy(sync=sync)
     with strategy.scope():
@@ -285,7 +289,8 @@ def test_shuffled_clients_resume_exactly():
             with pytest.raises(InterruptedError):
                 train(CheckpointAndResume(str(step), every_steps=step), stop)
         steps.clear()
-        resumed, whole = train(CheckpointAndResume(str(step)), note), train()
+        resumed = train(CheckpointAndResume(str(step)), note)
+        whole = train()
         np.testing.assert_array_equal(resumed[:-1], whole[:-1])
         assert resumed[-1] == (
             whole[-1] if keras.__version__ >= "3" else pytest.approx(whole[-1])

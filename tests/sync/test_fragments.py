@@ -16,8 +16,11 @@ def rule(x, y, weights, ranks, rate, momentum):
     """Two weights, each sent every four steps, two steps after the other; 8 samples a step for each
     rank.
     """
-    own, start = [[*weights] for _ in range(ranks)], [*weights]
-    velocity, sent, last = [np.zeros_like(weight) for weight in weights], None, [0, 0]
+    own = [[*weights] for _ in range(ranks)]
+    start = [*weights]
+    velocity = [np.zeros_like(weight) for weight in weights]
+    sent = None
+    last = [0, 0]
 
     def take():
         if sent is not None:
@@ -37,7 +40,8 @@ def rule(x, y, weights, ranks, rate, momentum):
             own[rank] = [kernel - rate * x[rows].T @ error, bias - rate * error.sum(0)]
         for index in [step // 2 % 2 ^ 1] if step % 2 == 0 else []:
             take()
-            sent, last[index] = (index, [weights[index] for weights in own]), step
+            sent = (index, [weights[index] for weights in own])
+            last[index] = step
     for index in (0, 1):
         take()
         sent = (index, [weights[index] for weights in own]) if last[index] != steps else None

@@ -74,7 +74,8 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
 
     Returns the weights, and how often ranks exchanged.
     """
-    velocity, exchanges = np.zeros_like(kernel), 0
+    velocity = np.zeros_like(kernel)
+    exchanges = 0
     batches = [slice(begin, begin + batch_size) for begin in range(0, len(x), batch_size)]
     for first in range(0, len(batches), every_steps):
         ends = []
@@ -87,7 +88,8 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
                         for part in rank_parts
                     ]
                 )
-                inputs, targets = x[batch][rows], y[batch][rows]
+                inputs = x[batch][rows]
+                targets = y[batch][rows]
                 own -= rate * 2 * inputs.T @ (inputs @ own - targets) / len(rows)
             ends.append(own)
         change = kernel - np.mean(ends, 0)
@@ -106,7 +108,8 @@ def test_rounds_are_those_of_the_rule():
             [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
         )
         model.compile(keras.optimizers.SGD(0.05), "mse")
-    barriers, barrier = [], strategy.extended.group.round_barrier
+    barriers = []
+    barrier = strategy.extended.group.round_barrier
     strategy.extended.group.round_barrier = lambda purpose, rows: (
         barriers.append(purpose()) or barrier(purpose, rows)
     )

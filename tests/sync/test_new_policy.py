@@ -21,7 +21,9 @@ def numpy_twin(x, y, epochs, rate, shrink):
     for _ in range(epochs):
         local = [kernel, kernel]
         for first in range(0, len(x), 4):
-            inputs, targets, rank = x[first : first + 4], y[first : first + 4], first // 4 % 2
+            inputs = x[first : first + 4]
+            targets = y[first : first + 4]
+            rank = first // 4 % 2
             local[rank] = local[rank] - rate * 2 * inputs.T @ (inputs @ local[rank] - targets) / 4
         kernel = shrink * np.mean(local, axis=0)
     return kernel

@@ -33,10 +33,8 @@ def _operations():
 
 def train(strategy):
     rng = np.random.default_rng(11)
-    x, noise = (
-        rng.normal(size=(40, 8)).astype("float32"),
-        rng.normal(size=(40, 2)).astype("float32"),
-    )
+    x = rng.normal(size=(40, 8)).astype("float32")
+    noise = rng.normal(size=(40, 2)).astype("float32")
 
     def dense(units, seed, **kwargs):
         return keras.layers.Dense(
@@ -44,7 +42,8 @@ def train(strategy):
         )
 
     with strategy.scope():
-        images, seeds = keras.Input((8,)), keras.Input((2,))
+        images = keras.Input((8,))
+        seeds = keras.Input((2,))
         hidden = dense(6, 1, activation="relu")(images)
         code = Divergence()([dense(2, 2)(hidden), dense(2, 3)(hidden), seeds])
         model = keras.Model([images, seeds], dense(8, 5)(dense(6, 4, activation="relu")(code)))

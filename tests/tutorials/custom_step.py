@@ -37,7 +37,8 @@ class CustomModel(keras.Model):
 
 def train(strategy):
     rng = np.random.default_rng(4)
-    x, weights = rng.normal(size=(48, 5)).astype("float32"), rng.uniform(size=48).astype("float32")
+    x = rng.normal(size=(48, 5)).astype("float32")
+    weights = rng.uniform(size=48).astype("float32")
     y = x.sum(1, keepdims=True)
     with strategy.scope():
         inputs = keras.Input((5,))

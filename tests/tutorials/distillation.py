@@ -22,7 +22,8 @@ def classifier(width, seed):
 class Distiller(keras.Model):
     def __init__(self, student, teacher):
         super().__init__()
-        self.student, self.teacher = student, teacher
+        self.student = student
+        self.teacher = teacher
 
     def train_step(self, data):
         x, y = data
@@ -44,7 +45,8 @@ class Distiller(keras.Model):
 
 def train(strategy):
     rng = np.random.default_rng(9)
-    x, y = rng.normal(size=(40, 6)).astype("float32"), rng.integers(0, 3, 40)
+    x = rng.normal(size=(40, 6)).astype("float32")
+    y = rng.integers(0, 3, 40)
     with strategy.scope():
         distiller = Distiller(classifier(4, 1), classifier(12, 5))
         distiller.compile(optimizer=keras.optimizers.Adam(0.01))

@@ -15,10 +15,8 @@ def init(seed):
 
 def train(strategy):
     rng = np.random.default_rng(3)
-    images, noise = (
-        rng.normal(size=(36, 12)).astype("float32"),
-        rng.normal(size=(36, 4)).astype("float32"),
-    )
+    images = rng.normal(size=(36, 12)).astype("float32")
+    noise = rng.normal(size=(36, 4)).astype("float32")
     dataset = strategy.experimental_distribute_dataset(
         tf.data.Dataset.from_tensor_slices((images, noise)).batch(BATCH)
     )
@@ -40,10 +38,8 @@ def train(strategy):
                 keras.layers.Dense(1, kernel_initializer=init(4)),
             ]
         )
-        generator_optimizer, discriminator_optimizer = (
-            keras.optimizers.Adam(1e-2),
-            keras.optimizers.Adam(1e-2),
-        )
+        generator_optimizer = keras.optimizers.Adam(1e-2)
+        discriminator_optimizer = keras.optimizers.Adam(1e-2)
 
     def mean(losses):
         return tf.nn.compute_average_loss(losses, global_batch_size=BATCH)
@@ -51,10 +47,8 @@ def train(strategy):
     def train_step(real, seeds):
         with tf.GradientTape() as of_generator, tf.GradientTape() as of_discriminator:
             fake = generator(seeds, training=True)
-            real_output, fake_output = (
-                discriminator(real, training=True),
-                discriminator(fake, training=True),
-            )
+            real_output = discriminator(real, training=True)
+            fake_output = discriminator(fake, training=True)
             generator_loss = mean(cross_entropy(tf.ones_like(fake_output), fake_output))
             real_loss = mean(cross_entropy(tf.ones_like(real_output), real_output))
             discriminator_loss = real_loss + mean(

@@ -21,7 +21,8 @@ class Parts(keras.Model):
         x, y = data
         with tf.GradientTape() as tape:
             outputs = self(x, training=True)
-            distance, size = tf.reduce_mean((outputs - y) ** 2), tf.reduce_mean(outputs**2)
+            distance = tf.reduce_mean((outputs - y) ** 2)
+            size = tf.reduce_mean(outputs**2)
             loss = distance + 0.1 * size
         change(self, tape, loss)
         return {

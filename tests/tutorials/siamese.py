@@ -10,7 +10,8 @@ import tensorflow as tf
 class Siamese(keras.Model):
     def __init__(self, embedding, margin=0.5):
         super().__init__()
-        self.embedding, self.margin = embedding, margin
+        self.embedding = embedding
+        self.margin = margin
         self.loss_tracker = keras.metrics.Mean(name="loss")
 
     def call(self, inputs):

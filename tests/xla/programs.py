@@ -45,7 +45,8 @@ class Traces(list):
 
 @contextlib.contextmanager
 def recording():
-    traces, call = Traces(), compiler._call
+    traces = Traces()
+    call = compiler._call
 
     def record(main, functions, traced):
         traces.append(functions)
@@ -99,7 +100,8 @@ class TwoOptimizers(keras.Model):
         return {"last": loss}
 
 
-SGD, ours = keras.optimizers.SGD, tfdist.optimizers
+SGD = keras.optimizers.SGD
+ours = tfdist.optimizers
 PROGRAMS = {
     "clipped Adam": lambda: (dense(), keras.optimizers.Adam(0.01, global_clipnorm=0.1), X),
     "two optimizers": lambda: (dense(cls=TwoOptimizers), SGD(0.1), X),

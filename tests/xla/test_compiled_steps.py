@@ -37,7 +37,8 @@ def on_two_hosts(**options):
 
 def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):
     with strategy.scope():
-        model, rng = dense(width), np.random.default_rng(0)
+        model = dense(width)
+        rng = np.random.default_rng(0)
         model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
         model.compile(optimizer(), loss=LOSS, jit_compile=jit_compile)
     model.fit(
@@ -155,7 +156,8 @@ def test_methods_that_call_the_host():
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
 @on_ranks(Layout(2, 1, "tensorflow", lost=(1,)))
 def test_a_lost_rank():
-    wanted, strategy = expected("clipped Adam"), tfdist.HierarchicalStrategy()
+    wanted = expected("clipped Adam")
+    strategy = tfdist.HierarchicalStrategy()
     begin = keras.callbacks.CallbackList.on_train_batch_begin
 
     def die_in_the_second_step(self, batch, logs=None):
@@ -179,7 +181,8 @@ def test_a_lost_rank():
 def test_a_compiled_function_in_a_custom_loop():
     strategy = tfdist.HierarchicalStrategy()
     with strategy.scope():
-        weight, optimizer = tf.Variable(tf.ones([6, 6])), keras.optimizers.SGD(0.1)
+        weight = tf.Variable(tf.ones([6, 6]))
+        optimizer = keras.optimizers.SGD(0.1)
 
     @tf.function(jit_compile=True)
     def step(x):

@@ -66,7 +66,8 @@ def test_auto_is_off_without_an_accelerator(strategy):
 
 def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
     with strategy.scope():
-        model, other = dense(), dense()
+        model = dense()
+        other = dense()
         other.layers[1].supports_jit = False
         for each in (model, other):
             each.compile("sgd", LOSS)
@@ -77,7 +78,8 @@ def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
 
 
 def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
-    model, plain = calling_python(strategy), calling_python(strategy, jit_compile=False)
+    model = calling_python(strategy)
+    plain = calling_python(strategy, jit_compile=False)
     with caplog.at_level(logging.INFO, "tfdist"), recording() as traces:
         model.fit(X, Y, batch_size=8, shuffle=False, verbose=0)
     plain.fit(X, Y, batch_size=8, shuffle=False, verbose=0)
@@ -144,7 +146,8 @@ def test_a_failure_of_the_compiler_names_the_remedy(strategy):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
-    strategy, found = tfdist.HierarchicalStrategy(), []
+    strategy = tfdist.HierarchicalStrategy()
+    found = []
     for setting in ("auto", False):
         with (
             strategy.scope(),

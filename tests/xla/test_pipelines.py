@@ -37,9 +37,9 @@ def test_compiled_stages_train_as_uncompiled_ones():
 def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
     from tests.xla.test_jit_compile import CallsPython
 
-    objects, calls_python = (
-        chain(),
-        keras.Sequential([keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")]),
+    objects = chain()
+    calls_python = keras.Sequential(
+        [keras.Input((6,)), CallsPython(), keras.layers.Dense(1, "sigmoid")]
     )
     with mock.patch.object(jit_compile, "has_accelerator", return_value=True):
         with mock.patch.object(notices, "notice") as notice:

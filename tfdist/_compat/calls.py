@@ -41,7 +41,9 @@ class Call:
     def __init__(
         self, method: str, model: keras.Model, arguments: MutableMapping[str, Any]
     ) -> None:
-        self.method, self.model, self.arguments = method, model, arguments
+        self.method = method
+        self.model = model
+        self.arguments = arguments
         self.epochs: Any = None
         self.is_silenced = False
         given = arguments.get("callbacks")
@@ -142,7 +144,8 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     if call is None:
         return False
     given = call.arguments
-    kind, x = getattr(keras.utils, "PyDataset", keras.utils.Sequence), given.get("x")
+    kind = getattr(keras.utils, "PyDataset", keras.utils.Sequence)
+    x = given.get("x")
     continues = isinstance(x, kind) and bool(
         given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None
     )

@@ -115,7 +115,8 @@ class _RenamedAttribute:
     """
 
     def __init__(self, old: str, new: str) -> None:
-        self._old, self._new = old, new
+        self._old = old
+        self._new = new
 
     def __get__(self, instance: object, owner: type) -> object:
         if instance is None:
@@ -128,7 +129,8 @@ def accepts_old_arguments(cls: _Class) -> _Class:
     """Lets a class take its `RENAMED_ARGUMENTS` as keywords; by position, each successor stands
     where the old one stood.
     """
-    renamed, init = RENAMED_ARGUMENTS[cls.__name__], vars(cls)["__init__"]
+    renamed = RENAMED_ARGUMENTS[cls.__name__]
+    init = vars(cls)["__init__"]
     signature = inspect.signature(init)
 
     @functools.wraps(init)

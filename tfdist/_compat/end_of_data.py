@@ -44,7 +44,8 @@ class _OrderedOperations:
         self._added: list[tuple[tf.Operation, set[tf.Operation]]] = []
 
     def read(self, read: Callable[[], _Batch]) -> _Batch:
-        self._control_inputs, self._since_read = self._since_read, []
+        self._control_inputs = self._since_read
+        self._since_read = []
         batch = read()
         self._control_inputs = [each.op for each in _in_this_graph(batch)[:1]]
         return batch
@@ -76,8 +77,6 @@ def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
 
 
 def _in_this_graph(values: object) -> list[tf.Tensor]:
-    graph, tensors = (
-        tf.compat.v1.get_default_graph(),
-        tf.nest.flatten(values, expand_composites=True),
-    )
+    graph = tf.compat.v1.get_default_graph()
+    tensors = tf.nest.flatten(values, expand_composites=True)
     return [each for each in tensors if tf.is_symbolic_tensor(each) and each.graph is graph]

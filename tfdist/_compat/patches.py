@@ -19,7 +19,9 @@ class Patch:
     """
 
     def __init__(self, install: Callable[[Patch], None], reason: str) -> None:
-        self.name, self.reason, self._install = install.__name__, reason, install
+        self.name = install.__name__
+        self.reason = reason
+        self._install = install
         self._originals: list[tuple[object, str, object]] = []
         self._is_installed = False
         self._lock = threading.RLock()  # replicas are threads

@@ -87,7 +87,8 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 class _Loader(importlib.abc.Loader):
     def __init__(self, spec: importlib.machinery.ModuleSpec, loader: importlib.abc.Loader) -> None:
-        self._spec, self._loader = spec, loader
+        self._spec = spec
+        self._loader = loader
 
     def exec_module(self, module: types.ModuleType) -> None:
         # Tracebacks and `inspect` ask the loader for the source.

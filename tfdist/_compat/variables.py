@@ -124,14 +124,12 @@ def upstream_ops(value: object) -> set[tf.Operation]:
     """The graph operations that a value depends on, back to variables, inputs and gradients; none
     outside of graphs.
     """
-    new, found = (
-        {
-            part.op
-            for part in tf.nest.flatten(value, expand_composites=True)
-            if tf.is_symbolic_tensor(part)
-        },
-        set(),
-    )
+    new = {
+        part.op
+        for part in tf.nest.flatten(value, expand_composites=True)
+        if tf.is_symbolic_tensor(part)
+    }
+    found = set()
     while new:
         found |= new
         new = {

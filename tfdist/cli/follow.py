@@ -59,10 +59,8 @@ def follow(
         pump.join()
     if signal.SIGINT in received:
         return 128 + signal.SIGINT
-    first_code, by_outcomes = (
-        next(filter(None, outputs[1].exited.values()), 0),
-        exit_code(outputs[1].outcomes),
-    )
+    first_code = next(filter(None, outputs[1].exited.values()), 0)
+    by_outcomes = exit_code(outputs[1].outcomes)
     if signal.SIGTERM in received and launcher != "tensorflow":
         return first_code or by_outcomes or 128 + signal.SIGTERM
     # horovodrun has one code for all failures, and an elastic mpirun may have none.
@@ -104,7 +102,9 @@ def _wait(
     """Waits for the launcher's exit code, and acts on signals as they are appended to
     `received`.
     """
-    handled, terminate_s, kill_s = 0, math.inf, math.inf
+    handled = 0
+    terminate_s = math.inf
+    kill_s = math.inf
     while process.poll() is None:
         time.sleep(_PAUSE_S)
         now_s = time.monotonic()
@@ -206,7 +206,8 @@ def _write(target: IO[str], text: str) -> bool:
 
 def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
     """The failure reports of the ranks, or the launcher's own message if there are none."""
-    failures, shown = {**out.failures, **err.failures}, f"{out.shown}\n{err.shown}"
+    failures = {**out.failures, **err.failures}
+    shown = f"{out.shown}\n{err.shown}"
     if has_failed:
         return (
             summarize(failures, shown)

@@ -70,7 +70,8 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
         hosts += found
     if is_discovered:
         hosts = list({name.lower(): (name, slots) for name, slots in hosts}.values())
-    total, spelling = collections.Counter[str](), dict[str, str]()
+    total = collections.Counter[str]()
+    spelling = dict[str, str]()
     for name, slots in hosts:
         total[spelling.setdefault(name.lower(), name)] += slots or 1
     return tuple(_join(*host) for host in (hosts if len(total) == len(hosts) else total.items()))

@@ -61,8 +61,10 @@ class Output:
         self.exited: dict[int, int] = {}
         self.outcomes: set[str] = set()
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
-        self._partial, self._begins_line = "", True
-        self._rule, self._in_launcher_message = "", False
+        self._partial = ""
+        self._begins_line = True
+        self._rule = ""
+        self._in_launcher_message = False
         self.failures: dict[int, list[str]] = {}  # the reports, by rank
         self.launcher_lines: list[str] = []  # the launcher's own failure messages
         self.shown = ""  # the tail of the text shown so far
@@ -72,13 +74,16 @@ class Output:
         *lines, self._partial = (self._partial + text).split("\n")
         now = "".join(self._filter(line + "\n") for line in lines)
         if self._partial and not self._may_be_special(self._partial):
-            now, self._partial, self._begins_line = now + self._partial, "", False
+            now = now + self._partial
+            self._partial = ""
+            self._begins_line = False
         self.shown = (self.shown + now)[-_SHOWN_CHARS:]
         return now
 
     def end(self) -> str:
         """Returns the text that is still held back at the end of the stream."""
-        partial, self._partial = self._partial, ""
+        partial = self._partial
+        self._partial = ""
         return (self._filter(partial) if partial else "") + self._rule
 
     def _may_be_special(self, part: str) -> bool:
@@ -86,7 +91,8 @@ class Output:
         return _MARKER in part or self._in_launcher_message or at_begin
 
     def _filter(self, line: str) -> str:
-        begins, self._begins_line = self._begins_line, True
+        begins = self._begins_line
+        self._begins_line = True
         for rank, text in _REPORT_LINE.findall(line):
             self.failures.setdefault(int(rank), []).append(text)
         self.started |= {
@@ -121,7 +127,8 @@ class Output:
             self.launcher_lines.append(line)
             self._in_launcher_message = not is_rule
             return ""
-        rule, self._rule = self._rule, ""
+        rule = self._rule
+        self._rule = ""
         if rule and _MPI_FAILED.match(line):
             self._in_launcher_message = True
             self.launcher_lines += [rule, line]
@@ -135,7 +142,8 @@ class Output:
 def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
     """Lists the failed ranks, each with its last lines unless its error was already shown."""
     lines = {_OWN_RANK.sub("RANK=", line) for line in shown.split("\n")}
-    reported, text = {line for line in lines if _ERROR.match(line)}, ""
+    reported = {line for line in lines if _ERROR.match(line)}
+    text = ""
     for rank, (ending, *tail) in sorted(failures.items()):
         last = [line for line in reversed(tail) if line.strip()] or [""]
         # The line that names the error, or the last.

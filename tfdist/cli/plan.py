@@ -157,7 +157,9 @@ def plan(
     tfdist plan ResNet50.
     """
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
-    step_s, num_hosts, num_slots = given_step_s or 0.1, hosts or 2, 2 if slots is None else slots
+    step_s = given_step_s or 0.1
+    num_hosts = hosts or 2
+    num_slots = 2 if slots is None else slots
     spread_s = min(0.01, step_s / 10) if given_spread_s is None else given_spread_s
     sections: dict[str, reports.Report] = {}
     try:

@@ -99,7 +99,8 @@ def _time_backend(communicator: Communicator) -> tuple[list[float], bool]:
     import tensorflow as tf
 
     control, backend = communicator
-    values, times_s = tf.fill([_SUM_BYTES // 4], np.float32(control.rank + 1)), []
+    values = tf.fill([_SUM_BYTES // 4], np.float32(control.rank + 1))
+    times_s = []
     for index in range(_REPEATS):
         control.all_gather_array(np.zeros([1], np.int64))
         start_s = time.perf_counter()

@@ -38,7 +38,9 @@ def main() -> None:
     launch = read_launch(os.environ)
     rank = launch.rank if launch else 0
     argv = sys.argv[1:]
-    launcher, mode, grace_period = "", "first", str(GRACE_PERIOD_S)
+    launcher = ""
+    mode = "first"
+    grace_period = str(GRACE_PERIOD_S)
     if argv[0].startswith("--job="):
         launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
     saves = os.environ[SAVES] = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
@@ -71,7 +73,8 @@ def main() -> None:
     reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
     supervisor.watch(child.pid, lambda: child.poll() is None)
-    code, was_terminated = child.wait(), bool(supervisor.received)
+    code = child.wait()
+    was_terminated = bool(supervisor.received)
     reader.join(1)  # a child that outlives the script may hold the pipe open
     if code and not was_terminated:
         _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
@@ -79,10 +82,8 @@ def main() -> None:
     outcome = _take_outcome(saves)
     if outcome and code not in (LEFT_OUT, STATE_REFUSED):
         if outcome in ("saving", "saved"):  # a script cannot see its own exit code
-            outcome, code = (
-                "saving" if code else "saved",
-                FAILED_AFTER if code and not was_terminated else code,
-            )
+            outcome = "saving" if code else "saved"
+            code = FAILED_AFTER if code and not was_terminated else code
         if launcher:
             _report(encode_event(rank, "outcome", outcome))
     code = code if code >= 0 else 128 - code

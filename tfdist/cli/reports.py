@@ -118,7 +118,8 @@ def failures(
         "with --min-np *",
     )
     title = "Cost of failures, with CheckpointAndResume or --min-np"
-    results, table = {}, _table(title, "* relative to training without failures.", *names)
+    results = {}
+    table = _table(title, "* relative to training without failures.", *names)
     for ranks in _powers(4, max_ranks):
         cost = Failures(ranks, 3600 * mtbf_h, checkpoint_s, restart_s)
         slowdowns = {
@@ -149,7 +150,8 @@ def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s:
         "sent)"
     )
     caption = "With the fastest all-reduce; under 'every step' it overlaps with the backward pass."
-    results, table = {}, _table(title, caption, "devices", *_POLICIES)
+    results = {}
+    table = _table(title, caption, "devices", *_POLICIES)
     for ranks, times_s in reduce_s.items():
         results[ranks] = {
             name: {
@@ -179,10 +181,8 @@ def advice(
     """Compares all settings, and recommends one."""
     from tfdist.cluster.devices import known_devices  # it starts TensorFlow
 
-    has_gpus, exchange_s = (
-        bool(known_devices("GPU")),
-        EXCHANGE_S if found.exchange_s is None else found.exchange_s,
-    )
+    has_gpus = bool(known_devices("GPU"))
+    exchange_s = EXCHANGE_S if found.exchange_s is None else found.exchange_s
     job = job._replace(
         exchange_s=exchange_s, copy_s=0 if has_gpus else COPY_PASSES / found.network.add_bytes_per_s
     )
@@ -196,7 +196,8 @@ def advice(
         advise([each for each in safe if each.changes <= changes], memory_bytes)
         for changes in range(len(CHANGES))
     ]
-    shown, advised = [each for each in settings if ", " not in each.write or each in best], best[-1]
+    shown = [each for each in settings if ", " not in each.write or each in best]
+    advised = best[-1]
     step = f"{format_ms(job.step_s)} ms +/- {format_ms(job.spread_s)}"
     title = f"hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, step of one rank: {step}"
     table = _table(
@@ -209,7 +210,8 @@ def advice(
         "GB",
         Column("changes"),
     )
-    table.box, table.pad_edge = None, False
+    table.box = None
+    table.pad_edge = False
     for each in shown:
         times = (
             format_ms(each.step_s),

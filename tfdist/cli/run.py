@@ -27,7 +27,8 @@ from tfdist.errors import InvalidArgumentError
 
 # TF_CPP_MIN_LOG_LEVEL: hide the build notes, and in elastic jobs also the 90 lines of warnings for
 # each lost rank.
-_WARNINGS, _ERRORS = "1", "2"
+_WARNINGS = "1"
+_ERRORS = "2"
 
 
 def run(

@@ -51,7 +51,9 @@ class Supervisor:
     def __init__(self, grace_period_s: float, *, forwards_user_signals: bool) -> None:
         self.received: set[int] = set()  # the terminating signals
         self._pending: collections.deque[int] = collections.deque()
-        self._grace_period_s, self._kill_s, self._parent = grace_period_s, math.inf, os.getppid()
+        self._grace_period_s = grace_period_s
+        self._kill_s = math.inf
+        self._parent = os.getppid()
         self._forwards = forwards_user_signals
         self._stderr = select.poll()
         self._stderr.register(2, 0)

@@ -185,10 +185,8 @@ def command(
         >>> command(Job(2, ("a", "b"), ("train.py",)), "horovodrun", "python", "horovodrun", {})[0]
         ['horovodrun', '--disable-cache', '-np', '2', '-H', 'a:1,b:1', 'python', 'train.py']
     """
-    script, hosts = (
-        script_argv(job.argv, python),
-        ",".join(f"{name}:{slots}" for name, slots in job.slots),
-    )
+    script = script_argv(job.argv, python)
+    hosts = ",".join(f"{name}:{slots}" for name, slots in job.slots)
     if launcher == "none":
         return script, {}
     if launcher == "tensorflow":

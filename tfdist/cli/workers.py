@@ -139,17 +139,23 @@ class Workers:
     """Supervises the processes of a job, including workers that join later."""
 
     def __init__(self, job: Job) -> None:
-        self._job, self._stop_signals = job, list[int]()
+        self._job = job
+        self._stop_signals = list[int]()
         self._running: dict[subprocess.Popen[bytes], int] = {}
         self._parent = os.getppid()
         self._codes: list[int] = []
-        self._slots, self._num_slots = dict[int, int](), dict[str, int]()
-        self._hosts, self._ports = _rank_hosts(job), free_ports(job.size)
+        self._slots = dict[int, int]()
+        self._num_slots = dict[str, int]()
+        self._hosts = _rank_hosts(job)
+        self._ports = free_ports(job.size)
         self._pool = HostPool(
             dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes})
         )
-        self._discovered_s, self._is_up, self._is_over = -_DISCOVER_S, False, False
-        self._refuses_workers, self._preempted_s = False, 0.0
+        self._discovered_s = -_DISCOVER_S
+        self._is_up = False
+        self._is_over = False
+        self._refuses_workers = False
+        self._preempted_s = 0.0
 
     def run(self) -> int:
         """Waits until all exit or too few remain.

@@ -80,7 +80,8 @@ def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
 
     Returns the names that they have afterwards, since TensorFlow counts from 0.
     """
-    gpus, short = tf.config.get_visible_devices("GPU"), [short_name(name) for name in names]
+    gpus = tf.config.get_visible_devices("GPU")
+    short = [short_name(name) for name in names]
     if has_started() or any(map(tf.config.get_logical_device_configuration, gpus)):
         return short
     named = {name: gpu for index, gpu in enumerate(gpus) if (name := f"GPU:{index}") in short}
@@ -103,10 +104,8 @@ def _show_only(gpus: list[tf.config.PhysicalDevice]) -> None:
 
 def find_devices(names: Sequence[str]) -> list[str]:
     """Validates the device names that a user gave, and returns their short names."""
-    short, known = (
-        [short_name(name) for name in names] if isinstance(names, list | tuple) else [],
-        known_devices(),
-    )
+    short = [short_name(name) for name in names] if isinstance(names, list | tuple) else []
+    known = known_devices()
     if not short or len(set(short)) < len(short) or not set(short) <= set(known):
         raise InvalidArgumentError(
             f"`devices` must be a list of distinct device names from {known}.", devices=names

@@ -7,7 +7,8 @@ import os
 import pathlib
 from collections.abc import Mapping
 
-_GPUS, _DEVICES = pathlib.Path("/proc/driver/nvidia/gpus"), pathlib.Path("/dev")
+_GPUS = pathlib.Path("/proc/driver/nvidia/gpus")
+_DEVICES = pathlib.Path("/dev")
 
 
 def count_gpus() -> int:

@@ -200,7 +200,8 @@ def _read_tf_config(text: str) -> Launch | None:
         raise InvalidArgumentError(
             "Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"]
         )
-    kind, index = str(task.get("type")), str(task.get("index"))
+    kind = str(task.get("type"))
+    index = str(task.get("index"))
     if kind == "evaluator":
         return None
     if not cluster:
@@ -230,7 +231,8 @@ def _read_tf_config(text: str) -> Launch | None:
         for name in _TRAINING
         for number, address in _read_job(name, cluster.get(name))
     }
-    tasks, workers = list(addresses), list(addresses.values())
+    tasks = list(addresses)
+    workers = list(addresses.values())
     if (kind, index) not in tasks:
         raise InvalidArgumentError(
             "TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster

@@ -19,7 +19,8 @@ from tfdist.errors import (
     UsageError,
 )
 
-_FUNCTION_FILE, _RESULT_FILE = "function", "rank-{}"
+_FUNCTION_FILE = "function"
+_RESULT_FILE = "rank-{}"
 _Result = TypeVar("_Result")
 _COMMAND = "from tfdist.cli import main; main()"
 

@@ -27,9 +27,11 @@ _LEAVE_AFTER_ERROR_S = 10.0
 _EXIT_DELAY_S = 1.0
 _POLL_S = 0.2
 # One integer counts the present ranks, the leaving ones, and those that stay after a failure.
-_LEAVING, _FAILED = 2**21, 2**42
+_LEAVING = 2**21
+_FAILED = 2**42
 # Likewise for join requests, preempted ranks and those of `request`.
-_PREEMPTED, _REQUEST = 2**21, 2**42
+_PREEMPTED = 2**21
+_REQUEST = 2**42
 # process-wide, as `sys.excepthook` is, which reports to them.
 _coordinators: list["Coordinator"] = []
 
@@ -68,7 +70,8 @@ class Coordinator:
     """
 
     def __init__(self, control: ControlPlane, *, is_elastic: bool = False) -> None:
-        self._control, self.is_elastic = control, is_elastic
+        self._control = control
+        self.is_elastic = is_elastic
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
         self._peer_has_left = self.has_join_requests = self.is_preempted = self.is_any_preempted = (
@@ -83,7 +86,8 @@ class Coordinator:
             ),
         )
         self.monitor = Monitor(control, self._release, is_elastic=is_elastic)
-        self._lacks_mailbox, self._lock = True, threading.RLock()
+        self._lacks_mailbox = True
+        self._lock = threading.RLock()
         self._releaser: threading.Thread | None = None
         if not self._is_closed:
             self.monitor.start()
@@ -313,10 +317,8 @@ class Coordinator:
         # never reach the barrier.
         thread = threading.Thread(target=self.leave, args=(self._failure,), daemon=True)
         thread.start()
-        end_s, limit_s = (
-            time.monotonic() + _LEAVE_AFTER_ERROR_S,
-            time.monotonic() + self.monitor.timeout_s,
-        )
+        end_s = time.monotonic() + _LEAVE_AFTER_ERROR_S
+        limit_s = time.monotonic() + self.monitor.timeout_s
         while thread.is_alive() and time.monotonic() < end_s:
             thread.join(_POLL_S)
             if self.monitor.unwinding:  # aborting would lose the checkpoint that a rank is writing

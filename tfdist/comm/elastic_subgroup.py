@@ -33,7 +33,10 @@ class ElasticSubgroup:
     """
 
     def __init__(self, mesh: ElasticMesh, group: ProcessGroup, *, by_host: bool) -> None:
-        self._mesh, self._group, self._by_host, self.is_broken = mesh, group, by_host, True
+        self._mesh = mesh
+        self._group = group
+        self._by_host = by_host
+        self.is_broken = True
         self._transport: TcpTransport | None = None
         self._compressed: ElasticReducer | None = None
         self._queue: (
@@ -43,7 +46,8 @@ class ElasticSubgroup:
     def connect(self) -> None:
         """Continues with the current ranks, all of which call it."""
         self.stop()
-        world, reducer = self._group.global_world, self._group.elastic_reducer
+        world = self._group.global_world
+        reducer = self._group.elastic_reducer
         ranks = self._group.all_gather_stacked(
             np.array(self._mesh.rank), "connect for local steps"
         ).tolist()
@@ -61,7 +65,8 @@ class ElasticSubgroup:
                 self._group.reducers.compression, reducer
             )
             self._compressed.connect(self._mesh, ranks, world.topology)
-        self._is_alone, self.is_broken = len(peers) == 1, False
+        self._is_alone = len(peers) == 1
+        self.is_broken = False
 
     def stop(self) -> None:
         """Waits until nothing is in flight, and sends nothing more."""

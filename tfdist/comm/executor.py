@@ -60,7 +60,8 @@ class Sequencer:
     """
 
     def __init__(self, backend: Backend, coordinator: Coordinator) -> None:
-        self._backend, self._coordinator = backend, coordinator
+        self._backend = backend
+        self._coordinator = coordinator
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
         if not backend.is_alone:
@@ -144,7 +145,9 @@ class Sequencer:
                     self._graph_barrier("reduce"),
                     *([self._read_token()] if self._backend.in_order else []),
                 ]
-        waiting, active, unpacked = list(range(len(buckets))), list[int](), list[object]()
+        waiting = list(range(len(buckets)))
+        active = list[int]()
+        unpacked = list[object]()
         while waiting or active:
             active = waiting[:1] + active
             waiting = waiting[1:]
@@ -184,7 +187,8 @@ class Sequencer:
         """
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
-        barrier, notes = self._graph_barrier(kind), graph_state()
+        barrier = self._graph_barrier(kind)
+        notes = graph_state()
         number = notes["sent"] = notes.get("sent", 0) + 1
         with tf.control_dependencies([barrier]), distinct(number), outside_xla():
             if in_order or self._backend.in_order:
@@ -260,18 +264,15 @@ class Executor(Sequencer):
         small_reducer: BucketReducer | None = None,
     ) -> None:
         super().__init__(backend, coordinator)
-        self.local, self.host_reducer, self._fusion_bytes = (
-            LocalDevices(),
-            exact_reducer,
-            fusion_bytes,
-        )
+        self.local = LocalDevices()
+        self.host_reducer = exact_reducer
+        self._fusion_bytes = fusion_bytes
         self.overlaps = self.fills_buckets = False
-        self._exact_reducer, self._compressed_reducer = exact_reducer, compressed_reducer
+        self._exact_reducer = exact_reducer
+        self._compressed_reducer = compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
-        self.compresses, self.is_low_rank = (
-            compressed_reducer is not exact_reducer,
-            compressed_reducer.is_low_rank,
-        )
+        self.compresses = compressed_reducer is not exact_reducer
+        self.is_low_rank = compressed_reducer.is_low_rank
         if owner_reducer is not None:
             self._owner_reducer = owner_reducer
 

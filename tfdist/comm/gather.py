@@ -22,10 +22,8 @@ def _dense_or_ragged(
     local: tf.Tensor | tf.RaggedTensor, gather: Gather
 ) -> tf.Tensor | tf.RaggedTensor:
     if isinstance(local, tf.RaggedTensor):
-        values, lengths = (
-            _dense_or_ragged(local.values, gather),
-            _dense_or_ragged(local.row_lengths(), gather),
-        )
+        values = _dense_or_ragged(local.values, gather)
+        lengths = _dense_or_ragged(local.row_lengths(), gather)
         if local.uniform_row_length is not None:
             return tf.RaggedTensor.from_uniform_row_length(
                 values, local.uniform_row_length, tf.size(lengths), validate=False
@@ -44,7 +42,8 @@ def _sparse(local: tf.SparseTensor, gather: Gather) -> tf.SparseTensor:
     sizes = _dense_or_ragged(
         tf.concat([local.dense_shape, tf.shape(local.values, tf.int64)], 0)[None], gather
     )
-    shapes, counts = sizes[:, :-1], sizes[:, -1]
+    shapes = sizes[:, :-1]
+    counts = sizes[:, -1]
     indices = _dense_or_ragged(local.indices, gather)
     offsets = tf.repeat(tf.cumsum(shapes[:, 0], exclusive=True), counts)
     indices = tf.concat([indices[:, :1] + offsets[:, None], indices[:, 1:]], 1)

@@ -45,7 +45,9 @@ class LocalCollectives(LocalDevices):
     """
 
     def __init__(self, group: CollectiveGroup, fusion_bytes: int) -> None:
-        self._group, self._fusion_bytes, self.first = group, fusion_bytes, group.devices[0]
+        self._group = group
+        self._fusion_bytes = fusion_bytes
+        self.first = group.devices[0]
 
     def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
         totals: dict[int, tf.Tensor] = {}
@@ -60,7 +62,8 @@ class LocalCollectives(LocalDevices):
             [first.dtype.name for first in firsts],
             self._fusion_bytes,
         )
-        values, buckets = list(values), [[sent[position] for position in bucket] for bucket in plan]
+        values = list(values)
+        buckets = [[sent[position] for position in bucket] for bucket in plan]
         if is_compiled():
             cut_after_buckets(values, buckets)
         for bucket in buckets:

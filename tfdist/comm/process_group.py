@@ -58,15 +58,12 @@ class ProcessGroup:
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         self._control, self._backend = communicator
-        self._global_executor, self._local_executor = (
-            executor,
-            create_local_executor(executor.local),
-        )
-        self.global_world, self.first_random_stream = world, world.first_replica
-        self._fingerprint, self._shards = (
-            host_variable(0, tf.int64),
-            host_variable([*world.parts, world.num_replicas], tf.int64),
-        )
+        self._global_executor = executor
+        self._local_executor = create_local_executor(executor.local)
+        self.global_world = world
+        self.first_random_stream = world.first_replica
+        self._fingerprint = host_variable(0, tf.int64)
+        self._shards = host_variable([*world.parts, world.num_replicas], tf.int64)
 
     @property
     def active_world(self) -> World:
@@ -165,7 +162,8 @@ class ProcessGroup:
                 graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():
                 return total
-            is_even, expected = fingerprint >= EVEN, samples * self.active_world.size
+            is_even = fingerprint >= EVEN
+            expected = samples * self.active_world.size
             message = (
                 "All ranks must read batches of one size; to allow others, use "
                 'check_input="off". Expected and received:'

@@ -22,7 +22,9 @@ import numpy as np
 
 from tfdist.errors import CommunicationError, UnsupportedError
 
-MAX_BYTES, MAX_JSON_BYTES, MAX_DEPTH = 2**34, 2**26, 100
+MAX_BYTES = 2**34
+MAX_JSON_BYTES = 2**26
+MAX_DEPTH = 100
 _LENGTH = struct.Struct("!I")
 _NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
 _ML_DTYPE = re.compile(r"bfloat16|float[468]_\w+|u?int[24]")

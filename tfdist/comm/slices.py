@@ -62,7 +62,8 @@ class SliceMerger:
     """
 
     def __init__(self, copies: Sequence[tf.IndexedSlices], *, by_index: bool) -> None:
-        self._copies, self._by_index = copies, by_index
+        self._copies = copies
+        self._by_index = by_index
         self._has_positions = not by_index and any(map(lookups_of, copies))
 
     def keys(self) -> tf.Tensor:

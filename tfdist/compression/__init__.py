@@ -23,7 +23,8 @@ def compression_of(given: str | PowerSGD | None) -> str | PowerSGD:
     """Validates the `compression` argument: a name in `COMPRESSORS`, or a `PowerSGD`."""
     if isinstance(given, PowerSGD):
         return given
-    given, names = given or "none", [*COMPRESSORS, "powersgd"]
+    given = given or "none"
+    names = [*COMPRESSORS, "powersgd"]
     if given not in names:
         raise InvalidArgumentError(
             f"`compression` must be one of {names}, or a PowerSGD.", compression=given

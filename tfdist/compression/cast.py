@@ -28,7 +28,8 @@ class CastCompressor(Compressor):
     """
 
     def __init__(self, name: str, dtype: tf.DType) -> None:
-        self.name, self._dtype = name, dtype
+        self.name = name
+        self._dtype = dtype
         self.divide_first = dtype != tf.float32
 
     def encode(self, x: tf.Tensor) -> tf.Tensor:

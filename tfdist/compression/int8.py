@@ -7,7 +7,8 @@ import tensorflow as tf
 from tfdist.compression.base import Compressor
 
 _LARGEST = 126
-_INF, _NAN = 127, -128
+_INF = 127
+_NAN = -128
 
 
 class Int8Compressor(Compressor):

@@ -69,7 +69,8 @@ class PowerSGD:
             >>> PowerSGD(rank=2).matrix_shape([3, 3, 64, 128]), PowerSGD(rank=2).matrix_shape([128])
             ((576, 128), None)
         """
-        rows, columns = math.prod(shape[:-1]), shape[-1] if len(shape) > 1 else 1
+        rows = math.prod(shape[:-1])
+        columns = shape[-1] if len(shape) > 1 else 1
         fits = rows * columns >= self.min_ratio * self.rank * (rows + columns)
         return (rows, columns) if fits and self.rank <= min(rows, columns) else None
 

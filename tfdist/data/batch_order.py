@@ -42,7 +42,8 @@ class BatchOrder:
         _random.shuffle = self._shuffle
 
     def _shuffle(self, indices: list[int]) -> None:
-        replay, self.replay = self.replay, ()
+        replay = self.replay
+        self.replay = ()
         if len(replay) == len(indices):
             indices[:] = replay
         else:

@@ -32,7 +32,8 @@ def shard_bounds(
         >>> [shard_bounds(10, replica, 4) for replica in range(4)]
         [(0, 3), (3, 6), (6, 8), (8, 10)]
     """
-    each, over = size // num_replicas, size % num_replicas
+    each = size // num_replicas
+    over = size % num_replicas
     # The second term is min(number, over), written so that either may be a tensor.
     first, end = (
         number * each + (number + over - abs(number - over)) // 2

@@ -69,18 +69,17 @@ def read_grain(given: object) -> GrainBatches | None:
 
 
 def _of_dataset(dataset: Any) -> GrainBatches | None:
-    above, batches = [], dataset
+    above = []
+    batches = dataset
     while type(batches).__name__ in _ORDER:
         above.append(batches)
         (batches,) = batches.parents
     if type(batches).__name__ != "BatchMapDataset" or batches._batch_fn is not _default_collate():
         return None
-    (samples,), size, length, count = (
-        batches.parents,
-        batches._batch_size,
-        len(batches),
-        len(batches.parents[0]),
-    )
+    (samples,) = batches.parents
+    size = batches._batch_size
+    length = len(batches)
+    count = len(batches.parents[0])
     order = sys.modules["grain"].MapDataset.range(length).map_with_index(lambda index, batch: index)
     for each in map(copy.copy, reversed(above)):  # the same selection, of batch indices
         each._parents, order = (order,), each
@@ -105,12 +104,11 @@ def _default_collate() -> Callable[[Sequence[object]], object]:
 
 
 def _of_loader(loader: Any) -> GrainBatches | None:
-    transforms, sampler, source = (
-        sys.modules["grain"].transforms,
-        loader._sampler,
-        loader._data_source,
-    )
-    options, read_options = loader._multiprocessing_options, loader._read_options
+    transforms = sys.modules["grain"].transforms
+    sampler = loader._sampler
+    source = loader._data_source
+    options = loader._multiprocessing_options
+    read_options = loader._read_options
     *maps, last = loader._operations or [None]
     is_known = all(isinstance(each, transforms.Map | transforms.RandomMap) for each in maps)
     if (
@@ -122,7 +120,8 @@ def _of_loader(loader: Any) -> GrainBatches | None:
         return None
     if loader._shard_options.shard_count > 1:  # already sharded
         return None
-    workers, count = max(options.num_workers, 1), len(sampler)
+    workers = max(options.num_workers, 1)
+    count = len(sampler)
     map_class = transforms.Map
 
     def indices(index: int) -> range:

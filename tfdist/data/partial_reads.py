@@ -13,7 +13,8 @@ from tfdist.data.batches import shard_bounds
 from tfdist.data.local_shards import layout_of
 from tfdist.errors import UnsupportedError
 
-FINGERPRINT_KEY, SHARDS_KEY = "tfdist_mark", "tfdist_parts"
+FINGERPRINT_KEY = "tfdist_mark"
+SHARDS_KEY = "tfdist_parts"
 """The keys of an element: the batch's fingerprint, and the shards of this rank's replicas."""
 PLACE_KEY = "tfdist_place"
 """In an elastic job also: the index of the batch, followed by the layout for which it was read."""
@@ -47,11 +48,14 @@ class ShardReader:
     """
 
     def __init__(self, batches: PartialBatches, world: World, origin: str = "") -> None:
-        self._batches, self.world, self._origin = batches, world, origin
+        self._batches = batches
+        self.world = world
+        self._origin = origin
         self._is_deterministic = False
 
     def __getitem__(self, index: int) -> dict[str, object]:
-        world, count = self.world, int(self._batches.num_rows(index))
+        world = self.world
+        count = int(self._batches.num_rows(index))
         shards = tuple(
             self.read(index, *shard_bounds(count, replica, world.num_replicas))
             for replica in world.parts

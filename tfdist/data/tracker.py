@@ -47,7 +47,8 @@ class InputTracker:
         """Puts which batch could not be read, and why, into the first line of a message: other
         ranks see only that.
         """
-        number, size = self._group.last_fingerprint % 2**NUMBER_BITS, self.batch_size
+        number = self._group.last_fingerprint % 2**NUMBER_BITS
+        size = self.batch_size
         which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""
         return (
             f"Rank {self._group.rank} cannot read batch {number + 1} of its dataset{which}: "

@@ -12,7 +12,8 @@ from tfdist.elastic.retry import Operation, Retrier
 class PlaceholderControlPlane(LocalControlPlane):
     """Stands in for the job until a worker has joined it: a rank 0 that always agrees."""
 
-    rank, size = 1, 2
+    rank = 1
+    size = 2
 
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
         return np.concatenate([array, array])

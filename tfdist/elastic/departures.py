@@ -18,7 +18,8 @@ from tfdist.comm.process_group import ProcessGroup
 
 _log = logging.getLogger(__name__)
 _SIGNAL_SKEW_S = 0.3  # a signal to the whole job reaches its ranks one after the other
-_FAIL_ALIKE_S, _POLL_S = 3.0, 0.05
+_FAIL_ALIKE_S = 3.0
+_POLL_S = 0.05
 _strategy_numbers = itertools.count()  # the strategies of a process share its mesh
 
 
@@ -38,13 +39,13 @@ class Departures:
         *,
         is_mpi: bool,
     ) -> None:
-        self._members, self._mesh, self._group, self._coordinator = (
-            members,
-            members.mesh,
-            group,
-            coordinator,
-        )
-        self._position, self._min_ranks, self._is_mpi = position, min_ranks, is_mpi
+        self._members = members
+        self._mesh = members.mesh
+        self._group = group
+        self._coordinator = coordinator
+        self._position = position
+        self._min_ranks = min_ranks
+        self._is_mpi = is_mpi
         self._has_trained = self._limits_stalls = self._has_raised = self._has_left = False
         self._strategy_number = next(_strategy_numbers)
         atexit.register(self._exit)
@@ -64,9 +65,11 @@ class Departures:
             self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
 
     def end_fit(self, *, completed: bool) -> None:
-        self._has_trained, self._mesh.failed_ranks = completed, lambda age_s: []
+        self._has_trained = completed
+        self._mesh.failed_ranks = lambda age_s: []
         if self._limits_stalls:
-            self._limits_stalls, self._mesh.patience_s = False, math.inf
+            self._limits_stalls = False
+            self._mesh.patience_s = math.inf
         if completed:
             self.record()
         else:
@@ -77,7 +80,8 @@ class Departures:
         """The ranks on which this `fit` raised that long ago, without the operation that this rank
         is in.
         """
-        (fit, committed), before_s = self._position(), time.monotonic() - age_s
+        fit, committed = self._position()
+        before_s = time.monotonic() - age_s
         return [
             rank
             for rank, (time_s, (*their_fit, their_committed)) in self._mesh.failures.copy().items()

@@ -83,12 +83,14 @@ class JoinCallback(keras.callbacks.Callback):
         return iteration_count(self._validation_data)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._epoch, self._stage = epoch, "epoch begins"
+        self._epoch = epoch
+        self._stage = "epoch begins"
         # Before this epoch's data, which may share its shuffle.
         self._validated = self._times_validated()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._batch, self._stage = batch, "step"
+        self._batch = batch
+        self._stage = "step"
         if self._received:
             skip_to(self._received["position"])
             # These counters tell callbacks not to save or measure now, as the job already has.
@@ -102,7 +104,8 @@ class JoinCallback(keras.callbacks.Callback):
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
             callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
-            self._received, self._values = {}, []
+            self._received = {}
+            self._values = []
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         # A federated round is not over when this rank's data is.

@@ -28,7 +28,8 @@ def precompile(
     `jit_compile="auto"` nothing is repeated, since the step may have fallen back to running Python
     functions, which cannot be undone.
     """
-    group, world = runner.group, runner.group.global_world
+    group = runner.group
+    world = runner.group.global_world
     is_compiled = model.jit_compile and not vars(model).get("tfdist_jit_is_auto", True)
     if (
         not is_compiled
@@ -48,10 +49,8 @@ def precompile(
         )
     ):
         return
-    smaller, before = (
-        Topology(world.topology.hosts[:-1], world.topology.devices[:-1]),
-        runner.state.snapshot(),
-    )
+    smaller = Topology(world.topology.hosts[:-1], world.topology.devices[:-1])
+    before = runner.state.snapshot()
     for rank in sorted({0, smaller.size - 1}):  # the largest shards, and the smallest
         group.reconfigure(World(rank, smaller, is_elastic=True))
         try:

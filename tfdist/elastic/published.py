@@ -19,7 +19,8 @@ class Published:
     """
 
     def __init__(self, members: Membership) -> None:
-        self._members, self._texts = members, dict[str, str]()
+        self._members = members
+        self._texts = dict[str, str]()
 
     def answer(self) -> bool:
         """Answers the workers that ask; returns whether one waits to join."""

@@ -73,16 +73,12 @@ class ElasticRecovery(ScriptProgress):
         algorithm: str,
     ) -> None:
         super().__init__(cast(Membership, communicator.backend.members))
-        self._runner, self._group, self._state, self._coordinator = (
-            runner,
-            runner.group,
-            runner.state,
-            coordinator,
-        )
-        self._control, self._elastic_control = (
-            communicator.control,
-            cast(ElasticControlPlane, control),
-        )
+        self._runner = runner
+        self._group = runner.group
+        self._state = runner.state
+        self._coordinator = coordinator
+        self._control = communicator.control
+        self._elastic_control = cast(ElasticControlPlane, control)
         self._reducer = cast(BackgroundReducer, exact_reducer)
         # A backend without a transport has its own all-reduce.
         self._planner = (
@@ -148,7 +144,8 @@ class ElasticRecovery(ScriptProgress):
 
     def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup:
         subgroup = ElasticSubgroup(self.members.mesh, self._group, by_host=by_host)
-        self._subgroups, self._repair = [*self._subgroups, subgroup], repair
+        self._subgroups = [*self._subgroups, subgroup]
+        self._repair = repair
         if not self.is_joining:
             subgroup.connect()
         return subgroup
@@ -238,7 +235,8 @@ class ElasticRecovery(ScriptProgress):
         # It subclasses Keras: see `_compat/keras_version.py`.
         from tfdist.elastic.join import JoinCallback
 
-        self._callback, self._on_reconfigure = JoinCallback(self), on_reconfigure
+        self._callback = JoinCallback(self)
+        self._on_reconfigure = on_reconfigure
         hooks = {
             "on_train_begin": self._callback.join,
             "on_train_batch_begin": self._callback.begin_first_step,
@@ -254,7 +252,8 @@ class ElasticRecovery(ScriptProgress):
         self._departures.end_fit(completed=completed)
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
-        self._has_stepped, self._callback = False, None
+        self._has_stepped = False
+        self._callback = None
         super().on_fit_ready(arguments)
         self._end_if_too_few()
 
@@ -272,11 +271,10 @@ class ElasticRecovery(ScriptProgress):
             self._reducer.stop()
 
     def reconfigure(self) -> None:
-        control, self._precompiles = self._control, False
-        hosts, devices = (
-            control.all_gather_host_names(),
-            control.all_gather_array(np.array([self._group.active_world.num_local])),
-        )
+        control = self._control
+        self._precompiles = False
+        hosts = control.all_gather_host_names()
+        devices = control.all_gather_array(np.array([self._group.active_world.num_local]))
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
@@ -313,7 +311,9 @@ class ElasticRecovery(ScriptProgress):
         self.members.mesh.leave_group()
 
     def transfer_state(self) -> None:
-        control, callback, self._precompiles = self._control, self._callback, True
+        control = self._control
+        callback = self._callback
+        self._precompiles = True
         if callback is None:
             raise UsageError("Workers can join only during `fit`.")
         try:

@@ -34,12 +34,10 @@ class ReplayableStep:
     """
 
     def __init__(self, model: keras.Model, name: str, recovery: ElasticRecovery) -> None:
-        self._model, self._name, self._function, self._recovery = (
-            model,
-            name,
-            getattr(model, name),
-            recovery,
-        )
+        self._model = model
+        self._name = name
+        self._function = getattr(model, name)
+        self._recovery = recovery
         self._num_retraces = recovery.num_retraces
 
     def __call__(self, given: Iterable[object]) -> object:
@@ -75,7 +73,8 @@ class ReplayableStep:
     def _pipeline_step(self, batches: Sequence[object]) -> object:
         """A pipeline takes its shards as they are, and is traced for a number of ranks."""
         runner = runner_of(self._model.distribute_strategy)
-        world, runner.group.has_constants = runner.group.global_world, True
+        world = runner.group.global_world
+        runner.group.has_constants = True
 
         def shard(batch: object) -> object:
             if isinstance(batch, PendingBatch):
@@ -108,19 +107,15 @@ class Transaction(Operation[object]):
         allows_join: bool,
         residuals: Residuals | None = None,
     ) -> None:
-        self._step, self._state, self._variables, self.allows_join = (
-            step,
-            state,
-            variables,
-            allows_join,
-        )
+        self._step = step
+        self._state = state
+        self._variables = variables
+        self.allows_join = allows_join
         self._before: Snapshot = state.snapshot()
         self._shards: Snapshot = []
         self._after: list[tf.Tensor] = []
-        self._residuals, self._restore_residuals = (
-            residuals,
-            residuals.snapshot() if residuals else None,
-        )
+        self._residuals = residuals
+        self._restore_residuals = residuals.snapshot() if residuals else None
 
     def run(self) -> object:
         self._shards = []
@@ -130,7 +125,8 @@ class Transaction(Operation[object]):
             self._shards = self._state.snapshot_shards()
             raise
         # The next step would have to copy whatever is still referenced.
-        self._before, self._restore_residuals = [], None
+        self._before = []
+        self._restore_residuals = None
         # A rank that is behind needs the values as they are now, before callbacks change them on
         # all ranks alike.
         self._after = self._state.values_of(self._variables())

@@ -40,12 +40,10 @@ class Residuals:
     """
 
     def __init__(self, runner: StepRunner, members: Membership, control: ControlPlane) -> None:
-        self._group, self._compression, self._mesh, self._control = (
-            runner.group,
-            runner.compression_state,
-            members.mesh,
-            control,
-        )
+        self._group = runner.group
+        self._compression = runner.compression_state
+        self._mesh = members.mesh
+        self._control = control
         self._model: Callable[[], keras.Model | None] = lambda: None
         self._ranks: list[int] = []
         if not members.is_joining:
@@ -57,13 +55,15 @@ class Residuals:
 
     def reconfigure(self) -> bool:
         """Adapts to the ranks of the process group; returns whether steps must be traced again."""
-        reducer, topology = self._group.elastic_reducer, self._group.global_world.topology
+        reducer = self._group.elastic_reducer
+        topology = self._group.global_world.topology
         # A job that is back on one host keeps compressing, or its residuals would never be sent.
         compresses = reducer is not None and (reducer.is_connected or topology.num_hosts > 1)
         ranks, votes = self._control.all_gather_array(
             np.array([[self._mesh.rank, compresses]], np.int64)
         ).T.tolist()
-        lost, self._ranks = sorted(set(self._ranks) - set(ranks)), ranks
+        lost = sorted(set(self._ranks) - set(ranks))
+        self._ranks = ranks
         if lost and self._control.rank == 0 and (norm := self._norm()):
             message = (
                 "The residuals of rank %s (unsent gradients) are lost. This rank's residuals "
@@ -79,7 +79,8 @@ class Residuals:
         optimizer's variables.
         """
         state = self._state()
-        variables, saved = dict(state.variables), dict(state._saved)
+        variables = dict(state.variables)
+        saved = dict(state._saved)
         values = [(each.value, read_copy(first_copy(each.value))) for each in variables.values()]
 
         def restore() -> None:

@@ -86,8 +86,12 @@ class Retrier:
     """
 
     def __init__(self, control: ControlPlane, members: Membership, job: Job) -> None:
-        self._control, self._members, self._job = control, members, job
-        self.num_committed, self.reconfigure_s, self.is_aligned = 0, 0.0, True
+        self._control = control
+        self._members = members
+        self._job = job
+        self.num_committed = 0
+        self.reconfigure_s = 0.0
+        self.is_aligned = True
         self._is_running = self._lacks_state = False
         self._ranks = set(range(control.size))
         self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(
@@ -125,7 +129,9 @@ class Retrier:
                 self._is_running = False
 
     def _run(self, operation: Operation[_Result]) -> _Result:
-        is_done, result, retries = False, None, 0
+        is_done = False
+        result = None
+        retries = 0
         if operation.allows_join and self._job.has_join_requests():
             is_done, result = self._reconfigure(operation, admits=True)
         while not is_done:
@@ -153,12 +159,10 @@ class Retrier:
             if reports is None:
                 self._job.stop()
                 operation.undo()
-                reports, admits = (
-                    self._members.reconfigure(
-                        None if self._lacks_state else self.num_committed, admits=admits
-                    ),
-                    False,
+                reports = self._members.reconfigure(
+                    None if self._lacks_state else self.num_committed, admits=admits
                 )
+                admits = False
             try:
                 counts = [count for _, count in reports if count is not None]
                 self.is_aligned = min(counts) == max(counts)

@@ -19,7 +19,9 @@ class ScriptProgress(Recovery):
     """
 
     def __init__(self, members: Membership) -> None:
-        self.members, self._published, self.skips_fit = members, Published(members), False
+        self.members = members
+        self._published = Published(members)
+        self.skips_fit = False
         self._num_fits = self._num_shared = self._prepared = self._prepared_by_others = 0
 
     @property

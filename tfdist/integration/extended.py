@@ -55,7 +55,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def __init__(
         self, strategy: tf.distribute.Strategy, devices: list[str], runner: StepRunner
     ) -> None:
-        self.runner, self.group = runner, runner.group
+        self.runner = runner
+        self.group = runner.group
         self.means: dict[str, tf.Tensor] = {}
         self.random_owner: Callable[[], object] = lambda: None
         self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = (
@@ -80,7 +81,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     @property
     def _num_replicas_in_sync(self) -> object:
-        step, replicas = self.runner.context.step, self._world.num_replicas
+        step = self.runner.context.step
+        replicas = self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
         if (
             replicas > 1
@@ -145,7 +147,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _experimental_distribute_values_from_function(
         self, value_fn: Callable[..., object]
     ) -> object:
-        world, context = self._world, tf.distribute.experimental.ValueContext
+        world = self._world
+        context = tf.distribute.experimental.ValueContext
         contexts = [
             context(world.first_replica + local, world.num_replicas)
             for local in range(world.num_local)
@@ -193,11 +196,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         TensorFlow traces it only once.
         """
         if fn not in self._traced_steps:
-            function, autograph, jit = (
-                fn.python_function,
-                tf.__internal__.autograph,
-                bool(fn._jit_compile),
-            )
+            function = fn.python_function
+            autograph = tf.__internal__.autograph
+            jit = bool(fn._jit_compile)
             run = tf.autograph.experimental.do_not_convert(self._run_step)
 
             def step(*args: object, **kwargs: object) -> object:

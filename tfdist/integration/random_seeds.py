@@ -37,7 +37,8 @@ def patch_seeds(patch: Patch) -> None:
     replicas.
     """
     module = keras_module("src.random.seed_generator")
-    find, original = module.global_seed_generator, keras.random.SeedGenerator.next
+    find = module.global_seed_generator
+    original = keras.random.SeedGenerator.next
     generators: weakref.WeakKeyDictionary[object, keras.random.SeedGenerator] = (
         weakref.WeakKeyDictionary()
     )

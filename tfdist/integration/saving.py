@@ -51,7 +51,8 @@ def patch_downloads(patch: Patch) -> None:
     """Downloads and extracts atomically."""
     module = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
     name = "extract_archive" if KERAS_3 else "_extract_archive"
-    retrieve, extract = module.urlretrieve, getattr(module, name)
+    retrieve = module.urlretrieve
+    extract = getattr(module, name)
 
     @functools.wraps(retrieve)
     def urlretrieve(url: str, filename: str, *args: object, **kwargs: object) -> object:
@@ -131,7 +132,8 @@ def _warn_of_skipping() -> None:
 def _move_into(source: str, target: str) -> None:
     """Moves a folder's entries, and merges those that exist as folders in the target."""
     for name in os.listdir(source):
-        here, there = os.path.join(source, name), os.path.join(target, name)
+        here = os.path.join(source, name)
+        there = os.path.join(target, name)
         try:
             os.replace(here, there)
         except OSError:  # a non-empty folder

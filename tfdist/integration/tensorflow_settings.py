@@ -102,7 +102,8 @@ def _may_be_empty(tensor: tf.Tensor) -> bool:
     """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has
     hidden the batch size.
     """
-    context, current = step_context(), corrector()
+    context = step_context()
+    current = corrector()
     is_filled = context.shard is not None and context.shard.is_filled
     if is_filled and context.step is not None and not has_user_code(context.step.model):
         return False
@@ -129,7 +130,8 @@ def _with_padding(
         or not _may_be_empty(input)
     ):
         return op(input, *args, **kwargs)
-    count, others = tf.shape(input)[0], input.shape.rank - 1
+    count = tf.shape(input)[0]
+    others = input.shape.rank - 1
     padded = tf.pad(input, tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * others))
     # Or oneDNN would fuse both ops.
     found = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)

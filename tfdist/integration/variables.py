@@ -41,10 +41,8 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
     def _update_replica(
         self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
     ) -> object:
-        step, copy = (
-            self._distribute_strategy.extended.runner.context.step,
-            self._get_on_device_or_primary(),
-        )
+        step = self._distribute_strategy.extended.runner.context.step
+        copy = self._get_on_device_or_primary()
         if step is None:
             return update_fn(copy, value, **kwargs)
         mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
@@ -141,7 +139,8 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             or self.tfdist_slot_of is not None
         ):
             return super()._update_replica(update_fn, value, **kwargs)
-        current, is_local = corrector(), None
+        current = corrector()
+        is_local = None
         if (
             current is not None
             and current.replica.can_scale()

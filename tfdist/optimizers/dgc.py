@@ -214,11 +214,17 @@ class DGC(LayerAdaptation, LocalOptimizer):
             )
         decay = cast("float | None", kwargs.pop("weight_decay", 1e-4)) if has_lars else None
         super().__init__(learning_rate, name, **kwargs)
-        self.momentum, self.nesterov = momentum, nesterov
-        self.sparsity, self.rampup, self.rampup_steps = sparsity, tuple(rampup), rampup_steps
-        self.dense_below, self.values = dense_below, values
-        self.momentum_correction, self.momentum_masking = momentum_correction, momentum_masking
-        self.flush_momentum, self._norms = flush_momentum, (clipnorm, global_clipnorm)
+        self.momentum = momentum
+        self.nesterov = nesterov
+        self.sparsity = sparsity
+        self.rampup = tuple(rampup)
+        self.rampup_steps = rampup_steps
+        self.dense_below = dense_below
+        self.values = values
+        self.momentum_correction = momentum_correction
+        self.momentum_masking = momentum_masking
+        self.flush_momentum = flush_momentum
+        self._norms = (clipnorm, global_clipnorm)
         decay = 0.0 if decay is None or self.has_decoupled_decay else decay
         self._set_adaptation(
             decay,

@@ -35,8 +35,11 @@ class MomentumStep:
     def __init__(
         self, dgc: LocalOptimizer, distribution: tf.distribute.Strategy, rate: tf.Tensor, ranks: int
     ) -> None:
-        self._dgc, self._distribution, self._runner = dgc, distribution, runner_of(distribution)
-        self._rate, self._ranks = rate, ranks
+        self._dgc = dgc
+        self._distribution = distribution
+        self._runner = runner_of(distribution)
+        self._rate = rate
+        self._ranks = ranks
 
     def run(self, dense: list[Layer], sparse: list[Layer]) -> None:
         """Exchanges the gradients, and updates the variables."""
@@ -112,7 +115,8 @@ class MomentumStep:
             steps = dgc.iterations_now() if dgc.rampup else 0
             with tf.device("CPU:0"):  # the stage decides on shapes
                 stage = tf.minimum(tf.cast(steps, tf.int32) // dgc.rampup_steps, len(stages) - 1)
-                density, is_dense_now = 1.0 - tf.gather(stages, stage), tf.gather(is_dense, stage)
+                density = 1.0 - tf.gather(stages, stage)
+                is_dense_now = tf.gather(is_dense, stage)
             if all(is_dense):
                 send_dense()
             elif any(is_dense):
@@ -130,7 +134,8 @@ class MomentumStep:
         """The rates are the factors from a velocity to its residual, and from the residual to the
         weights.
         """
-        dgc, m = self._dgc, self._dgc.momentum
+        dgc = self._dgc
+        m = self._dgc.momentum
         # What a velocity would add in all later steps: m + m^2 + ..., which starts one term later
         # with Nesterov.
         flushed = (
@@ -202,7 +207,8 @@ class LarsStep(MomentumStep):
 
         def send_sparse(density: tf.Tensor) -> None:
             for layer, sketch in zip(sparse, sketches, strict=True):
-                residual, rate = self._local("residual", layer), self._rate_of(layer, sketch)
+                residual = self._local("residual", layer)
+                rate = self._rate_of(layer, sketch)
                 gradient = tf.reshape(tf.cast(layer.gradient, residual.dtype), [-1])
                 self._dgc._momentum_step(
                     residual, self._local("velocity", layer), gradient, -rate, 0.0
@@ -219,13 +225,15 @@ class LarsStep(MomentumStep):
         """The sum of each dense gradient; and for each sparse one, a tensor that has about the norm
         of its sum.
         """
-        runner, gradients = self._runner, [layer.gradient for layer in dense]
+        runner = self._runner
+        gradients = [layer.gradient for layer in dense]
         if self._ranks == 1:
             return runner.exchange_dense(gradients), [layer.gradient for layer in sparse]
         sketches = [count_sketch(layer.gradient) for layer in sparse]
         # Which could round a small sketch to 0; an all-gather is exact.
         if sketches and runner.group.compresses:
-            totals, own = runner.exchange_dense(gradients), tf.stack(sketches)
+            totals = runner.exchange_dense(gradients)
+            own = tf.stack(sketches)
             gathered = tf.reshape(runner.exchange_sparse(own), [self._ranks, *own.shape])
             return totals, tf.unstack(tf.reduce_sum(gathered, 0))
         totals = runner.exchange_dense([*gradients, *sketches])

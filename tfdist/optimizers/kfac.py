@@ -122,11 +122,11 @@ class KFAC(Wrapper):
                 "a number above 0, a LearningRateSchedule, or None",
             )
         super().__init__(_inner(learning_rate, momentum, inner), name)
-        self.damping, self.factor_decay, self.kl_clip = damping, factor_decay, kl_clip
-        self.factor_update_steps, self.inverse_update_steps = (
-            factor_update_steps,
-            inverse_update_steps,
-        )
+        self.damping = damping
+        self.factor_decay = factor_decay
+        self.kl_clip = kl_clip
+        self.factor_update_steps = factor_update_steps
+        self.inverse_update_steps = inverse_update_steps
         self._curvature: Callable[[], Curvature]  # both are set by `create_variables`
         self._around: Callable[[], list[keras.optimizers.Optimizer]]
         record_uses(self)
@@ -230,10 +230,8 @@ class KFAC(Wrapper):
 
     def get_config(self) -> dict[str, object]:
         names = ("factor_decay", "factor_update_steps", "inverse_update_steps", *_SCHEDULED)
-        settings, serialize = (
-            {name: getattr(self, name) for name in names},
-            keras.optimizers.schedules.serialize,
-        )
+        settings = {name: getattr(self, name) for name in names}
+        serialize = keras.optimizers.schedules.serialize
         return {
             **super().get_config(),
             **{name: serialize(v) if callable(v) else v for name, v in settings.items()},

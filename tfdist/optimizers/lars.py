@@ -81,7 +81,8 @@ class LARS(LayerAdaptation, Optimizer):
     ) -> None:
         check_number("momentum", momentum, lambda m: 0 <= m < 1, "a number in [0, 1)")
         super().__init__(learning_rate, name, weight_decay=None, **kwargs)
-        self.momentum, self.nesterov = momentum, nesterov
+        self.momentum = momentum
+        self.nesterov = nesterov
         decay = 0.0 if self.has_decoupled_decay else weight_decay
         self._set_adaptation(
             decay,
@@ -134,7 +135,8 @@ class LARS(LayerAdaptation, Optimizer):
     def _update_slices(
         self, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor
     ) -> None:
-        velocity, momentum = self.slot("velocity", variable), tf.cast(self.momentum, variable.dtype)
+        velocity = self.slot("velocity", variable)
+        momentum = tf.cast(self.momentum, variable.dtype)
         step = tf.IndexedSlices(-gradient.values * learning_rate, gradient.indices)
         velocity.assign(velocity * momentum)
         velocity.scatter_add(step)

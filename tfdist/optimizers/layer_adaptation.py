@@ -46,7 +46,8 @@ class LayerAdaptation:
                 lambda n: n >= 0,
                 "a number of 0 or more",
             )
-        self.trust_coefficient, self.epsilon = trust_coefficient, epsilon
+        self.trust_coefficient = trust_coefficient
+        self.epsilon = epsilon
         excluded = exclude_from_layer_adaptation
         self.exclude_from_layer_adaptation = None if excluded is None else tuple(excluded)
         self.weight_decay_multipliers = multipliers
@@ -81,7 +82,8 @@ class LayerAdaptation:
 
     def _trust_ratio(self, weights: tf.Variable, gradient: tf.Tensor, decay: float) -> tf.Tensor:
         """lambda, in the dtype of the weights; only the norm of `gradient` counts."""
-        w_norm, g_norm = _norm(weights), _norm(gradient)
+        w_norm = _norm(weights)
+        g_norm = _norm(gradient)
         trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)
         return tf.cast(tf.where((w_norm > 0) & (g_norm > 0), trust, 1.0), weights.dtype)
 

@@ -78,7 +78,8 @@ def exchange_largest(
 
 def subtract_at(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> None:
     """Subtracts values at flat indices, which may repeat."""
-    leading, trailing = tf.cast(indices, tf.int64), list[tf.Tensor]()
+    leading = tf.cast(indices, tf.int64)
+    trailing = list[tf.Tensor]()
     for size in weights.shape.as_list()[:0:-1]:  # `tf.unravel_index` has no GPU kernel
         quotient = leading // size
         leading, trailing = quotient, [leading - quotient * size, *trailing]

@@ -80,12 +80,10 @@ class RMSpropToSGD(Optimizer):
         check_number("rho", rho, lambda r: 0 <= r < 1, "a number in [0, 1)")
         check_number("epsilon", epsilon, lambda e: e > 0, "a number above 0")
         super().__init__(learning_rate, name, **kwargs)
-        self.momentum, self.rmsprop_rate, self.rho, self.epsilon = (
-            momentum,
-            rmsprop_rate,
-            rho,
-            epsilon,
-        )
+        self.momentum = momentum
+        self.rmsprop_rate = rmsprop_rate
+        self.rho = rho
+        self.epsilon = epsilon
         self.sgd_share = self.add_number(0.0, "sgd_share")
 
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
@@ -94,7 +92,8 @@ class RMSpropToSGD(Optimizer):
         self.add_slots(variables, "rmsprop_velocity")
 
     def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
-        gradient, dtype = tf.convert_to_tensor(gradient), variable.dtype
+        gradient = tf.convert_to_tensor(gradient)
+        dtype = variable.dtype
         mean_square, *velocities = (
             self.slot(name, variable) for name in ("mean_square", "velocity", "rmsprop_velocity")
         )

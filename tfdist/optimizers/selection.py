@@ -61,10 +61,8 @@ def select_padded(
     length = int(residual.shape[0])
     count, stride = sample_of(length, sparsity)
     with tf.device("CPU:0"):
-        wanted, in_sample = (
-            tf.math.ceil(density * length),
-            tf.cast(tf.math.ceil(density * count), tf.int32),
-        )
+        wanted = tf.math.ceil(density * length)
+        in_sample = tf.cast(tf.math.ceil(density * count), tf.int32)
         limit = tf.minimum(tf.cast(_TOLERANCE * wanted, tf.int32), length)
         positions = tf.cast(limit, tf.int64)
     magnitude = tf.where(
@@ -94,7 +92,8 @@ def all_gather_padded(
     All ranks have equally many.
     """
     indices, values = (tf.concat(list(parts), 0) for parts in zip(*selected, strict=True))
-    width, count = values.dtype.size, tf.size(values)
+    width = values.dtype.size
+    count = tf.size(values)
     rows = tf.concat(
         [tf.bitcast(values, tf.uint8), tf.bitcast(tf.cast(indices, tf.int32), tf.uint8)], 1
     )

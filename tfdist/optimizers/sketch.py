@@ -22,7 +22,8 @@ def count_sketch(x: tf.Tensor) -> tf.Tensor:
     inner, outer = np.random.RandomState(0).choice(
         np.array([-1, 1], np.float32), (2, side, _BUCKETS)
     )
-    flat, whole = tf.reshape(tf.cast(x, tf.float32), [-1]), (length - 1) // inner.size * inner.size
+    flat = tf.reshape(tf.cast(x, tf.float32), [-1])
+    whole = (length - 1) // inner.size * inner.size
     # Padding all of it would copy it.
     last = tf.concat([flat[whole:], tf.zeros([whole + inner.size - length])], 0)
     sums = tf.concat(

@@ -44,7 +44,9 @@ class AsyncRunner:
         microbatches: int,
         schedule: str,
     ) -> None:
-        self._stages, self._counters, self._count = stages, Counters(optimizer), microbatches
+        self._stages = stages
+        self._counters = Counters(optimizer)
+        self._count = microbatches
         self._optimizer = optimizer
         self._is_stash, self._accumulates = (
             schedule == "stash",
@@ -135,16 +137,12 @@ class AsyncRunner:
         one.
         """
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
-        stages, running, shards = (
-            self._stages,
-            Passes(self._stages, state),
-            self._stages.shard(batches) if batches else [],
-        )
-        own, last, updates_of = (
-            stages.own,
-            len(stages) - 1,
-            functools.cache(functools.partial(self._updates, start, first)),
-        )
+        stages = self._stages
+        running = Passes(self._stages, state)
+        shards = self._stages.shard(batches) if batches else []
+        own = stages.own
+        last = len(stages) - 1
+        updates_of = functools.cache(functools.partial(self._updates, start, first))
 
         @functools.cache
         def weights_of(k: int, applied: int, horizon: int) -> list[tf.Tensor]:
@@ -156,7 +154,8 @@ class AsyncRunner:
 
         # A sync policy weights a gradient by the samples of its batch, which may have entered in an
         # earlier step.
-        runner, (earlier,) = runner_of(tf.distribute.get_strategy()), state["samples"]
+        runner = runner_of(tf.distribute.get_strategy())
+        (earlier,) = state["samples"]
         local_step = runner.context.step if runner.group.is_isolated else None
         samples = [*earlier, *(count_samples(batch) for batch, _ in shards)] if local_step else []
         state["samples"] = [samples[max(len(samples) - math.ceil(last / self._count), 0) :]]
@@ -170,7 +169,8 @@ class AsyncRunner:
                 )
                 running.enter(batch, share, part)
             for each in (each for each in active if each.stage in own):
-                k, is_forward = each.stage, each.direction == FORWARD
+                k = each.stage
+                is_forward = each.direction == FORWARD
                 weights = (
                     weights_of(k, each.applied, self._horizon(each))
                     if is_forward or not self._is_stash

@@ -20,7 +20,8 @@ from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.partition import partition
 
 _log = logging.getLogger(__name__)
-_BATCH, _REPEATS = 32, 5
+_BATCH = 32
+_REPEATS = 5
 # The batch sizes and lengths to try for unknown dimensions: position embeddings limit a length, and
 # convolutions need some.
 _GUESSES = ((2, 64), (8, 16), (32, 4), (1, 256))
@@ -130,16 +131,12 @@ def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list
     """The seconds of a forward and a backward pass of each layer, with `length` for unknown
     dimensions of the inputs.
     """
-    tensors, times_s = (
-        {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs},
-        [],
-    )
+    tensors = {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs}
+    times_s = []
     last_use = {edge: index for index, call in enumerate(graph.calls) for edge in call.inputs}
     for index, call in enumerate(graph.calls):
-        part, has_loss = (
-            Graph([call], call.inputs, call.outputs),
-            any(edge in graph.outputs for edge in call.outputs),
-        )
+        part = Graph([call], call.inputs, call.outputs)
+        has_loss = any(edge in graph.outputs for edge in call.outputs)
         time_s, outputs = _time(part, [tensors[edge] for edge in call.inputs], has_loss=has_loss)
         times_s.append(time_s)
         tensors.update(zip(call.outputs, outputs, strict=True))
@@ -181,7 +178,8 @@ def _time(
             [tf.convert_to_tensor(each) for each in gradients if each is not None],
         )
 
-    before, masks = [variable.numpy() for variable in state], list(map(mask_of, given))
+    before = [variable.numpy() for variable in state]
+    masks = list(map(mask_of, given))
     try:
         outputs = _with_masks(*step(given, masks)[:2])  # this call traces
         return statistics.median(
@@ -209,10 +207,8 @@ def _sample(tensor: keras.KerasTensor, batch_size: int, length: int) -> tf.Tenso
             "Cannot time layers of unknown shapes: specify static shapes for the model's inputs.",
             shape=tuple(tensor.shape),
         )
-    shape, dtype = (
-        (batch_size, *(length if size is None else size for size in tensor.shape[1:])),
-        tf.as_dtype(tensor.dtype),
-    )
+    shape = (batch_size, *(length if size is None else size for size in tensor.shape[1:]))
+    dtype = tf.as_dtype(tensor.dtype)
     return (
         tf.fill(shape, "a")
         if dtype == tf.string

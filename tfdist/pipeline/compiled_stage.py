@@ -43,8 +43,12 @@ class CompiledStage:
         run: RunPass,
         factors: Factors | None,
     ) -> None:
-        self._run, self._factors, self.calls = run, factors, LayerCalls()
-        self.device, self._part, model = device, cut.parts[stage], cut.parts[stage].model
+        self._run = run
+        self._factors = factors
+        self.calls = LayerCalls()
+        self.device = device
+        self._part = cut.parts[stage]
+        model = cut.parts[stage].model
         self.variables = [first_copy(unwrap(variable)) for variable in model.trainable_variables]
         others = [
             first_copy(unwrap(variable))
@@ -52,7 +56,9 @@ class CompiledStage:
             if not is_sharded(variable)
         ]
         self.statistics = [variable for variable in others if variable.dtype.is_floating]
-        self._model, self._wants_input_gradients, self._recompute = model, stage > 0, recompute
+        self._model = model
+        self._wants_input_gradients = stage > 0
+        self._recompute = recompute
         self._input_specs, self._output_specs = (
             [cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives)
         )
@@ -100,11 +106,10 @@ class CompiledStage:
         tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
         operations = graph.graph.get_operations()
-        forward, backward = operations[: notes["operations"]], operations[notes["operations"] :]
-        input_names, forward_names = (
-            {tensor.name for tensor in inputs},
-            {operation.name for operation in forward},
-        )
+        forward = operations[: notes["operations"]]
+        backward = operations[notes["operations"] :]
+        input_names = {tensor.name for tensor in inputs}
+        forward_names = {operation.name for operation in forward}
 
         def is_saved(tensor: tf.Tensor) -> bool:
             if self._recompute:  # only what cannot be recomputed
@@ -171,7 +176,8 @@ class CompiledStage:
         """The outputs and the losses of the layers; masks are among inputs and outputs as tensors
         of their own.
         """
-        part, tensors = self._part, dict(zip(self._part.takes, inputs, strict=True))
+        part = self._part
+        tensors = dict(zip(self._part.takes, inputs, strict=True))
         for tensor, mask in part.masks_used.items():
             attach_mask(tensors[tensor], tensors[mask])
         outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.uses], weights)
@@ -214,7 +220,8 @@ def _needed(
     given.
     """
     found: dict[str, tf.Tensor] = {}
-    waiting, seen = list(operations), set(operations)
+    waiting = list(operations)
+    seen = set(operations)
     while waiting:
         for tensor in waiting.pop().inputs:
             if (

@@ -19,11 +19,9 @@ class Counters:
     """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
-        self._optimizer, self._wrapper, self.accumulates = (
-            optimizer,
-            accumulating(optimizer),
-            accumulates(optimizer),
-        )
+        self._optimizer = optimizer
+        self._wrapper = accumulating(optimizer)
+        self.accumulates = accumulates(optimizer)
 
     def read(self) -> tf.Tensor:
         """The start: the step count, the accumulated batches, and the batches of an update."""

@@ -13,7 +13,8 @@ from tfdist.step.runner import runner_of
 
 def begin_steps(model: keras.Model, iterator: Iterator[object]) -> None:
     """Prepares a pipeline for batches of an iterator; a new one starts an epoch."""
-    hidden, is_new = model._hidden, iterator is not model._hidden.iterator
+    hidden = model._hidden
+    is_new = iterator is not model._hidden.iterator
     if is_new:
         hidden.runner.begin()
     if hidden.owners is not None:
@@ -69,7 +70,8 @@ def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
     """
     if not hasattr(model, "tfdist_end_epoch"):
         return lambda: None
-    reader, ahead = model._hidden.reader, model._hidden.reader.ahead
+    reader = model._hidden.reader
+    ahead = model._hidden.reader.ahead
     return lambda: setattr(reader, "ahead", ahead)
 
 

@@ -49,7 +49,8 @@ class BatchReader:
         return [self._unpack(batch, strategy) for batch in found[:count]], len(found) <= count
 
     def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
-        local, owners = strategy.experimental_local_results, self._owners
+        local = strategy.experimental_local_results
+        owners = self._owners
         if owners is not None and self._joins:
             batch = join_batches(batch, owners, strategy.extended.group)
         if (

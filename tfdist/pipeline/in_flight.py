@@ -11,14 +11,16 @@ class InFlight:
     """
 
     def __init__(self, state: State) -> None:
-        self._initial, self._tensors = state, list[tf.Tensor]()
+        self._initial = state
+        self._tensors = list[tf.Tensor]()
         # The last one, which has returned the tensors.
         self._graph: tf.types.experimental.ConcreteFunction = None
         self._successors: dict[object, tuple[object, tf.types.experimental.ConcreteFunction]] = {}
 
     def clear(self) -> None:
         """Returns to the initial state."""
-        self._graph, self._tensors = None, []
+        self._graph = None
+        self._tensors = []
 
     @property
     def state(self) -> State:

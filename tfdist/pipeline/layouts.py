@@ -68,10 +68,8 @@ def predict_layouts(
     found = []
     for stages in range(1, min(ranks, len(profile.layer_s)) + 1):
         if ranks % stages == 0 and batch * stages >= ranks:
-            samples, tried = (
-                batch * stages / ranks,
-                microbatches or [times * stages for times in (1, 2, 4, 8)],
-            )
+            samples = batch * stages / ranks
+            tried = microbatches or [times * stages for times in (1, 2, 4, 8)]
             counts = [count for count in tried if stages > 1 and count <= samples]
             layouts = [
                 _predict(profile, samples, stages, count, host_of, network, share_cores)

@@ -44,7 +44,8 @@ class Neighbors:
         self._made, self._used = (
             cut.crossing(k) if k >= 0 else [] for k in (own.stop - 1, own.start - 1)
         )
-        self._specs, self._owners = cut.specs, owners
+        self._specs = cut.specs
+        self._owners = owners
         self._has_gradient = {
             index: spec.dtype.is_floating and index not in cut.inputs
             for index, spec in cut.specs.items()

@@ -24,7 +24,8 @@ class MicrobatchRunner:
     minibatches_under_way = waiting_weight_bytes = loss_lag = 0
 
     def __init__(self, stages: Stages, microbatches: int, schedule: str) -> None:
-        self._stages, self._count = stages, microbatches
+        self._stages = stages
+        self._count = microbatches
         self._slots = stages.order(PLANS[schedule], microbatches)
         self._together = microbatches if schedule == "gpipe" else 1
         self._run = tf.function(

@@ -36,7 +36,9 @@ class Passes:
     """
 
     def __init__(self, stages: Stages, state: State, together: int = 1) -> None:
-        self._stages, self._state, self._together = stages, state, together
+        self._stages = stages
+        self._state = state
+        self._together = together
         self._done: dict[int, list[tf.Operation]] = {}
         self._ended: list[Minibatch] = []
 
@@ -56,7 +58,8 @@ class Passes:
         """Runs the next minibatch through stage k; `stashed_weights` are stashed for its backward
         pass.
         """
-        stages, minibatch = self._stages, self._state["waiting"][k].pop(0)
+        stages = self._stages
+        minibatch = self._state["waiting"][k].pop(0)
         if k == stages.own.start and k:
             minibatch = stages.neighbors.receive_forward(minibatch)
         with self.after_last(k):
@@ -82,7 +85,8 @@ class Passes:
         """Runs the oldest minibatch backward through stage k, and adds up the gradients of its
         variables.
         """
-        stages, entry = self._stages, self._state["saved"][k].pop(0)
+        stages = self._stages
+        entry = self._state["saved"][k].pop(0)
         stashed = list(map(stages.weights.unstash, stages.variables[k], entry["weights"]))
         back = (
             self._state["back"][k].pop(0)
@@ -113,7 +117,8 @@ class Passes:
 
     def update(self, which: Sequence[int], before: Callable[[], None] = lambda: None) -> None:
         """Updates some stages with those sums, and starts new ones; see `Stages.apply`."""
-        state, factors = self._state, self._stages.factors
+        state = self._state
+        factors = self._stages.factors
         with (
             nullcontext()
             if factors is None

@@ -151,7 +151,9 @@ class PipelineModel(keras.Model):
         check_compatible(
             {Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__}
         )
-        self.schedule, self.recompute, group = schedule, recompute, group_of(strategy)
+        self.schedule = schedule
+        self.recompute = recompute
+        group = group_of(strategy)
         self.has_strategy = tf.distribute.has_strategy()
         placement = stage_devices(
             devices,
@@ -172,10 +174,8 @@ class PipelineModel(keras.Model):
                 if group.size > 1
                 else "",
             )
-        self.microbatches, self.async_microbatches = (
-            microbatches or len(placement),
-            async_microbatches,
-        )
+        self.microbatches = microbatches or len(placement)
+        self.async_microbatches = async_microbatches
         if (
             schedule not in PLANS
             and (microbatches or 1) > async_microbatches == 1
@@ -187,7 +187,8 @@ class PipelineModel(keras.Model):
                 microbatches,
             )
         splits = (self.microbatches if schedule in PLANS else async_microbatches) > 1
-        source, may_tie = as_functional(model), schedule in PLANS
+        source = as_functional(model)
+        may_tie = schedule in PLANS
         inline = cuts_nested_models(source, balance)
         if group.rank == 0 and (splits or group.size > 1):
             warn_of_batch_dependence(source)
@@ -249,7 +250,8 @@ class PipelineModel(keras.Model):
 
     def tfdist_features(self) -> Features:
         """What this model is in the table of `tfdist.compatibility`."""
-        is_over_ranks, is_asynchronous = self._hidden.owners is not None, self.schedule not in PLANS
+        is_over_ranks = self._hidden.owners is not None
+        is_asynchronous = self.schedule not in PLANS
         return {
             Feature.PIPELINE: self.schedule,
             Feature.PIPELINE_OVER_RANKS: is_over_ranks,

@@ -10,7 +10,8 @@ from tfdist._compat.deprecated import schedule_getattr
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
     __getattr__ = schedule_getattr
 
-FORWARD, BACKWARD = "F", "B"
+FORWARD = "F"
+BACKWARD = "B"
 
 
 class Slot(NamedTuple):
@@ -258,10 +259,8 @@ def step_passes(
         )
 
     first = entered * microbatches
-    rounds, last = (
-        range(first, first + (batches * microbatches or stages - 1)),
-        None if batches else first - 1,
-    )
+    rounds = range(first, first + (batches * microbatches or stages - 1))
+    last = None if batches else first - 1
     return tuple(
         tuple(describe(slot, r - slot.clock // 2) for slot in active_passes(stages, r, last))
         for r in rounds

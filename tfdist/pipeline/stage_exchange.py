@@ -16,8 +16,11 @@ class ReplicaExchange:
     def __init__(
         self, runner: StepRunner, owners: StageRanks, variables: Sequence[tf.Variable]
     ) -> None:
-        self._runner, self._owners, self._variables = runner, owners, list(map(unwrap, variables))
-        self.size, self._reductions = 1 if runner.group.is_isolated else len(owners.pipelines), 0
+        self._runner = runner
+        self._owners = owners
+        self._variables = list(map(unwrap, variables))
+        self.size = 1 if runner.group.is_isolated else len(owners.pipelines)
+        self._reductions = 0
 
     def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies
@@ -49,11 +52,9 @@ class ReplicaExchange:
                     (totals[index],) = self._runner.exchange_dense(
                         [gradients[index]], self._owners.tied[variable.tfdist_places]
                     )
-        sums, runner, step = (
-            [totals[index] for index in range(len(gradients))],
-            self._runner,
-            self._runner.context.step,
-        )
+        sums = [totals[index] for index in range(len(gradients))]
+        runner = self._runner
+        step = self._runner.context.step
         if not (runner.group.is_isolated and sums and step):
             return sums
         found = runner.sync.exchange(
@@ -66,7 +67,8 @@ class ReplicaExchange:
         return self._runner.weights.reduce_scatter(gradient)
 
     def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        reducer, step = self._owners.reducer, self._runner.context.step
+        reducer = self._owners.reducer
+        step = self._runner.context.step
         if reducer is None or self.size == 1 or step is None or not tensors:
             return self._owners.all_reduce_over_pipelines(tensors)
         name = f"weights {self._variables[0].tfdist_order}-{self._variables[-1].tfdist_order}"
@@ -77,7 +79,8 @@ class ReplicaExchange:
     def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
         if self.size == 1:
             return selected
-        flat, peers = tf.reshape(selected, [-1]), self._owners.peers
+        flat = tf.reshape(selected, [-1])
+        peers = self._owners.peers
         lengths = tf.reshape(peers.all_gather(tf.shape(flat), "tfdist.stage.lengths"), [self.size])
         longest = tf.reduce_max(lengths)
         rows = tf.reshape(

@@ -47,7 +47,9 @@ class StageFactors:
         seen: set[int],
         updates: int,
     ) -> None:
-        self._factors, self._runner, self._updates = factors, runner, updates
+        self._factors = factors
+        self._runner = runner
+        self._updates = updates
         self._kernels = factors.kernels
         self._owners = runner.updater if isinstance(runner.updater, StageRanks) else None
         if self._owners is not None and self._kernels:
@@ -95,7 +97,8 @@ class StageFactors:
 
     def updating(self, stages: Mapping[int, Sums]) -> AbstractContextManager[None]:
         """The context in which the optimizer updates some stages."""
-        layers, owners = _ByLayer(), self._owners
+        layers = _ByLayer()
+        owners = self._owners
         for index, terms in (item for each in stages.values() for item in each.layers.items()):
             layers[index] = list(map(tf.add, layers[index], terms)) if index in layers else terms
         sums = local = Sums(layers, stages[min(stages)].samples)

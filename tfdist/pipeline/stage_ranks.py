@@ -108,7 +108,8 @@ class StageRanks(PartitionedUpdater):
         self.after: Link | None = None
         for first in (0, 1):
             pairs = neighbours(self.pipelines, first)
-            there, back = transport.among(pairs), transport.among(pairs)
+            there = transport.among(pairs)
+            back = transport.among(pairs)
             if there.size == 2 and there.rank == 0:
                 self.after = Link(Outbox(there), Inbox(back))
             elif there.size == 2:
@@ -176,11 +177,9 @@ class StageRanks(PartitionedUpdater):
                 )
         for index, (variable, found) in enumerate(users.values()):
             places = tuple(sorted(found))
-            variable.tfdist_owner, variable.tfdist_places, variable.tfdist_order = (
-                places[0],
-                places,
-                index,
-            )
+            variable.tfdist_owner = places[0]
+            variable.tfdist_places = places
+            variable.tfdist_order = index
             ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
             variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
             if len(places) > 1 and places not in self._tied:
@@ -214,7 +213,8 @@ class StageRanks(PartitionedUpdater):
 
     def begin_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
         """Discards the messages of earlier epochs, and releases other ranks' stages."""
-        self.epoch, self._weights = self.epoch + 1, {}
+        self.epoch = self.epoch + 1
+        self._weights = {}
         self.continue_epoch(model, stages)
 
     def continue_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
@@ -223,10 +223,8 @@ class StageRanks(PartitionedUpdater):
         """
         if self._weights:
             return
-        self._trained, self._has_loaded = (
-            {id(unwrap(each)) for each in model.trainable_weights},
-            False,
-        )
+        self._trained = {id(unwrap(each)) for each in model.trainable_weights}
+        self._has_loaded = False
         if self._runner.sync.has_client_data:  # a client's statistics are saved as its weights are
             self._trained |= {
                 id(each)
@@ -250,7 +248,8 @@ class StageRanks(PartitionedUpdater):
         """Pending gradients are saved by rank, so with another cut they resume on a rank that would
         never apply them.
         """
-        copy, is_mine = first_copy(slot), self.place in variable.tfdist_places
+        copy = first_copy(slot)
+        is_mine = self.place in variable.tfdist_places
         is_stray = not is_mine and bool(tf.reduce_any(view_of(copy) != 0))
         if int(self._group.barrier(lambda: "find the pending gradients of a stage", int(is_stray))):
             (total,) = self._runner.exchange_dense([view_of(copy) * float(not is_mine)], self.along)

@@ -22,7 +22,9 @@ class StageReplicas(DataParallelGroup):
 
     def __init__(self, runner: StepRunner, owners: StageRanks) -> None:
         super().__init__(runner.group)
-        self._runner, self._owners, runner.group.ranks_per_model = runner, owners, owners.along.size
+        self._runner = runner
+        self._owners = owners
+        runner.group.ranks_per_model = owners.along.size
         # A branch of the optimizer may still be using that of `owners`.
         self._along = runner.group.split(owners.pipelines)
         self._placeholders: dict[tuple[int, tf.DType], tf.Variable] = {}
@@ -59,7 +61,8 @@ class StageReplicas(DataParallelGroup):
     def all_reduce(
         self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        totals, reducer = dict(enumerate(tensors)), self._owners.reducer
+        totals = dict(enumerate(tensors))
+        reducer = self._owners.reducer
         for dtype in dict.fromkeys(each.dtype for each in tensors):
             held = {
                 index: each

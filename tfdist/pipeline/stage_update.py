@@ -37,10 +37,8 @@ def update_stage(
     """Reduces and applies gradients, some of which may be None; `stage` is the first of the stages,
     or None for all.
     """
-    variables, step = (
-        [variable for _, variable in pairs],
-        runner_of(tf.distribute.get_strategy()).context.step,
-    )
+    variables = [variable for _, variable in pairs]
+    step = runner_of(tf.distribute.get_strategy()).context.step
     # Other ranks wait for the gradient of a tied weight; the all-reduce would overwrite constant
     # zeros.
     if owners is not None:
@@ -67,11 +65,10 @@ def update_stage(
 def _update_over_ranks(
     optimizer: keras.optimizers.Optimizer, pairs: Pairs, owners: StageRanks
 ) -> None:
-    runner, variables = runner_of(tf.distribute.get_strategy()), [variable for _, variable in pairs]
-    exchange, is_local = (
-        ReplicaExchange(runner, owners, variables),
-        any(map(wants_local, nested(optimizer))),
-    )
+    runner = runner_of(tf.distribute.get_strategy())
+    variables = [variable for _, variable in pairs]
+    exchange = ReplicaExchange(runner, owners, variables)
+    is_local = any(map(wants_local, nested(optimizer)))
     if not pairs and (
         is_local or {Feature.GLOBAL_CLIPPING, Feature.KFAC} & optimizer_features(optimizer).keys()
     ):
@@ -88,10 +85,8 @@ def _update_over_ranks(
             if getattr(inner, "global_clipnorm", None):
                 stack.enter_context(_having(inner, _clipping(inner, exchange)))
         # Zero if this pipeline's data has ended.
-        gradients, is_isolated = (
-            [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs],
-            runner.group.is_isolated,
-        )
+        gradients = [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs]
+        is_isolated = runner.group.is_isolated
         if is_local:
             gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
             # Of the noise that a callback may add.
@@ -118,7 +113,8 @@ def _spread_overflow(
     """
     if not hasattr(optimizer, "dynamic_growth_steps"):
         return gradients
-    runner, context = runner_of(tf.distribute.get_strategy()), tf.distribute.get_replica_context()
+    runner = runner_of(tf.distribute.get_strategy())
+    context = tf.distribute.get_replica_context()
     own = tf.cast(
         ~tf.reduce_all([tf.reduce_all(tf.math.is_finite(each)) for each in gradients]), tf.float32
     )

@@ -51,7 +51,8 @@ class Stages:
     """
 
     def __init__(self, model: keras.Model) -> None:
-        self._model, self._strategy = model, model.distribute_strategy
+        self._model = model
+        self._strategy = model.distribute_strategy
         self._replicas, self._runner = (
             int(self._strategy.num_replicas_in_sync),
             runner_of(self._strategy),
@@ -170,7 +171,8 @@ class Stages:
         self, k: int, minibatch: Minibatch, weights: Sequence[tf.Tensor]
     ) -> tuple[Minibatch, list[tf.Tensor]]:
         """Returns the minibatch after stage k, and the tensors saved for its backward pass."""
-        part, tensors = self._cut.parts[k], minibatch["tensors"]
+        part = self._cut.parts[k]
+        tensors = minibatch["tensors"]
         before = [
             (variable, variable.read_value())
             for variable in self._compiled[k].statistics
@@ -190,11 +192,10 @@ class Stages:
         tensors = minibatch["tensors"]
         for output, mask in self._cut.output_masks.items():
             attach_mask(tensors[output], tensors[mask])
-        outputs, floats = (
-            [tensors[i] for i in self._cut.outputs],
-            {i: each for i, each in tensors.items() if each.dtype.is_floating},
-        )
-        (y, sample_weight), scale = minibatch["targets"], loss_scale(self._model.optimizer)
+        outputs = [tensors[i] for i in self._cut.outputs]
+        floats = {i: each for i, each in tensors.items() if each.dtype.is_floating}
+        y, sample_weight = minibatch["targets"]
+        scale = loss_scale(self._model.optimizer)
         with self._runner.context.having_share(minibatch["share"]):
             with tf.GradientTape() as tape:
                 tape.watch(floats)
@@ -216,7 +217,8 @@ class Stages:
         """
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
         labels: tf.Tensor | dict[str, tf.Tensor] = targets[0]
-        names, outputs = self._model.output_names, {}
+        names = self._model.output_names
+        outputs = {}
         is_by_name = isinstance(labels, dict) and labels.keys() <= set(names)
         is_by_name = is_by_name and not isinstance(outputs_like(self._model.model, names), dict)
         for output, label in zip(
@@ -272,7 +274,8 @@ class Stages:
         """Returns the gradients for the previous stage, those of stage k's variables, and what
         K-FAC needs.
         """
-        part, made = self._cut.parts[k], back["tensors"]
+        part = self._cut.parts[k]
+        made = back["tensors"]
         given = [made[i] for i in part.gives if i in made]
         inputs, gradients, calls = self._compiled[k].backward(given, saved, weights, back["share"])
         earlier = {i: made[i] for i in part.carries if i in made}  # an input may need none
@@ -297,10 +300,8 @@ class Stages:
         """Updates some stages, given the gradients of their variables in order; `before` sets the
         optimizer's counters.
         """
-        variables, totals = (
-            [each for k in stages for each in self.variables[k]],
-            dict[int, tf.Tensor](),
-        )
+        variables = [each for k in stages for each in self.variables[k]]
+        totals = dict[int, tf.Tensor]()
         if not variables:
             return
         for variable, gradient in zip(

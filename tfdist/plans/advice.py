@@ -12,9 +12,11 @@ from tfdist.plans.waiting import mean_step_s
 
 _AS_GOOD = 1.1  # a smaller speed-up is not worth changing the results
 _EQUAL = 1.02  # a smaller difference is within the error of the prediction
-_SAMPLE_TENSORS, _SAMPLE_ELEMENTS = 24, 2**23
+_SAMPLE_TENSORS = 24
+_SAMPLE_ELEMENTS = 2**23
 # Factors, either way: of compute and transfer, and of what an exchange adds to them.
-_TIME_ERROR, _OVERHEAD_ERROR = 1.15, 1.5
+_TIME_ERROR = 1.15
+_OVERHEAD_ERROR = 1.5
 # No probe times the end of a round of local SGD; rounds have taken up to 0.05 s longer.
 _ROUND_ERROR_S = 0.06
 _SCATTER_SHARE = 0.6  # of an elementwise codec's work; the all-gather has the rest

@@ -18,7 +18,8 @@ def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
     Reference:
         Graham 1969, "Bounds on multiprocessing timing anomalies", theorem 2.
     """
-    owners, loads = [0] * len(costs), [0.0] * ranks
+    owners = [0] * len(costs)
+    loads = [0.0] * ranks
     for index in sorted(range(len(costs)), key=lambda index: -costs[index]):
         owners[index] = min(range(ranks), key=loads.__getitem__)
         loads[owners[index]] += costs[index]
@@ -37,11 +38,9 @@ def assign_holders(
         >>> assign_holders([5, 5], [{0, 1}, {1}], hosts={0: "a", 1: "a", 2: "b", 3: "b"})
         [[0, 2], [1, 3]]
     """
-    assigned, loads, share = (
-        [list[int]() for _ in sizes],
-        dict.fromkeys(hosts, 0),
-        2 * sum(sizes) / len(hosts),
-    )
+    assigned = [list[int]() for _ in sizes]
+    loads = dict.fromkeys(hosts, 0)
+    share = 2 * sum(sizes) / len(hosts)
     for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
         chosen = assigned[index]
         for _ in range(min(2, len(hosts))):

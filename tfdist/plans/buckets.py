@@ -78,7 +78,8 @@ def plan_buckets(
         bucket, filled_bytes = open_buckets.get(dtypes[index], ([], 0))
         is_full = len(buckets) == 1 and first_bytes is not None and filled_bytes >= first_bytes
         if not bucket or is_full or filled_bytes + sizes_bytes[index] > fusion_bytes:
-            bucket, filled_bytes = [], 0
+            bucket = []
+            filled_bytes = 0
             buckets.append(bucket)
         bucket.append(index)
         open_buckets[dtypes[index]] = (bucket, filled_bytes + sizes_bytes[index])
@@ -135,7 +136,8 @@ def cut_owner_bucket(
         >>> cut_owner_bucket([2, 1, 0], [512, 1024, 512], [0, 1, 0], 512)
         [[(2, range(0, 512)), (1, range(0, 512))], [(1, range(512, 1024)), (0, range(0, 512))]]
     """
-    starts, ends = {}, collections.Counter[int]()
+    starts = {}
+    ends = collections.Counter[int]()
     for index in bucket:
         starts[index] = ends[owners[index]]
         ends[owners[index]] += sizes_bytes[index]
@@ -160,10 +162,8 @@ def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: 
     bucket: list[int] = []
     shard_bytes = dict.fromkeys(left, 0)
     while any(left.values()):
-        total_bytes, sent_bytes = (
-            sum(shard_bytes.values()),
-            max(shard_bytes.values()) * len(shard_bytes),
-        )
+        total_bytes = sum(shard_bytes.values())
+        sent_bytes = max(shard_bytes.values()) * len(shard_bytes)
         if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
             break
         owner = min(

@@ -97,10 +97,8 @@ class Profile:
         )
         inside_s = self.inside * size_bytes / network.inside.bytes_per_s
         across_s = self.across * size_bytes / network.across.bytes_per_s
-        added_s, chunk_s = (
-            self.added * size_bytes / network.add_bytes_per_s,
-            network.chunk_bytes / network.add_bytes_per_s,
-        )
+        added_s = self.added * size_bytes / network.add_bytes_per_s
+        chunk_s = network.chunk_bytes / network.add_bytes_per_s
         return float(
             (
                 latency_s
@@ -131,9 +129,12 @@ def _busiest(
     transfers: np.ndarray, host_of: np.ndarray, size: int, num_hosts: int
 ) -> tuple[float, float, float]:
     lengths = transfers["stop"] - transfers["start"]
-    source, destination = transfers["source"], transfers["destination"]
+    source = transfers["source"]
+    destination = transfers["destination"]
     leaves = host_of[source] != host_of[destination]
-    inside, across, added = lengths * ~leaves, lengths * leaves, lengths * transfers["add"]
+    inside = lengths * ~leaves
+    across = lengths * leaves
+    added = lengths * transfers["add"]
     return (
         max(_max_total(source, inside, size), _max_total(destination, inside, size)),
         max(

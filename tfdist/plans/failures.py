@@ -33,7 +33,8 @@ class Failures(NamedTuple):
             >>> round(Failures(ranks=100, mtbf_s=3.6e6, write_s=30, restart_s=300).interval_s)
             1450
         """
-        mean_s, write_s = self.job_mtbf_s, self.write_s
+        mean_s = self.job_mtbf_s
+        write_s = self.write_s
         if write_s >= 2 * mean_s:
             return mean_s
         ratio = write_s / (2 * mean_s)

@@ -11,7 +11,9 @@ def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
         >>> plan_fragments([4, 4, 2, 6, 8], count=3)
         [slice(0, 2, None), slice(2, 4, None), slice(4, 5, None)]
     """
-    total, before, first = sum(sizes), 0, 0
+    total = sum(sizes)
+    before = 0
+    first = 0
     fragments: list[slice] = []
     for index, size in enumerate(sizes):
         before += size

@@ -56,9 +56,11 @@ def halving(size: int, length: int) -> Plan:
     """
 
     def rounds() -> Iterator[np.ndarray]:
-        ranks, bounds = np.arange(size), shard_bounds(length, size)
+        ranks = np.arange(size)
+        bounds = shard_bounds(length, size)
         for bit in range(size.bit_length() - 1):
-            partners, run = ranks ^ (1 << bit), size >> (bit + 1)
+            partners = ranks ^ (1 << bit)
+            run = size >> (bit + 1)
             # Each rank keeps `run` consecutive shards, and sends its partner those that the partner
             # keeps.
             first = shard_of(partners, size) // run * run

@@ -15,7 +15,8 @@ from tfdist.plans.shards import Layout, min_sharded_bytes, MIN_TABLE_BYTES
 
 # Graphs, kernels and threads. Only these two are calibrated, on benchmarks/results/memory.json; the
 # rest counts tensors.
-_RUNTIME_BYTES, _RUNTIME_BYTES_PER_VARIABLE = 40e6, 1e6
+_RUNTIME_BYTES = 40e6
+_RUNTIME_BYTES_PER_VARIABLE = 1e6
 _INPUT_BATCHES = 4  # one in use, two prefetched, and one being read
 _MMAP_BYTES = 32 * 2**20  # from this size on, glibc always returns freed memory to the system
 
@@ -164,7 +165,9 @@ def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
     A pipeline trains a copy of the model, whose other stages are gathered on the host, after `fit`
     with their optimizer state.
     """
-    weights, pipelines, found = weights_of(job.layers), job.ranks // len(starts), []
+    weights = weights_of(job.layers)
+    pipelines = job.ranks // len(starts)
+    found = []
     for start, end in itertools.pairwise([*starts, len(job.layers)]):
         own = weights_of(job.layers[start:end])
         trained = [each.size_bytes for each in own if each.is_trainable]

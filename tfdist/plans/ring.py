@@ -52,7 +52,8 @@ def ring_all_gather(size: int, length: int) -> Plan:
 
 
 def _rounds(size: int, length: int, first: int, add: bool) -> Iterator[np.ndarray]:
-    ranks, bounds = np.arange(size), shard_bounds(length, size)
+    ranks = np.arange(size)
+    bounds = shard_bounds(length, size)
     for number in range(first, first + size - 1):
         shards = (ranks - number) % size
         yield transfers(ranks, (ranks + 1) % size, bounds[shards], bounds[shards + 1], add)

@@ -67,8 +67,6 @@ def backup_ranks(hosts: Sequence[str]) -> list[int]:
         >>> backup_ranks("aabb"), backup_ranks("aaa")
         ([2, 3, 0, 1], [1, 2, 0])
     """
-    order, shift = (
-        sorted(range(len(hosts)), key=hosts.__getitem__),
-        max(map(hosts.count, hosts)) % len(hosts) or 1,
-    )
+    order = sorted(range(len(hosts)), key=hosts.__getitem__)
+    shift = max(map(hosts.count, hosts)) % len(hosts) or 1
     return [order[(order.index(rank) + shift) % len(order)] for rank in range(len(order))]

@@ -37,7 +37,8 @@ def mean_step_s(
     overlap_s = BACKWARD * step_s if every_steps == 1 and staleness == 0 else 0.0
     steps = every_steps * math.ceil(_STEPS / every_steps)  # whole rounds
     times = np.random.default_rng(0).normal(step_s, spread_s, (steps, ranks)).clip(step_s / 10)
-    done, arrived = np.zeros(ranks), [0.0] * (staleness + 1)
+    done = np.zeros(ranks)
+    arrived = [0.0] * (staleness + 1)
     for step, step_times in enumerate(times, 1):
         done = np.maximum(done, arrived[-1 - staleness]) + step_times
         is_sent = step % every_steps == 0

@@ -34,11 +34,9 @@ class PreemptionHandler:
     """
 
     def __init__(self, call: Call, coordinator: Coordinator) -> None:
-        self._call, self._coordinator, self._runner = (
-            call,
-            coordinator,
-            runner_of(call.model.distribute_strategy),
-        )
+        self._call = call
+        self._coordinator = coordinator
+        self._runner = runner_of(call.model.distribute_strategy)
         self._signals = DeferredSignals(lambda: setattr(coordinator, "is_preempted", True))
         self._savers: list[Callable[[], None]] = []
         self._is_active = self._stops_within_epoch = False
@@ -132,10 +130,8 @@ class PreemptionHandler:
         if self._coordinator.is_elastic:
             record_outcome("interrupted")
         if self._runner.group.rank == 0:
-            saved, lost = (
-                "Restart the script to resume from the checkpoint.",
-                "CheckpointAndResume would have saved the training.",
-            )
+            saved = "Restart the script to resume from the checkpoint."
+            lost = "CheckpointAndResume would have saved the training."
             _log.warning(
                 "Preempted: exiting with code %d. %s", PREEMPTED, saved if self._savers else lost
             )

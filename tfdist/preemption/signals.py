@@ -18,7 +18,8 @@ class DeferredSignals:
 
     def __init__(self, on_signal: Callable[[], None]) -> None:
         self.received: dict[int, FrameType | None] = {}
-        self._on_signal, self._pid = on_signal, os.getpid()
+        self._on_signal = on_signal
+        self._pid = os.getpid()
         self._previous: dict[int, Callable[[int, FrameType | None], object] | int] = {}
 
     def install(self, *, over_handlers: bool) -> None:

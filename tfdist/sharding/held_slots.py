@@ -24,7 +24,9 @@ class Redundant(Owned):
     def __init__(
         self, slot: tf.Variable, role: tf.Variable, is_by_host: Callable[[], bool]
     ) -> None:
-        self._copy, self._role, self._is_by_host = first_copy(slot), role, is_by_host
+        self._copy = first_copy(slot)
+        self._role = role
+        self._is_by_host = is_by_host
 
     @property
     def key(self) -> str:  # type: ignore[override]

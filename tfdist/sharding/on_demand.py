@@ -26,7 +26,8 @@ class OnDemandState:
             for slot, placement in placed
             if isinstance(placement, Owned) and placement.fetch is None
         ]
-        self._group, self._is_broken = group, False
+        self._group = group
+        self._is_broken = False
         self._last: dict[int, tf.Variable] = {}
 
     @contextlib.contextmanager
@@ -61,7 +62,8 @@ class OnDemandState:
 
     def _round(self, wanted: int) -> bool:
         """Returns whether any rank has needed a slot."""
-        self._last, self._is_broken = {}, True
+        self._last = {}
+        self._is_broken = True
         indices = set(
             self._group.all_gather_stacked(
                 np.array(wanted), "serve optimizer state to the ranks that save"

@@ -104,9 +104,12 @@ class OptimizerSharding(PartitionedUpdater):
                 variable.tfdist_owner = owner
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
-        values, places, own = list[Gradient](), list[int](), list[int]()
+        values = list[Gradient]()
+        places = list[int]()
+        own = list[int]()
         for (gradient, to), owner in zip(pairs, self.owners([to for _, to in pairs]), strict=True):
-            pieces, of_pieces = [gradient], [owner]
+            pieces = [gradient]
+            of_pieces = [owner]
             is_split = owner == SPLIT_BY_ROWS and not self._needs_slices(gradient)
             # densified: all its new values are sent anyway, whichever rows were looked up.
             if is_split:
@@ -135,7 +138,8 @@ class OptimizerSharding(PartitionedUpdater):
         with tf.init_scope():
             check_slots(optimizer)
             self.release(optimizer)
-        owners, found = self.owners([variable for _, variable in pairs]), []
+        owners = self.owners([variable for _, variable in pairs])
+        found = []
         for (gradient, variable), owner in zip(pairs, owners, strict=True):
             if owner == SPLIT_BY_ROWS:
                 rows = self._rows(variable)[self.place]
@@ -153,7 +157,9 @@ class OptimizerSharding(PartitionedUpdater):
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         """Broadcasts the new values of each variable from its owner."""
         variables = _unsharded(variables)
-        values, places, parts = list[Gradient](), list[int](), list[slice]()
+        values = list[Gradient]()
+        places = list[int]()
+        parts = list[slice]()
         for variable, owner in zip(variables, self.owners(variables), strict=True):
             pieces = (
                 [first_copy(variable).read_value()]
@@ -203,7 +209,8 @@ class OptimizerSharding(PartitionedUpdater):
 
     def _broadcast_loaded_state(self, model: keras.Model) -> None:
         """If rank 0 alone has loaded a file, the owners need its state before it releases that."""
-        slots, checksum = replicated([slot for slot, _ in self._held(model.optimizer)]), 0
+        slots = replicated([slot for slot, _ in self._held(model.optimizer)])
+        checksum = 0
         for slot in slots:
             checksum = fingerprint(first_copy(slot), checksum, is_thorough=True)
         found = self._group.all_gather_stacked(
@@ -228,7 +235,9 @@ def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:
     """Groups the model's variables that share an owner: each matrix, with the vectors that follow
     it in its layer.
     """
-    call, found, last = current_call(), list[list[tf.Variable]](), dict[str, list[tf.Variable]]()
+    call = current_call()
+    found = list[list[tf.Variable]]()
+    last = dict[str, list[tf.Variable]]()
     # An optimizer may have only some of the variables, and another one the rest.
     for variable in call.model.trainable_variables if call else ():
         layer = variable_path(variable).rpartition("/")[0]
@@ -277,7 +286,8 @@ def _each_copy(
 def _take(gradient: Gradient, rows: slice, all_rows: int) -> Gradient:
     """Slices a gradient to some rows, unless it has been sliced already."""
     if isinstance(gradient, tf.IndexedSlices):
-        indices, count = gradient.indices - rows.start, rows.stop - rows.start
+        indices = gradient.indices - rows.start
+        count = rows.stop - rows.start
         segments = tf.where((indices >= 0) & (indices < count), indices, -1)  # -1 is dropped
         if KERAS_3:  # whose optimizers square each slice
             kept = tf.where(segments >= 0)[:, 0]

@@ -50,7 +50,8 @@ class RedundantSharding(Updater):
     has_local_state = False
 
     def __init__(self, runner: StepRunner) -> None:
-        self._runner, self._group = runner, runner.group
+        self._runner = runner
+        self._group = runner.group
         self._shards: list[Slots] = []
         self._balanced_for: tuple[World | None, int] = None, 0
         self._assigned_for: World | None = None
@@ -138,7 +139,8 @@ class RedundantSharding(Updater):
             return
         # Ranks may have changed while another model was trained.
         if optimizer is not self._released:
-            self._released, self._balanced_for = optimizer, (None, 0)
+            self._released = optimizer
+            self._balanced_for = (None, 0)
         self._shards, hosts = (
             _shards_of(optimizer),
             dict(enumerate(self._group.global_world.topology.hosts)),
@@ -176,7 +178,8 @@ class RedundantSharding(Updater):
         self._gathered = None
 
     def _rebalance(self, is_leaving: bool) -> None:
-        holders, world = self._holders(self._shards), self._group.global_world
+        holders = self._holders(self._shards)
+        world = self._group.global_world
         leaving = self._group.all_gather_stacked(
             np.array(int(is_leaving)), "assign optimizer state to ranks"
         )
@@ -197,7 +200,8 @@ class RedundantSharding(Updater):
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
         # It stays whole until the next step, so that a rank can repeat alone the save of one that
         # is lost meanwhile.
-        runner, (world, num_committed, num_restores) = self._runner, self._gathered_at
+        runner = self._runner
+        world, num_committed, num_restores = self._gathered_at
         is_repeated = (
             world is not self._group.global_world and num_committed == runner.recovery.num_committed
         )
@@ -220,7 +224,9 @@ class RedundantSharding(Updater):
                 set_placement(shard, REPLICATED)
                 role_of(shard).assign(UNSHARDED)
             if all(placement_of(shard[0]) is REPLICATED for shard in self._shards):
-                self._shards, self._gathered, self._released = [], None, None
+                self._shards = []
+                self._gathered = None
+                self._released = None
 
     def state_dict(self, model: keras.Model) -> Mapping[str, np.ndarray]:
         """Adds nothing to a checkpoint, but refuses one that would lack a shard."""
@@ -291,11 +297,9 @@ class RedundantSharding(Updater):
         self._group.barrier(lambda: "finish copying optimizer state")
 
     def _send(self, slot: tf.Variable, source: int, receivers: Collection[int]) -> None:
-        rank, local, values = (
-            self._group.rank,
-            view_of(first_copy(slot)),
-            np.empty(slot.shape, slot.dtype.as_numpy_dtype),
-        )
+        rank = self._group.rank
+        local = view_of(first_copy(slot))
+        values = np.empty(slot.shape, slot.dtype.as_numpy_dtype)
         for index in chunk_indices(values.shape, values.itemsize):
             chunk = self._group.broadcast_array(
                 read_chunk(local, index) if rank == source else np.asarray(values[index]), source
@@ -321,7 +325,8 @@ def _update_if_held(
     """Returns this rank's term of the new weight."""
     with tf.device("CPU:0"):
         holds, sends = tf.unstack(role_of(shard).read_value())
-        is_holder, is_sender = holds > 0, (sends > 0) | ((sends < 0) & (replica == 0))
+        is_holder = holds > 0
+        is_sender = (sends > 0) | ((sends < 0) & (replica == 0))
     # Freed in each step: if a callback has assigned the state on all ranks, an outdated copy must
     # not pass for a holder's.
     tf.cond(is_holder, lambda: apply([pair]), lambda: free(shard))

@@ -136,7 +136,9 @@ class Archives:
     """
 
     def __init__(self, storage: Storage, name: str) -> None:
-        self._storage, self._sizes, self._name = storage, storage.sizes(), name
+        self._storage = storage
+        self._sizes = storage.sizes()
+        self._name = name
         self._open: dict[str, zipfile.ZipFile] = {}
         self.about: About = {}
         with _reporting_damage():
@@ -173,7 +175,10 @@ class _Ranges(io.RawIOBase):
     """A stored file, of which only the bytes that are read are fetched."""
 
     def __init__(self, storage: Storage, name: str, size: int) -> None:
-        self._storage, self._name, self._size, self._offset = storage, name, size, 0
+        self._storage = storage
+        self._name = name
+        self._size = size
+        self._offset = 0
 
     def readable(self) -> bool:
         return True

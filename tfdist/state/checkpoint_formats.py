@@ -59,10 +59,8 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
         checkpoint = migrate_pipeline(checkpoint, model)
         about = checkpoint.about
     is_current = about["format"] > 2
-    saved, own = (
-        about["model"] if is_current else _upgrade_signature(about["model"], model),
-        signature(model),
-    )
+    saved = about["model"] if is_current else _upgrade_signature(about["model"], model)
+    own = signature(model)
     if saved != own:
         differences = (
             f"{first} in the file, {second} here"
@@ -104,7 +102,9 @@ def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     with model.distribute_strategy.scope():
         for each in nested(model.optimizer):
             build_optimizer(model, each)
-    saved, others, added = checkpoint.arrays, extra_optimizers(model), added_slots(model.optimizer)
+    saved = checkpoint.arrays
+    others = extra_optimizers(model)
+    added = added_slots(model.optimizer)
     unsaved = {
         id(variable) for optimizer in others for variable in variables_of_optimizer(optimizer)
     }
@@ -112,7 +112,8 @@ def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     # Without weights to be built with, the other optimizers are built by their first step, as they
     # were in 0.1.0.
     arrays |= {f"trained{number}": np.zeros(0, int) for number in range(1, len(others) + 1)}
-    position, skipped = 0, []
+    position = 0
+    skipped = []
     for index, variable in enumerate(training_variables(model)):
         if id(variable) in added:
             arrays[f"v{index}"] = np.zeros(variable.shape, variable.dtype.as_numpy_dtype)

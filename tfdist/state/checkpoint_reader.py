@@ -40,7 +40,8 @@ class Checkpoint:
     """
 
     def __init__(self, about: About, arrays: Mapping[str, np.ndarray]) -> None:
-        self.about, self.arrays = about, arrays
+        self.about = about
+        self.arrays = arrays
         self.shapes = {name: array.shape for name, array in arrays.items()}
         self.dtypes = {name: array.dtype for name, array in arrays.items()}
 
@@ -64,10 +65,8 @@ class Checkpoint:
         """Some elements of the sum over some rows, of an array that is stacked by rank; `convert`
         gives them their dtype.
         """
-        width, dtype = (
-            math.prod(self.shapes[name][1:]),
-            convert(np.empty(0, self.dtypes[name])).dtype,
-        )
+        width = math.prod(self.shapes[name][1:])
+        dtype = convert(np.empty(0, self.dtypes[name])).dtype
         spans = [range(row * width + span.start, row * width + span.stop) for row in rows]
         if len(spans) == 1:
             return convert(self.read(name, spans[0]))
@@ -90,16 +89,20 @@ class _Stored(Checkpoint):
         self, about: About, archives: Archives | None, group: ProcessGroup, *, is_shared: bool
     ) -> None:
         super().__init__(about, {})
-        self._archives, self._group, self._is_shared = archives, group, is_shared
+        self._archives = archives
+        self._group = group
+        self._is_shared = is_shared
         self.shapes = {name: tuple(entry["shape"]) for name, entry in about["arrays"].items()}
         self.dtypes = {name: np.dtype(entry["dtype"]) for name, entry in about["arrays"].items()}
 
     def _parts(self, name: str, spans: Sequence[range]) -> Iterator[tuple[slice, np.ndarray]]:
-        group, failure = self._group, ""
+        group = self._group
+        failure = ""
         if not self._is_shared:
             group.barrier(lambda: f"receive {name} of a checkpoint")
         for block in blocks(self.about, [name]):
-            first, last = block.span.start, block.span.stop
+            first = block.span.start
+            last = block.span.stop
             needed = [
                 (span.start, both)
                 for span in spans

@@ -35,9 +35,14 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _Plain = TypeVar("_Plain")
 # Any other outcome is the text of an error.
-_WRITTEN, _NOT_FINITE, _ABORTED = "written", "not finite", "aborted"
+_WRITTEN = "written"
+_NOT_FINITE = "not finite"
+_ABORTED = "aborted"
 _PATIENCE_S = 3.0
-_ARENA_BYTES, _COPY_BYTES, _COPY_THREADS, _ALIGNMENT = 2**26, 2**23, 4, 64
+_ARENA_BYTES = 2**26
+_COPY_BYTES = 2**23
+_COPY_THREADS = 4
+_ALIGNMENT = 64
 
 
 def all_gather_json(group: ProcessGroup, value: _Plain, purpose: str) -> list[_Plain]:
@@ -57,15 +62,18 @@ def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
     Page faults take most of the time, so threads share them, and copies share buffers that are
     large enough for huge pages.
     """
-    free, pending = np.empty(0, np.uint8), list[Future[None]]()
+    free = np.empty(0, np.uint8)
+    pending = list[Future[None]]()
 
     def copy(values: np.ndarray) -> np.ndarray:
         nonlocal free
-        source, size = np.ascontiguousarray(values).view(np.uint8), values.nbytes
+        source = np.ascontiguousarray(values).view(np.uint8)
+        size = values.nbytes
         if size < _COPY_BYTES // 64:
             return values.copy()
         free = free if size <= len(free) else np.empty(max(size, _ARENA_BYTES), np.uint8)
-        target, free = free[:size], free[size + -size % _ALIGNMENT :]
+        target = free[:size]
+        free = free[size + -size % _ALIGNMENT :]
         for part in (slice(start, start + _COPY_BYTES) for start in range(0, size, _COPY_BYTES)):
             pending.append(pool.submit(np.copyto, target[part], source[part]))
             # Each holds its source, which may be a copy from a GPU.
@@ -90,11 +98,14 @@ class CheckpointWriter:
     """
 
     def __init__(self, storage: Storage, group: ProcessGroup, keep: int) -> None:
-        self._storage, self._group, self._keep = storage, group, keep
+        self._storage = storage
+        self._group = group
+        self._keep = keep
         self._write: _Write | None = None
         # Whether this rank can write to the folder of a rank 0, by that one's `_id`.
         self._is_shared: dict[str, bool] = {}
-        self._id, self._count = secrets.token_hex(6), 0
+        self._id = secrets.token_hex(6)
+        self._count = 0
 
     def prepare(self, state: dict[str, Shard], about: About) -> None:
         """Takes the snapshot, and empties `state`; rank 0's `about` counts.
@@ -106,10 +117,12 @@ class CheckpointWriter:
             [(state[name].span.start, state[name].span.stop) for name in sorted(state)], np.int64
         )
         table = group.all_gather_stacked(spans, f"save a checkpoint of {len(state)} arrays")
-        arrays, snapshot = {}, {}
+        arrays = {}
+        snapshot = {}
         with _copying() as copy:
             for column, name in enumerate(sorted(state)):
-                shard, held = state.pop(name), reversed(list(enumerate(table[:, column].tolist())))
+                shard = state.pop(name)
+                held = reversed(list(enumerate(table[:, column].tolist())))
                 lowest = {(start, stop): rank for rank, (start, stop) in held if start < stop}
                 if sum(stop - start for start, stop in lowest) < math.prod(shard.shape):
                     raise StateLostError(
@@ -164,7 +177,8 @@ class CheckpointWriter:
 
         Raises any rank's failure on all.
         """
-        write, purpose = self._write, "wait for a checkpoint"
+        write = self._write
+        purpose = "wait for a checkpoint"
         is_chief = write is not None and write.rank == 0
         reports = all_gather_json(
             self._group, write.result() if write and not is_chief else None, purpose
@@ -172,7 +186,8 @@ class CheckpointWriter:
         if write and is_chief:
             write.conclude({name for name, outcome in filter(None, reports) if outcome == _WRITTEN})
         last = all_gather_json(self._group, write.result() if write and is_chief else None, purpose)
-        self._write, outcomes = None, dict(filter(None, reports + last))
+        self._write = None
+        outcomes = dict(filter(None, reports + last))
         for name, outcome in outcomes.items():
             if outcome not in (_WRITTEN, _NOT_FINITE, _ABORTED):
                 raise StorageError(
@@ -184,7 +199,8 @@ class CheckpointWriter:
 
     def close(self) -> None:
         """Waits for the write without collectives, as after an error; a failure is only logged."""
-        write, self._write = self._write, None
+        write = self._write
+        self._write = None
         if write is not None:
             write.closed_at_s = time.monotonic()
             write.result()
@@ -193,7 +209,8 @@ class CheckpointWriter:
         """For each rank, whether it sees a file that rank 0 writes, and can write one next to
         it.
         """
-        group, chief = self._group, about["id"].partition("-")[0]
+        group = self._group
+        chief = about["id"].partition("-")[0]
         known = all_gather_json(group, self._is_shared.get(chief), "probe the checkpoint directory")
         if None not in known:
             return list(map(bool, known))
@@ -213,7 +230,8 @@ class CheckpointWriter:
 
     def _relay(self, write: _Write, rank: int) -> None:
         """Has rank 0 write another rank's file, one block at a time."""
-        group, lost = self._group, list[Exception]()
+        group = self._group
+        lost = list[Exception]()
         is_mine = group.rank == rank
         if is_mine:
             write.outcome = _WRITTEN if write.is_finite() else _NOT_FINITE
@@ -237,7 +255,8 @@ class CheckpointWriter:
                     lost.append(error)
                     raise
 
-        received, size = receive(), sum(block.size for block in write.blocks[rank])
+        received = receive()
+        size = sum(block.size for block in write.blocks[rank])
         if group.rank == 0:
             try:
                 self._storage.write(
@@ -261,13 +280,11 @@ class _Write(threading.Thread):
         self, storage: Storage, text: str, snapshot: dict[str, Shard], rank: int, keep: int
     ) -> None:
         super().__init__(name="tfdist-checkpoint", daemon=True)
-        self._storage, self._text, self._snapshot, self.rank, self._keep = (
-            storage,
-            text,
-            snapshot,
-            rank,
-            keep,
-        )
+        self._storage = storage
+        self._text = text
+        self._snapshot = snapshot
+        self.rank = rank
+        self._keep = keep
         self.about: About = json.loads(text)
         self.blocks: dict[int, list[Block]] = {0: []}
         for block in blocks(self.about):
@@ -279,8 +296,10 @@ class _Write(threading.Thread):
         self._missing = {
             file_name(self.about, other) for other in self.blocks if other and rank == 0
         }
-        self._reported, self._is_concluded = set[str](), threading.Event()
-        self._begun_at_s, self.closed_at_s = time.monotonic(), math.inf
+        self._reported = set[str]()
+        self._is_concluded = threading.Event()
+        self._begun_at_s = time.monotonic()
+        self.closed_at_s = math.inf
 
     def values(self, block: Block) -> np.ndarray:
         shard = self._snapshot[block.array]
@@ -349,7 +368,8 @@ class _Write(threading.Thread):
             ((block, self.values(block)) for block in self.blocks[self.rank]),
             "" if self.rank else self._text,
         )
-        written_at_s, delay_s = time.monotonic(), 0.005
+        written_at_s = time.monotonic()
+        delay_s = 0.005
         # After an error, other ranks may be slow or dead.
         patience_s = _PATIENCE_S + 2 * (written_at_s - self._begun_at_s)
         while self._missing:

@@ -18,7 +18,8 @@ from tfdist.state.checkpoint_file import Shard
 from tfdist.state.placement import PARTIAL, REPLICATED
 
 RESIDUAL_PREFIX = f"kept {PARTIAL.key} "
-_LOCAL_ROWS, _LOCAL_LENGTHS = f"{RESIDUAL_PREFIX}local", "local reducer state bytes"
+_LOCAL_ROWS = f"{RESIDUAL_PREFIX}local"
+_LOCAL_LENGTHS = "local reducer state bytes"
 
 
 class CompressionState:
@@ -60,7 +61,8 @@ class CompressionState:
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""
-        state, local = {}, {}
+        state = {}
+        local = {}
         for name, (variable, is_residual) in self.of_model(model).variables.items():
             if is_local(name):
                 local[name] = variable.numpy()

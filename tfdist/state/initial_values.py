@@ -77,7 +77,8 @@ class InitialValues:
         All ranks must have the same variables. Unless `is_thorough`, only the first elements of
         each are compared.
         """
-        variables, optimizer = training_variables_of(model), getattr(model, "optimizer", None)
+        variables = training_variables_of(model)
+        optimizer = getattr(model, "optimizer", None)
         rate = (
             rate_variable(optimizer)
             if optimizer is not None and has_rate_variable(optimizer)
@@ -201,10 +202,8 @@ def fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int
     with tf.device(variable.device) if is_on_gpu else contextlib.nullcontext():
         # `numpy()` would copy.
         flat = tf.reshape(values, [-1]) if is_on_gpu else np.asarray(values).ravel()
-        checksum, step = (
-            zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before),
-            CHUNK_BYTES // variable.dtype.size,
-        )
+        checksum = zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before)
+        step = CHUNK_BYTES // variable.dtype.size
         for start in range(_COMPARED, len(flat) if is_thorough else 0, step):
             chunk = np.asarray(flat[start : start + step]).view(np.uint8)
             words = chunk[: chunk.size // 8 * 8].view(np.uint64)

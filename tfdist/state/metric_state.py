@@ -34,7 +34,8 @@ def restore_metrics(
     added = values if adds else np.zeros_like(values)
     offset = 0
     for variable in _variables(model):
-        local, length = copies(variable), int(np.prod(variable.shape))
+        local = copies(variable)
+        length = int(np.prod(variable.shape))
         parts = [
             slice(offset + length * index, offset + length * (index + 1))
             for index in range(len(local))
@@ -56,7 +57,8 @@ def restore_metrics(
 def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
     """Loads the state of another number of replicas, preserving each variable's total."""
     lengths = [int(np.prod(variable.shape)) for variable in variables]
-    num_copies, offset = state.shape[1] // max(1, sum(lengths)), 0
+    num_copies = state.shape[1] // max(1, sum(lengths))
+    offset = 0
     for variable, length in zip(variables, lengths, strict=True):
         counted = state[:, offset : offset + length * num_copies].reshape(-1, length).sum(0)
         total = counted.reshape(variable.shape).astype(variable.dtype.as_numpy_dtype)

@@ -43,11 +43,9 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     Returns that of any other model as it is.
     """
     clone = plain_clone_of(model)
-    about, saved, current = (
-        checkpoint.about,
-        checkpoint.arrays,
-        {id(each): each for each in saved_variables(model)},
-    )
+    about = checkpoint.about
+    saved = checkpoint.arrays
+    current = {id(each): each for each in saved_variables(model)}
     if clone is None:
         return checkpoint
     values = {key: saved[saved_by(saved, index)[0]] for index, key in enumerate(clone.variables)}
@@ -68,7 +66,8 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     # The script that saved it froze them in the clone.
     if count == len(current) + len(initial) != len(old_keys):
         return checkpoint
-    classes, described = about["model"][: -len(current)], about["model"][-len(current) :]
+    classes = about["model"][: -len(current)]
+    described = about["model"][-len(current) :]
     if count != len(old_keys) or len(described) != len(current):
         message = (
             "These checkpoints are from another model or optimizer; use another directory, or "
@@ -118,7 +117,8 @@ def _initial_state(
     weights with unique names.
     """
     with tf.device("CPU:0"):
-        copy, named = _copy(optimizer), [_uniquely_named(*pair) for pair in weights]
+        copy = _copy(optimizer)
+        named = [_uniquely_named(*pair) for pair in weights]
         for each in nested(copy):
             build(each, named)
             for average, weight in zip(
@@ -141,7 +141,8 @@ def _initial_state(
 
 
 def _uniquely_named(weight: tf.Variable, saved: np.ndarray) -> tf.Variable:
-    value, name = tf.cast(with_dtype(saved, unwrap(weight)), weight.dtype), f"{_PREFIX}{id(weight)}"
+    value = tf.cast(with_dtype(saved, unwrap(weight)), weight.dtype)
+    name = f"{_PREFIX}{id(weight)}"
     if not KERAS_3:
         return tf.Variable(value, name=name)
     with contextlib.ExitStack() as stack:

@@ -93,7 +93,8 @@ class Owned(Placement):
     def _chunks(
         self, variable: tf.Variable, group: ProcessGroup
     ) -> Iterator[tuple[Index, np.ndarray]]:
-        shape, local = tuple(variable.shape), self.read_local(variable)
+        shape = tuple(variable.shape)
+        local = self.read_local(variable)
         group.barrier(
             lambda: (
                 f"save the state of ranks {self._holders} for a weight of {shape}; within `fit`, "
@@ -128,7 +129,9 @@ class OwnRows(Owned):
     """Split by rows over `holders`, in their order."""
 
     def __init__(self, rows: slice, holders: Sequence[int]) -> None:
-        self._rows, self._holders, self.is_whole = rows, holders, False
+        self._rows = rows
+        self._holders = holders
+        self.is_whole = False
 
     def local_range(self, variable: tf.Variable) -> range:
         width = variable.shape[1:].num_elements()

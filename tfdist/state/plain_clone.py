@@ -42,7 +42,8 @@ _records: weakref.WeakKeyDictionary[keras.Model, _Record] = weakref.WeakKeyDicti
 @contextlib.contextmanager
 def recording_trainable(clone: keras.Model) -> Iterator[None]:
     """Remembers the `trainable` flags of a plain clone that the block changes."""
-    variables, before = saved_variables(clone), _flags(clone)
+    variables = saved_variables(clone)
+    before = _flags(clone)
     yield
     if changed := dict(before.items() - _flags(clone).items()):
         _records[clone] = _Record(set(map(id, variables)), changed)

@@ -4,7 +4,8 @@ import random
 
 import numpy as np
 
-_PYTHON, _NUMPY = 625, 624
+_PYTHON = 625
+_NUMPY = 624
 _GAUSS = 1
 
 
@@ -20,11 +21,14 @@ def random_state() -> np.ndarray:
 
 def set_random_state(state: np.ndarray) -> None:
     """Loads what `random_state` returned."""
-    python, gauss, rest = state[:_PYTHON], state[_PYTHON], state[_PYTHON + _GAUSS :]
+    python = state[:_PYTHON]
+    gauss = state[_PYTHON]
+    rest = state[_PYTHON + _GAUSS :]
     random.setstate(
         (3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss))
     )
-    keys, (position, has_gauss, cached) = rest[:_NUMPY], rest[_NUMPY:]
+    keys = rest[:_NUMPY]
+    position, has_gauss, cached = rest[_NUMPY:]
     np.random.set_state(
         ("MT19937", keys.astype(np.uint32), int(position), int(has_gauss), float(cached))
     )

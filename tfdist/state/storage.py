@@ -106,7 +106,8 @@ class Folder(Storage):
 
     def __init__(self, path: pathlib.Path) -> None:
         # The working directory may change during a write.
-        self.location, self._path = path, path.absolute()
+        self.location = path
+        self._path = path.absolute()
 
     def _sizes(self) -> dict[str, int]:
         sizes = {}
@@ -142,7 +143,8 @@ class Bucket(Storage):
     delays_s = (0.5, 1.0, 2.0, 4.0, 8.0)
 
     def __init__(self, url: str) -> None:
-        self.location, self._scheme = url.rstrip("/"), url.partition("://")[0]
+        self.location = url.rstrip("/")
+        self._scheme = url.partition("://")[0]
         if self._scheme not in BUCKETS:
             raise InvalidArgumentError(
                 "`directory` must be a local path, or start with s3:// or gs://.", directory=url

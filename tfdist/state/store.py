@@ -69,7 +69,8 @@ class StateStore:
     """
 
     def __init__(self, group: ProcessGroup) -> None:
-        self._group, self.num_restores = group, 0
+        self._group = group
+        self.num_restores = 0
         self._variables: weakref.WeakValueDictionary[int, tf.Variable] = (
             weakref.WeakValueDictionary()
         )
@@ -101,7 +102,8 @@ class StateStore:
 
         Returns all but the variables.
         """
-        group, state = self._group, {}
+        group = self._group
+        state = {}
         is_local = any(each.has_local_state for each in self._providers.values())
         has_local_steps = any(
             getattr(each, "has_local_steps", False) for each in self._providers.values()

@@ -65,10 +65,8 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
     }
     is_accumulating = batches_of_update(model.optimizer)[0] > 0
     for index, variable in enumerate(training_variables(model)):
-        placement, is_checked = (
-            placement_of(variable),
-            variable.dtype.is_floating and id(variable) not in constant,
-        )
+        placement = placement_of(variable)
+        is_checked = variable.dtype.is_floating and id(variable) not in constant
         state[f"{placement.key}{index}"] = shard_of(variable, group)._replace(
             must_be_finite=is_checked
         )
@@ -106,13 +104,15 @@ def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
         )
     if placement in (PARTIAL, PER_RANK):
         return Shard.row(placement.read_local(variable), *_row(placement, group))
-    shape, span = tuple(variable.shape), placement.local_range(variable)
+    shape = tuple(variable.shape)
+    span = placement.local_range(variable)
     if placement.key == PER_RANK.key:  # sharded within the hosts or pipelines that take local steps
         row, rows = _row(
             PER_RANK, group, is_by_host=not isinstance(placement, Owned) or placement.is_by_host
         )
         start = row * math.prod(shape) if span else 0
-        shape, span = (rows, *shape), range(start + span.start, start + span.stop)
+        shape = (rows, *shape)
+        span = range(start + span.start, start + span.stop)
     return Shard(placement.read_local(variable), shape, span)
 
 
@@ -120,7 +120,8 @@ def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> t
     """This rank's row of an array that is stacked by rank, pipeline or host, and the number of
     rows.
     """
-    hosts, ranks = group.world.topology.groups, group.ranks_per_model if kind is PER_RANK else 1
+    hosts = group.world.topology.groups
+    ranks = group.ranks_per_model if kind is PER_RANK else 1
     if is_by_host:
         return next(index for index, host in enumerate(hosts) if group.rank in host), len(hosts)
     return group.rank // ranks, group.size // ranks
@@ -129,7 +130,8 @@ def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> t
 def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
     """Builds each optimizer with the weights that it had when it was saved."""
     for number, optimizer in enumerate(optimizers_of(model)):
-        name, weights = f"trained{number}", model.weights
+        name = f"trained{number}"
+        weights = model.weights
         weights = (
             [weights[i] for i in checkpoint.whole(name)]
             if name in checkpoint.shapes
@@ -162,7 +164,8 @@ def load_variables(
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
             continue
-        name, placement = f"pending{index}", placement_of(variable)
+        name = f"pending{index}"
+        placement = placement_of(variable)
         if (
             name in checkpoint.shapes
             and id(variable) not in reduced
@@ -179,7 +182,8 @@ def load_variables(
             keeps_local_state=keeps_local_state,
             shards_later=shards_later,
         )
-        saved_replicas, replicas = checkpoint.shapes.get(name, (0,))[0], group.world.num_replicas
+        saved_replicas = checkpoint.shapes.get(name, (0,))[0]
+        replicas = group.world.num_replicas
         if saved_replicas == replicas and id(variable) not in reduced:
             pending = checkpoint.read(name, _replica_span(variable, group))
             if placement_of(variable) is ACCUMULATED:
@@ -219,7 +223,8 @@ def load_variable(
     shards_later: bool = False,
 ) -> None:
     """Assigns this rank's part of a saved array to a variable."""
-    placement, shape = placement_of(variable), checkpoint.shapes[name][saved_as is not REPLICATED :]
+    placement = placement_of(variable)
+    shape = checkpoint.shapes[name][saved_as is not REPLICATED :]
     if not variable.shape.is_compatible_with(shape):
         message = (
             "These checkpoints are from another model or optimizer; use another directory, or "
@@ -249,7 +254,8 @@ def load_variable(
 
 def _replica_span(variable: tf.Variable, group: ProcessGroup) -> range:
     """This rank's elements among the copies of all replicas."""
-    first, count = group.world.first_replica, variable.shape.num_elements()
+    first = group.world.first_replica
+    count = variable.shape.num_elements()
     return range(first * count, (first + group.world.num_local) * count)
 
 

@@ -51,7 +51,8 @@ class BatchShard(int):
     @classmethod
     def of_share(cls, replicas: int, share: tf.Tensor) -> BatchShard:
         shard = cls(replicas)
-        shard.share, shard.has_samples = share, share > 0
+        shard.share = share
+        shard.has_samples = share > 0
         return shard
 
     def expect_dummy(self, is_empty: tf.Tensor, *, is_certain: bool) -> None:

@@ -275,7 +275,8 @@ class Updater(Component):
         place: This rank's index among the owners of variables.
     """
 
-    is_partitioned, place = False, 0
+    is_partitioned = False
+    place = 0
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int] | None:
         """The place of the rank that updates each variable; None if every rank updates all."""

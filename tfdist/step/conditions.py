@@ -64,7 +64,8 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
     """Makes all ranks take the branches that are being traced alike; False if the current graph is
     not such a branch.
     """
-    graph, conditions = tf.compat.v1.get_default_graph(), _open()
+    graph = tf.compat.v1.get_default_graph()
+    conditions = _open()
     for condition in reversed(conditions):
         if getattr(graph, "outer_graph", None) is not condition.predicate.graph:
             return False
@@ -73,7 +74,8 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
         return False
     for depth, condition in enumerate(conditions):
         if not condition.is_agreed:
-            condition.is_agreed, _thread.conditions = True, conditions[:depth]
+            condition.is_agreed = True
+            _thread.conditions = conditions[:depth]
             try:
                 with condition.predicate.graph.as_default():
                     condition.predicate.op._update_input(

@@ -29,7 +29,8 @@ class StepContext:
     """
 
     def __init__(self, group: ProcessGroup) -> None:
-        self.group, self._notices = group, Notices()
+        self.group = group
+        self._notices = Notices()
         self.step: Step | None = None
 
     @property
@@ -145,7 +146,8 @@ class StepContext:
         """The same, ready to be summed: zero for a replica without samples, and times its share
         where gradients are averaged.
         """
-        copies, step = self.copies(value), self.step
+        copies = self.copies(value)
+        step = self.step
         if step is None or step.is_accumulated:
             return copies
         if step.averages and is_gradient:

@@ -27,7 +27,8 @@ class NoiseScaleMeter:
     """
 
     def __init__(self, elements: int, smoothing: float) -> None:
-        self._elements, self._smoothing = elements, smoothing
+        self._elements = elements
+        self._smoothing = smoothing
         self.noise, self.signal = (host_variable(0.0, tf.float32) for _ in range(2))
         self.updates = host_variable(0, tf.int64)
         self.batches = host_variable(1.0, tf.float32)  # accumulated before each all-reduce
@@ -54,7 +55,8 @@ class NoiseScaleMeter:
         """Updates the averages from the reduced gradients, the reduced result of `measure`, and the
         global batch size.
         """
-        small, replicas = measured[0], measured[1]
+        small = measured[0]
+        replicas = measured[1]
         big = _squared_norm(totals)
         samples = tf.cast(samples, tf.float32) * self.batches.read_value()
         noise = samples * tf.math.divide_no_nan(small - big, replicas - 1)

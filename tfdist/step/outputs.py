@@ -133,7 +133,8 @@ def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -
 def _weighted_copies(variable: tf.Variable, context: StepContext) -> Copies:
     if variable.aggregation == _SUM:
         return [copy.read_value() for copy in variable.values]
-    weights, copies = context.shares(), []
+    weights = context.shares()
+    copies = []
     if context.group.is_isolated:  # the whole rank may be without samples
         weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
     for copy, weight in zip(variable.values, weights, strict=True):

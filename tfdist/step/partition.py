@@ -44,8 +44,10 @@ class PartitionedUpdater(Updater):
     is_partitioned = True
 
     def __init__(self, runner: StepRunner, groups: Sequence[Sequence[int]]) -> None:
-        self._runner, self._group = runner, runner.group
-        self._first, self._copies = list(groups[0]), len(groups)
+        self._runner = runner
+        self._group = runner.group
+        self._first = list(groups[0])
+        self._copies = len(groups)
         self.place = next(
             list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks
         )
@@ -57,7 +59,8 @@ class PartitionedUpdater(Updater):
         So the whole state never takes memory, although anything may read or load it until the first
         step releases it.
         """
-        weight, size = variable.tfdist_slot_of, variable.shape.num_elements() or 0
+        weight = variable.tfdist_slot_of
+        size = variable.shape.num_elements() or 0
         if (
             weight is None
             or size < _MIN_SHARED
@@ -105,10 +108,8 @@ class PartitionedUpdater(Updater):
                 parts[-1][self.place] = tf.ensure_shape(
                     tf.cast(own, like.dtype), parts[-1][self.place].shape
                 )
-        values, places = (
-            [value for part in parts for value in part.values()],
-            [place for part in parts for place in part],
-        )
+        values = [value for part in parts for value in part.values()]
+        places = [place for part in parts for place in part]
         found = iter(self._group.broadcast_from(values, places))
         return [tf.concat([next(found) for _ in part], 0) for part in parts]
 

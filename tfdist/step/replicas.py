@@ -82,7 +82,8 @@ def is_alone() -> bool:
 @contextlib.contextmanager
 def as_one_process() -> Iterator[None]:
     """Lets Keras compute in here as if there were no other replicas."""
-    before, _thread.is_alone = is_alone(), True
+    before = is_alone()
+    _thread.is_alone = True
     try:
         yield
     finally:
@@ -169,10 +170,8 @@ def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
         """The samples of all replicas in the order of the batch, and where those of each local
         replica begin.
         """
-        group, local = (
-            group_of(distribution),
-            [list(getattr(value, "values", [value])) for value in values],
-        )
+        group = group_of(distribution)
+        local = [list(getattr(value, "values", [value])) for value in values]
         counts = group.all_gather(tf.stack([tf.shape(copy, tf.int64)[0] for copy in local[0]]))
         starts = tf.cumsum(counts, exclusive=True)
         joined = [group.all_gather(tf.concat(copies, 0)) for copies in local]

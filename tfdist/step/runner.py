@@ -81,22 +81,20 @@ class StepRunner:
     """
 
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
-        self.group, self.options = group, options or StepOptions()
-        self.context, self.inputs, self.state = (
-            StepContext(group),
-            InputTracker(group),
-            StateStore(group),
-        )
-        self.initial_values, self.replica_count_reads = InitialValues(group), ReplicaCountReads()
+        self.group = group
+        self.options = options or StepOptions()
+        self.context = StepContext(group)
+        self.inputs = InputTracker(group)
+        self.state = StateStore(group)
+        self.initial_values = InitialValues(group)
+        self.replica_count_reads = ReplicaCountReads()
         self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
-        self.recovery, self.sync, self.weights, self.updater = (
-            Recovery(),
-            SyncPolicy(),
-            Weights(),
-            Updater(),
-        )
+        self.recovery = Recovery()
+        self.sync = SyncPolicy()
+        self.weights = Weights()
+        self.updater = Updater()
         self.noise_scale_meter: NoiseScaleMeter | None = None
         self.stage: StageExchange | None = None
         self.data_parallel = DataParallelGroup(group)
@@ -127,7 +125,8 @@ class StepRunner:
 
         Returns what the replicas return, and the global means of the numbers among that.
         """
-        call, group = current_call(), self.group
+        call = current_call()
+        group = self.group
         # A pipeline's step is ours.
         model = None if call is None or self.options.is_pipeline else call.model
         # A custom `train_step` is written for one process, where a loss is the mean over its
@@ -259,7 +258,8 @@ class StepRunner:
         return [totals[index] for index in range(len(pairs))]
 
     def _exchange_whole(self, pairs: Pairs) -> list[Gradient]:
-        step, variables = self.context.step, [variable for _, variable in pairs]
+        step = self.context.step
+        variables = [variable for _, variable in pairs]
         if step is None:
             return self._reduce([gradient for gradient, _ in pairs])
         step.reduced = step.reduced | set(map(id, variables))
@@ -285,11 +285,9 @@ class StepRunner:
         owners: Sequence[int] | None = None,
         extra: Sequence[Copies] = (),
     ) -> list[Gradient]:
-        local, step, meter = (
-            [self.context.weighted(each) for each in gradients],
-            self.context.step,
-            self.noise_scale_meter,
-        )
+        local = [self.context.weighted(each) for each in gradients]
+        step = self.context.step
+        meter = self.noise_scale_meter
         if (
             meter is None
             or self.group.is_low_rank
@@ -300,10 +298,8 @@ class StepRunner:
             return self.all_reduce([*local, *extra], owners, may_compress=True)
         norms = meter.measure(local, self.context.shares())
         if self.group.compresses:  # compression would distort the norms
-            totals, (sums,) = (
-                self.all_reduce([*local, *extra], may_compress=True),
-                self.all_reduce([norms]),
-            )
+            totals = self.all_reduce([*local, *extra], may_compress=True)
+            (sums,) = self.all_reduce([norms])
         else:
             *totals, sums = self.all_reduce([*local, *extra, norms], may_compress=True)
         meter.update(totals[: len(local)], sums, step.samples)
@@ -358,7 +354,8 @@ class StepRunner:
         """Sums values as they are, as part of the step whose barrier checks that all ranks do so;
         see `ProcessGroup.all_reduce`.
         """
-        step, state = self.context.step, None
+        step = self.context.step
+        state = None
         if step is not None and may_compress:
             state = self._reducer_state(step)
         if step is not None:

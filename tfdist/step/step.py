@@ -40,8 +40,10 @@ class Step:
     """
 
     def __init__(self, fn: Callable[..., object], *, averages: bool) -> None:
-        call, name = current_call(), getattr(fn, "__name__", type(fn).__name__)
-        self._purpose, self.averages = f"{call.method}: {name}" if call else f"run {name}", averages
+        call = current_call()
+        name = getattr(fn, "__name__", type(fn).__name__)
+        self._purpose = f"{call.method}: {name}" if call else f"run {name}"
+        self.averages = averages
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")

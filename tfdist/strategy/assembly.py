@@ -156,7 +156,8 @@ def assemble(options: Options) -> Assembly:
     # This may initialize TensorFlow.
     coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})
 
-    topology, sync = devices.topology, options.sync
+    topology = devices.topology
+    sync = options.sync
     groups = (
         []
         if backend.is_elastic
@@ -220,10 +221,10 @@ def assemble(options: Options) -> Assembly:
         )
         runner.updater = weights.updater
     elif options.pipelined > 1 and options.shard_weights:
-        runner.weights, groups = (
-            StageWeightSharding(runner, coordinator, options.pipelined, options.fusion_bytes),
-            [],
+        runner.weights = StageWeightSharding(
+            runner, coordinator, options.pipelined, options.fusion_bytes
         )
+        groups = []
     elif backend.is_elastic and options.shard_optimizer:
         runner.updater = RedundantSharding(runner)
     elif groups and options.shard_weights:

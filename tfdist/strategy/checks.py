@@ -33,7 +33,8 @@ def check_call(
     call: Call, element_spec: object, batch_size: int | None, topology: Topology
 ) -> None:
     """Refuses a model or dataset that would give other results than in one process."""
-    model, replicas = call.model, topology.num_replicas
+    model = call.model
+    replicas = topology.num_replicas
     if is_horovod_optimizer(getattr(model, "optimizer", None)):
         raise UnsupportedError(
             "Pass the plain optimizer to `compile`: the strategy all-reduces the gradients, and "
@@ -72,10 +73,8 @@ def _check_batched(model: keras.Model, element_spec: object) -> None:
     """Refuses a dataset of single samples, whose first axis would be sharded as if it were the
     batch axis.
     """
-    inputs, x = (
-        getattr(model, "inputs", None) or [],
-        element_spec[0] if isinstance(element_spec, tuple) else element_spec,
-    )
+    inputs = getattr(model, "inputs", None) or []
+    x = element_spec[0] if isinstance(element_spec, tuple) else element_spec
     if (
         len(inputs) == 1
         and isinstance(x, tf.TensorSpec)

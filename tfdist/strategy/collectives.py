@@ -46,18 +46,14 @@ def create_executor(
     connected: Communicator, coordinator: Coordinator, devices: Devices, options: Reduction
 ) -> Executor:
     """All ranks must call it."""
-    (control, backend), topology, path, on_gpus = (
-        connected,
-        devices.topology,
-        devices.path,
-        are_gpus(devices.own),
-    )
+    control, backend = connected
+    topology = devices.topology
+    path = devices.path
+    on_gpus = are_gpus(devices.own)
     exact = by_host = create_reducer(connected, topology, options.algorithm, on_gpus=on_gpus)
     small: BucketReducer = SmallReducer(backend)
-    collectives, local = (
-        Collectives(devices.replicas) if path.has_local_collectives else None,
-        LocalDevices(),
-    )
+    collectives = Collectives(devices.replicas) if path.has_local_collectives else None
+    local = LocalDevices()
     if collectives is not None:
         local = LocalCollectives(collectives.local_group(), options.fusion_bytes)
     is_on_devices = (
@@ -79,7 +75,8 @@ def create_executor(
                 HierarchicalReducer(*create_subgroups(backend, topology), device=local.first), local
             )
     elif collectives is not None:
-        exact, small = AfterLocalSum(exact, local), AfterLocalSum(small, local)
+        exact = AfterLocalSum(exact, local)
+        small = AfterLocalSum(small, local)
 
     factory = ReducerFactory(
         backend, topology, options.compression, local.first if is_on_devices else ""
@@ -116,9 +113,12 @@ def create_executor(
         else options.fusion_bytes
     )
     executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
-    executor.factory, executor.elastic_reducer = factory, elastic
-    executor.local, executor.host_reducer = local, by_host
-    executor.overlaps, executor.fills_buckets = topology.num_hosts > 1 or is_on_devices, fills
+    executor.factory = factory
+    executor.elastic_reducer = elastic
+    executor.local = local
+    executor.host_reducer = by_host
+    executor.overlaps = topology.num_hosts > 1 or is_on_devices
+    executor.fills_buckets = fills
     return executor
 
 
@@ -128,11 +128,9 @@ def describe_path(
     """Whether gradients leave their devices, and a line that says how they travel; `on_host` is
     what else leaves them.
     """
-    path, topology, library = (
-        devices.path,
-        devices.topology,
-        "NCCL" if are_gpus(devices.own) else "a ring over CPUs",
-    )
+    path = devices.path
+    topology = devices.topology
+    library = "NCCL" if are_gpus(devices.own) else "a ring over CPUs"
     start = f"{topology}; {', '.join(devices.own)} on this rank; backend {backend}; "
     reason = path.reason or (
         ""

@@ -179,7 +179,8 @@ def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
     """
     if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
         return [] if devices is None else devices
-    key, visible = None if devices is None else tuple(devices), tf.config.get_visible_devices("GPU")
+    key = None if devices is None else tuple(devices)
+    visible = tf.config.get_visible_devices("GPU")
     if key in _claimed:
         return _claimed[key]
     if devices is None:

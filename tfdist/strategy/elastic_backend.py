@@ -42,7 +42,8 @@ def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
 
 def publish_backend(name: str, members: Membership, coordinator: Coordinator) -> None:
     """Has each barrier tell the workers that ask which backend the job has."""
-    requests, has_join_request = members.mesh.join_requests, coordinator.has_join_request
+    requests = members.mesh.join_requests
+    has_join_request = coordinator.has_join_request
 
     def answer() -> bool:
         requests.answer({BACKEND_QUESTION: name})

@@ -113,8 +113,10 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             check_input, sync, elastic, shard_optimizer, loss_reduction, shard_weights,
         )  # fmt: skip
         runner, self._coordinator, found, self._settings, self._gradient_path = assemble(options)
-        self._devices, self._pipelined = found.own, options.pipelined
-        self.check_input, self.loss_reduction = check_input, loss_reduction
+        self._devices = found.own
+        self._pipelined = options.pipelined
+        self.check_input = check_input
+        self.loss_reduction = loss_reduction
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
         self._final_results: dict[int, tf.Tensor] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)

@@ -34,12 +34,10 @@ class Preflight:
         coordinator: Coordinator,
         settings: dict[str, object],
     ) -> None:
-        self._strategy, self._runner, self._coordinator, self._settings = (
-            strategy,
-            runner,
-            coordinator,
-            settings,
-        )
+        self._strategy = strategy
+        self._runner = runner
+        self._coordinator = coordinator
+        self._settings = settings
         self._reduction_checked = False
 
     def before_fit(self, arguments: dict[str, object]) -> None:
@@ -76,7 +74,8 @@ class Preflight:
 
     def before_dataset(self, dataset: tf.data.Dataset | None) -> None:
         """Compares the ranks before a dataset is read, and gives all the same weights."""
-        call, runner = current_call(), self._runner
+        call = current_call()
+        runner = self._runner
         is_client = runner.sync.has_client_data and is_trained_on(call)
         batch_size = None if dataset is None or is_client else static_batch_size(dataset)
         if call is not None:
@@ -130,7 +129,8 @@ class Preflight:
         from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
         from tfdist.mixed_precision import LossScaleOptimizer
 
-        optimizer, trains = getattr(call.model, "optimizer", None), is_trained_on(call)
+        optimizer = getattr(call.model, "optimizer", None)
+        trains = is_trained_on(call)
         # By the policy OFF, a batch is one rank's.
         global_size = None if dataset is None or is_per_rank(dataset) else batch_size
         check_call(
@@ -161,10 +161,8 @@ class Preflight:
         """Whether all ranks have taken as many steps; where one alone has loaded a file, the
         others' have no variables yet.
         """
-        model, iterations = (
-            call.model,
-            getattr(getattr(call.model, "optimizer", None), "iterations", None),
-        )
+        model = call.model
+        iterations = getattr(getattr(call.model, "optimizer", None), "iterations", None)
         if iterations is None:
             return True
         steps = int(first_copy(unwrap(iterations)).numpy())

@@ -53,7 +53,8 @@ class BoundedStaleness(Sync):
             raise InvalidArgumentError(
                 "`compensation` must be 'delay', 'rate' or None.", compensation=compensation
             )
-        self.staleness, self.compensation = staleness, compensation
+        self.staleness = staleness
+        self.compensation = compensation
 
     def correct(
         self,

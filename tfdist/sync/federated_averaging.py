@@ -98,7 +98,9 @@ class FederatedAveraging(Sync):
         )
         check_number("fraction", fraction, lambda c: 0 < c <= 1, "a number in (0, 1]")
         check_number("proximal", proximal, lambda mu: mu >= 0, "a number, 0 or more")
-        self.local_epochs, self.fraction, self.proximal = local_epochs, fraction, proximal
+        self.local_epochs = local_epochs
+        self.fraction = fraction
+        self.proximal = proximal
         self.outer_optimizer = outer_optimizer
         self.clients = clients
         self.seed = seed

@@ -93,12 +93,11 @@ class LocalSGD(Sync):
             "a number from 1 to `every_steps`",
         )
         check_known("scope", scope, get_args(Scope))
-        self.every_steps, self.start_step, self.outer_optimizer = (
-            every_steps,
-            start_step,
-            outer_optimizer,
-        )
-        self.scope, self.fragments = scope, fragments
+        self.every_steps = every_steps
+        self.start_step = start_step
+        self.outer_optimizer = outer_optimizer
+        self.scope = scope
+        self.fragments = fragments
 
     @property
     def features(self) -> Features:

@@ -99,7 +99,8 @@ def _trace(step: Callable[[], object]) -> tf.Graph:
     """Traces as `tf.function(jit_compile=True)` does: the gradients of branches and loops differ in
     XLA's context.
     """
-    graph, in_xla = func_graph.FuncGraph("tfdist_step"), control_flow_ops.XLAControlFlowContext()
+    graph = func_graph.FuncGraph("tfdist_step")
+    in_xla = control_flow_ops.XLAControlFlowContext()
     setattr(graph, COMPILED, True)
     in_xla.Enter()
     try:

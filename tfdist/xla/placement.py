@@ -76,7 +76,9 @@ class PlacedGraph:
     def __init__(
         self, graph: tf.Graph, inputs: Sequence[Input], replicas: Sequence[str], default: str
     ) -> None:
-        self.graph, self._replicas, self._default = graph, replicas, default
+        self.graph = graph
+        self._replicas = replicas
+        self._default = default
         self._variables = {
             tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)
         }
@@ -162,7 +164,8 @@ class PlacedGraph:
         )
 
     def _place_bodies(self, placed: Placed) -> dict[str, "PlacedGraph"]:
-        op, bodies = placed.op, {}
+        op = placed.op
+        bodies = {}
         for name in _functions_of(op):
             graph = op.graph._get_function(name).graph
             arguments = op.inputs[len(op.inputs) - len(graph.inputs) :]
@@ -213,7 +216,8 @@ def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> li
 
     The order of creation will not do: inputs can be replaced later.
     """
-    seen, order = {tensor.op for tensor in graph.inputs}, []
+    seen = {tensor.op for tensor in graph.inputs}
+    order = []
     roots = roots or sorted(
         {*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: op._id
     )

@@ -14,7 +14,8 @@ _MIN_OPERATIONS = 12
 """A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 _MUST_COMPILE = "_XlaMustCompile"
-SEGMENT, LEADING_SEGMENT = "tfdist_segment", "tfdist_segment_leading"
+SEGMENT = "tfdist_segment"
+LEADING_SEGMENT = "tfdist_segment_leading"
 """How the names of compiled functions begin.
 
 If a leading one fails to compile, the step has changed nothing yet.
@@ -46,17 +47,16 @@ def rewrite(
             _rewrite_bodies(
                 placed, functions, compiles=compiles and placed.is_cut, leads=placed.op not in late
             )
-    outputs, effects = graph.graph.outputs, set(graph.graph.control_outputs)
+    outputs = graph.graph.outputs
+    effects = set(graph.graph.control_outputs)
     outer = _Function(graph, graph.graph.inputs, rest)
     used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
     used += [tensor for segment in segments for tensor in _inputs_of(segment)]
     calls = []
     for number, segment in enumerate(segments):
         own = {placed.op for placed in segment}
-        inputs, results = (
-            _inputs_of(segment),
-            _unique(tensor for tensor in used if tensor.op in own),
-        )
+        inputs = _inputs_of(segment)
+        results = _unique(tensor for tensor in used if tensor.op in own)
         kind = LEADING_SEGMENT if own.isdisjoint(late) else SEGMENT
         function = _Function(graph, inputs, segment).build(
             results, [op for op in effects if op in own], functions, kind
@@ -223,7 +223,8 @@ class _Function:
     def __init__(
         self, graph: PlacedGraph, inputs: Sequence[tf.Tensor], operations: Sequence[Placed]
     ) -> None:
-        self._graph, self._definition = graph, FunctionDef()
+        self._graph = graph
+        self._definition = FunctionDef()
         self._operations: list[Placed] = []
         self.names: dict[tf.Operation, str] = {}
         self.tensors: dict[str, str] = {}
@@ -236,7 +237,8 @@ class _Function:
             self._declare(placed)
 
     def _declare(self, placed: Placed) -> None:
-        last, number = placed.op.name.rpartition("/")[2], len(self._operations)
+        last = placed.op.name.rpartition("/")[2]
+        number = len(self._operations)
         # Horovod matches by the last part of a name, and the ranks' graphs may differ in their
         # number of operations.
         name = (
@@ -292,11 +294,9 @@ class _Function:
         kind: str,
     ) -> FunctionDef:
         """Finishes the function, and adds it to `functions`."""
-        definition, signature, compiles = (
-            self._definition,
-            self._definition.signature,
-            kind.startswith(SEGMENT),
-        )
+        definition = self._definition
+        signature = self._definition.signature
+        compiles = kind.startswith(SEGMENT)
         for index, tensor in enumerate(outputs):
             signature.output_arg.add(name=f"output_{index}", type=tensor.dtype.as_datatype_enum)
             definition.ret[f"output_{index}"] = self._refer_to(tensor)

@@ -46,7 +46,9 @@ def readme() -> Figures:
 
 
 def all_reduce() -> Figures:
-    large, small, layout = stored("allreduce"), stored("small_steps"), "2 hosts, 1 Gbit/s"
+    large = stored("allreduce")
+    small = stored("small_steps")
+    layout = "2 hosts, 1 Gbit/s"
     yield "allreduce.size", f"{large['gradient_bytes'] / 1e6:.1f}"
     yield "allreduce.bound", f"{1000 * large['bounds_s'][layout]:.0f}"
     for key, sides in (("peers", ("horovod", "ddp")), ("sent", ("tfdist-mpi",))):
@@ -62,7 +64,8 @@ def all_reduce() -> Figures:
 
 
 def step_overhead() -> Figures:
-    plain, callbacks = stored("overhead")["times_ms"], stored("callbacks_cost")["step_ms"]
+    plain = stored("overhead")["times_ms"]
+    callbacks = stored("callbacks_cost")["step_ms"]
     for name, ratios in (
         ("overhead", per_round(plain["strategy"], plain["plain"])),
         ("callbacks_cost", per_round(callbacks["callbacks"], callbacks["none"])),
@@ -142,7 +145,8 @@ def fault_tolerance() -> Figures:
         "checkpoint.survived",
         str(min(fault["survived"] for fault in stored("checkpoint")["faults"].values())),
     )
-    elastic, engines = stored("elastic"), stored("elastic_engines")
+    elastic = stored("elastic")
+    engines = stored("elastic_engines")
     yield "elastic.pause", span(event["pause_s"] for event in elastic["events"])
     yield "elastic.join", span((event["join_s"] for event in elastic["events"]), ".1f")
     for name, cost in elastic["cost"].items():
@@ -195,7 +199,8 @@ def sharding() -> Figures:
 
 def pipelines() -> Figures:
     yield "pipeline_balance.share", f"{100 * stored('pipeline_balance')['heaviest_share']:.0f}"
-    local, hosts = stored("pipeline"), stored("pipeline_hosts")
+    local = stored("pipeline")
+    hosts = stored("pipeline_hosts")
     yield "pipeline.spectrain", f"{local['ratios']['spectrain']:.2f}"
     for name in ("gpipe", "1f1b"):
         yield f"pipeline.{name}", f"{local['batch_512']['ratios'][name]:.2f}"
@@ -216,7 +221,8 @@ def pipelines() -> Figures:
 
 
 def cost_model() -> Figures:
-    rows, hosts = stored("cost_model")["rows"], stored("pipeline_hosts")
+    rows = stored("cost_model")["rows"]
+    hosts = stored("pipeline_hosts")
     yield "cost_model.large", span(row["ratio"] for row in rows if row["size_bytes"] >= 10**7)
     yield "cost_model.small", span(row["ratio"] for row in rows if row["size_bytes"] == 10**6)
     yield (

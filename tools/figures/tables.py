@@ -9,7 +9,9 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 Rows = Iterator[list[str]]
 MODELS = {"mlp": "MLP", "transformer": "Transformer", "convnet": "Convnet"}
-ONE, FAST, SLOW = "one host", "two hosts, 10 Gbit/s", "two hosts, 1 Gbit/s"
+ONE = "one host"
+FAST = "two hosts, 10 Gbit/s"
+SLOW = "two hosts, 1 Gbit/s"
 FIT_ROWS = {
     "Throughput vs. Keras on JAX": (ONE, "jax", "tfdist-mpi"),
     "Throughput vs. PyTorch DDP, one host": (ONE, "ddp", "tfdist-mpi"),
@@ -90,7 +92,8 @@ def allreduce(results: dict) -> Rows:
         "multiworker": "MultiWorkerMirroredStrategy",
         "ddp": "PyTorch DDP, Gloo",
     }
-    small, layouts = stored("small_steps")["medians_ms"], results["medians_s"]
+    small = stored("small_steps")["medians_ms"]
+    layouts = results["medians_s"]
     for side in layouts[ONE]:
         times_ms = [small[side], *(1000 * layout[side] for layout in layouts.values())]
         yield [titles[side], *(milliseconds(ms, "#.3g") for ms in times_ms)]
@@ -173,10 +176,8 @@ def dgc(results: dict) -> Rows:
         )
 
     yield ["", "Characters", "Text"]
-    tasks, sides = (
-        [results["runs"].get(task, {}) for task in ("images", "text")],
-        {"sgd": "Dense momentum SGD", "flushed": "DGC"},
-    )
+    tasks = [results["runs"].get(task, {}) for task in ("images", "text")]
+    sides = {"sgd": "Dense momentum SGD", "flushed": "DGC"}
     settings = {
         "": "",
         "-4": ", 4 ranks",
@@ -219,7 +220,8 @@ def time_to_accuracy() -> Rows:
         "Five methods",
         "Speedup",
     ]
-    cases, wide = stored("dgc")["runs"]["text"], "1,024, 128, bfloat16"
+    cases = stored("dgc")["runs"]["text"]
+    wide = "1,024, 128, bfloat16"
     for names, labels in {
         ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
         ("lars-wide", "recipe-sparser"): (wide, "99.5%", "2"),
@@ -252,10 +254,8 @@ def pipeline_depth(results: dict) -> Rows:
         ]
         yield [f"{title}, 8 stages", *(f"{mean(found):.2f}±{pstdev(found):.2f}" for found in sides)]
     for name, case in results["results"]["speed"].items():
-        rates, where = (
-            case["samples_per_s"],
-            "simulated devices" if name == "simulated" else f"stages of width {case['width']}",
-        )
+        rates = case["samples_per_s"]
+        where = "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
         ratios = [
             ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)
         ]

@@ -75,8 +75,10 @@ def test_a_member_unpickles_nothing_even_from_who_has_the_key(start, tmp_path):
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "unpickled"),)
 
-    address, data = f"127.0.0.1:{free_ports(1)[0]}", pickle.dumps(Harmless(), 0)
-    log, client = start(address, [address], "member"), MemberTransport("", [], "secret")
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    data = pickle.dumps(Harmless(), 0)
+    log = start(address, [address], "member")
+    client = MemberTransport("", [], "secret")
     wait_for(lambda: log.has_majority)
     with (
         socket.create_connection(split_address(address), 10) as plain,

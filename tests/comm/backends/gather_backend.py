@@ -12,10 +12,12 @@ CALLS = collections.Counter()  # collectives that have run, not just been traced
 
 
 class GatherBackend(Backend):
-    name, in_order = "gather", True
+    name = "gather"
+    in_order = True
 
     def __init__(self, control):
-        self._control, self.size = control, control.size
+        self._control = control
+        self.size = control.size
 
     def all_reduce(self, tensors, name):
         return [

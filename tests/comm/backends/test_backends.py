@@ -109,7 +109,8 @@ def test_a_constant_is_sent_each_time():
     @tf.function
     def exchange(number):
         mine = tf.constant([7], tf.int64) if comm.rank else number[None]
-        total, rows = backend.all_reduce([mine], "sum")[0], backend.all_gather(mine, "gather")
+        total = backend.all_reduce([mine], "sum")[0]
+        rows = backend.all_gather(mine, "gather")
         return total, rows
 
     for number in range(4):

@@ -33,7 +33,8 @@ def device_strategy(**options):
 @on_ranks(Layout(3, 1, "mpi"))
 def test_each_collective():
     strategy = device_strategy()
-    group, rank = strategy.extended.group, strategy.rank
+    group = strategy.extended.group
+    rank = strategy.rank
     backend = group._executor._backend
     assert isinstance(backend, DeviceBackend)
     for dtype in (tf.float32, tf.bfloat16, tf.uint8, tf.int32):
@@ -52,7 +53,8 @@ def test_each_collective():
     assert total.numpy().tolist() == [6] * 4
 
     # TensorFlow's order of the members differs from the group's, as it does from 11 processes on.
-    pair, values = backend.group([(2, 0), (1,)]), tf.range(4.0) + rank
+    pair = backend.group([(2, 0), (1,)])
+    values = tf.range(4.0) + rank
     if rank != 1:
         assert pair.reduce_scatter(values, "a").numpy().tolist() == [[2, 4], [6, 8]][pair.rank]
         assert pair.all_gather(values[:1], "b").numpy().tolist() == [2, 0]
@@ -86,7 +88,9 @@ def normalized():
 
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_statistics_metrics_eager_steps_and_local_steps():
-    strategy, data, fit = device_strategy(), some_data(rows=18), {"batch_size": 8}
+    strategy = device_strategy()
+    data = some_data(rows=18)
+    fit = {"batch_size": 8}
     for is_eager in (False, True):
         options = {
             "optimizer": keras.optimizers.SGD,
@@ -228,7 +232,8 @@ def test_a_given_port_and_a_proxy():
 
 @on_ranks(Layout(1, 2))
 def test_a_compiled_step_skips_an_overflow_as_one_process_does():
-    (x, y), found = some_data(rows=40), []
+    x, y = some_data(rows=40)
+    found = []
     x[14] = np.inf  # on the second replica
     for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):
         with strategy.scope():

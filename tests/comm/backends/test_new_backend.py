@@ -19,7 +19,8 @@ def test_a_registered_backend_trains_like_one_process():
         strategy = tfdist.HierarchicalStrategy(communicator="gather")
     assert strategy.size == 2
 
-    calls, steps = gather_backend.CALLS, 2 * 48 // 8
+    calls = gather_backend.CALLS
+    steps = 2 * 48 // 8
     calls.clear()
     fit = {"batch_size": 8, "epochs": 2}
     results = train(

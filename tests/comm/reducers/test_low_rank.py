@@ -38,7 +38,9 @@ def some_gradients(strategy, seed=0):
 def reference(gradients, settings, steps):
     """The approximate sum of each step, and the final residuals, in NumPy."""
     gradients = gradients.reshape(len(gradients), -1, gradients.shape[-1]).astype("float64")
-    size, residual, taken = [gradients.shape[-1], settings.rank], np.zeros_like(gradients), []
+    size = [gradients.shape[-1], settings.rank]
+    residual = np.zeros_like(gradients)
+    taken = []
     directions = tf.random.stateless_normal(size, [0, 0]).numpy()
     for step in range(steps):
         if not settings.warm_start:

@@ -23,7 +23,8 @@ def test_small_and_large_tensors_of_several_devices():
                 [keras.Input((width,)), dense(width, 1, activation="tanh"), dense(1, 2)]
             )
 
-        data, fit = some_data(16, width), {"batch_size": 8}
+        data = some_data(16, width)
+        fit = {"batch_size": 8}
         assert_same_training(
             train(strategy, build, data, fit=fit, optimizer=lambda: "sgd", loss=lambda: "mse")
         )

@@ -19,6 +19,7 @@ def test_residuals_follow_the_loss_scale():
 
 
 def test_each_model_of_a_custom_training_loop_has_its_own_state():
-    state, variables = CompressionState(group=None), [tf.Variable(0.0), tf.Variable(0.0)]
+    state = CompressionState(group=None)
+    variables = [tf.Variable(0.0), tf.Variable(0.0)]
     first, second = map(state.current, variables)
     assert first is state.current(variables[0]) is not second

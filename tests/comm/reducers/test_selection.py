@@ -20,7 +20,8 @@ class FakeGroup(Subgroup):
     reduce_scatter = all_reduce = all_gather = all_to_all = None
 
     def __init__(self, size):
-        self.size, self.rank = size, 0
+        self.size = size
+        self.rank = 0
 
 
 class Backend(LocalBackend):

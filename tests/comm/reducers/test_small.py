@@ -70,7 +70,8 @@ def test_a_step_of_a_small_model_is_a_barrier_and_one_message():
 
     import tfdist
 
-    strategy, sent = tfdist.HierarchicalStrategy(), []
+    strategy = tfdist.HierarchicalStrategy()
+    sent = []
     for control in (
         strategy._coordinator._control,
         strategy.extended.group._executor._backend.control,

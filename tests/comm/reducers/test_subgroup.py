@@ -21,7 +21,8 @@ from tfdist.compression import PowerSGD
 @contextlib.contextmanager
 def bytes_between_hosts(hosts):
     """The sizes of what this rank sends to other hosts by TCP."""
-    sizes, send = [], TcpTransport.send
+    sizes = []
+    send = TcpTransport.send
 
     def counted(self, view, destination):
         sizes.append(
@@ -42,14 +43,14 @@ def reducer_of(strategy, hosts, compression, groups):
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_weighted_sums_in_the_background():
-    strategy, means = (
-        tfdist.HierarchicalStrategy(),
-        np.random.default_rng(0).uniform(-1, 1, (2, 5001)),
-    )
+    strategy = tfdist.HierarchicalStrategy()
+    means = np.random.default_rng(0).uniform(-1, 1, (2, 5001))
     packed = (np.c_[means, [1, 1]] * [[1_000_001], [300_000]]).astype("float32")  # beyond float16
-    own, exact = packed[strategy.rank], packed.sum(0)
+    own = packed[strategy.rank]
+    exact = packed.sum(0)
     for compression in ("fp16", "int8"):
-        reducer, state = reducer_of(strategy, "ab", compression, [range(2)]), ReducerState()
+        reducer = reducer_of(strategy, "ab", compression, [range(2)])
+        state = ReducerState()
         infinite = np.where(np.arange(5002) < strategy.rank, np.float32("inf"), own)
         futures = [
             reducer.begin_weighted(array, state) for array in [0 * own, infinite, *[own] * 20]
@@ -65,15 +66,15 @@ def test_weighted_sums_in_the_background():
 
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_each_group_sums_its_own_tensors():
-    strategy, groups = tfdist.HierarchicalStrategy(), [(0, 2), (1, 3)]
-    stage, random = strategy.rank % 2, np.random.default_rng(0)
+    strategy = tfdist.HierarchicalStrategy()
+    groups = [(0, 2), (1, 3)]
+    stage = strategy.rank % 2
+    random = np.random.default_rng(0)
     matrices = np.einsum(
         "ri,j->rij", random.uniform(-1, 1, (4, 100 + stage)), random.uniform(-1, 1, 100)
     ).astype("float32")
-    own, exact = (
-        [tf.constant(matrices[strategy.rank]), tf.ones([3], tf.float64)],
-        matrices[stage::2].sum(0),
-    )
+    own = [tf.constant(matrices[strategy.rank]), tf.ones([3], tf.float64)]
+    exact = matrices[stage::2].sum(0)
     cases = [
         ("aabb", "bf16", 1 / 2, 2e-2),
         ("aabb", "int8", 1 / 4, 1e-3),

@@ -58,14 +58,13 @@ def patches(images, size, strides, dilation, padding):
             for p, s, r, n in zip(locations, strides, reach, shape, strict=True)
         ]
     else:
-        locations, missing = (
-            [(n - r) // s + 1 for n, r, s in zip(shape, reach, strides, strict=True)],
-            [0, 0],
-        )
+        locations = [(n - r) // s + 1 for n, r, s in zip(shape, reach, strides, strict=True)]
+        missing = [0, 0]
     images = np.pad(images, [(0, 0), *((m // 2, m - m // 2) for m in missing), (0, 0)])
     found = []
     for image, row, column in itertools.product(images, range(locations[0]), range(locations[1])):
-        top, left = row * strides[0], column * strides[1]
+        top = row * strides[0]
+        left = column * strides[1]
         found.append(
             image[top : top + reach[0] : dilation[0], left : left + reach[1] : dilation[1]].ravel()
         )

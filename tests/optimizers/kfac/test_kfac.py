@@ -22,7 +22,9 @@ from tfdist.optimizers import GradientAccumulation, KFAC
 from tfdist.sync import LocalSGD
 
 RNG = np.random.default_rng(0)
-RATE, DAMPING, KL_CLIP = 0.5, 0.02, 0.05
+RATE = 0.5
+DAMPING = 0.02
+KL_CLIP = 0.05
 
 
 def product(y, s):
@@ -50,10 +52,8 @@ def assert_near(found, wanted):
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
 @pytest.mark.parametrize("use_bias", [True, False])
 def test_dense_layers_match_the_reference(shape, use_bias):
-    x, y = (
-        RNG.normal(size=(7, *shape)).astype("float32"),
-        RNG.normal(size=(7, *shape[:-1], 4)).astype("float32"),
-    )
+    x = RNG.normal(size=(7, *shape)).astype("float32")
+    y = RNG.normal(size=(7, *shape[:-1], 4)).astype("float32")
     found = step_of(keras.layers.Dense(4, use_bias=use_bias), x, y)
     a = x.reshape(-1, 5)
     (wanted,) = expected([(reference.with_one(a) if use_bias else a, y.reshape(-1, 4))], samples=7)
@@ -70,7 +70,8 @@ CONVOLUTIONS = [
 
 @pytest.mark.parametrize("settings", CONVOLUTIONS)
 def test_convolutions_match_the_reference(settings):
-    x, layer = RNG.normal(size=(5, 8, 7, 4)).astype("float32"), keras.layers.Conv2D(6, **settings)
+    x = RNG.normal(size=(5, 8, 7, 4)).astype("float32")
+    layer = keras.layers.Conv2D(6, **settings)
     y = RNG.normal(size=layer.compute_output_shape(x.shape)).astype("float32")
     kernel, *bias = step_of(layer, x, y)
     groups = []
@@ -90,10 +91,8 @@ def test_convolutions_match_the_reference(settings):
 
 
 def test_embeddings_match_the_reference():
-    x, y = (
-        RNG.integers(0, 6, size=(9, 3)).astype("int32"),
-        RNG.normal(size=(9, 3, 4)).astype("float32"),
-    )
+    x = RNG.integers(0, 6, size=(9, 3)).astype("int32")
+    y = RNG.normal(size=(9, 3, 4)).astype("float32")
     (found,) = step_of(keras.layers.Embedding(8, 4), x, y)
     assert_near(found, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], samples=9)[0])
     assert not found[6:].any()
@@ -104,16 +103,19 @@ def test_factors_are_averaged_and_inverses_follow_them():
     own.
     """
     schedule = keras.optimizers.schedules.PiecewiseConstantDecay([1], [DAMPING, 4 * DAMPING])
-    x, y = RNG.normal(size=(12, 3)).astype("float32"), RNG.normal(size=(12, 2)).astype("float32")
+    x = RNG.normal(size=(12, 3)).astype("float32")
+    y = RNG.normal(size=(12, 2)).astype("float32")
     optimizer = KFAC(
         0.1, 0.0, schedule, 0.6, factor_update_steps=1, inverse_update_steps=2, kl_clip=None
     )
     model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, use_bias=False)])
     model.compile(optimizer, product)
-    weights, running = model.get_weights()[0].astype("float64"), [0.0, 0.0]
+    weights = model.get_weights()[0].astype("float64")
+    running = [0.0, 0.0]
     model.fit(x, y, batch_size=4, shuffle=False, verbose=0)
     for step, decay in enumerate((0, 0.5, 0.6)):  # the mean of the first two
-        a, g = x[4 * step : 4 * step + 4], y[4 * step : 4 * step + 4]
+        a = x[4 * step : 4 * step + 4]
+        g = y[4 * step : 4 * step + 4]
         running = [
             decay * old + (1 - decay) * new
             for old, new in zip(running, reference.factors(a, g, 4), strict=True)
@@ -126,11 +128,10 @@ def test_factors_are_averaged_and_inverses_follow_them():
 
 def test_the_product_of_the_factors_is_the_fisher_matrix_where_inputs_and_gradients_are_independent():
     """Each input with each label, and a model that does not know them yet."""
-    inputs, classes = RNG.normal(size=(6, 4)), 3
-    x, y = (
-        np.repeat(inputs, classes, 0).astype("float32"),
-        np.tile(np.arange(classes), 6).astype("int32"),
-    )
+    inputs = RNG.normal(size=(6, 4))
+    classes = 3
+    x = np.repeat(inputs, classes, 0).astype("float32")
+    y = np.tile(np.arange(classes), 6).astype("int32")
     layer = keras.layers.Dense(classes, kernel_initializer="zeros")
     model = keras.Sequential([keras.Input((4,)), layer])
     model.compile(KFAC(0.1), entropy())
@@ -215,7 +216,8 @@ def test_inside_accumulation_and_loss_scaling():
     def optimizer():
         return LossScaleOptimizer(OPTIMIZERS[1](), 1024.0, 3)
 
-    x, y = DATA[0].copy(), DATA[1]
+    x = DATA[0].copy()
+    y = DATA[1]
     x[30] = np.inf
     results = train(
         HierarchicalStrategy(),
@@ -245,7 +247,8 @@ class Held(keras.callbacks.Callback):
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
-    held, strategy = Held(), HierarchicalStrategy(shard_optimizer=True)
+    held = Held()
+    strategy = HierarchicalStrategy(shard_optimizer=True)
     ours = train_ours(
         strategy,
         network,
@@ -261,8 +264,10 @@ def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
 
 def test_a_custom_training_loop():
     """As in a script for any optimizer; and one that takes the gradients elsewhere."""
-    x, y = RNG.normal(size=(80, 5)).astype("float32"), RNG.integers(0, 3, 80)
-    (model, _), optimizer = two_heads(), KFAC(0.05, **SETTINGS)
+    x = RNG.normal(size=(80, 5)).astype("float32")
+    y = RNG.integers(0, 3, 80)
+    model, _ = two_heads()
+    optimizer = KFAC(0.05, **SETTINGS)
 
     def gradients(x, y):
         with tf.GradientTape() as tape:
@@ -304,16 +309,19 @@ def test_arguments_that_are_refused(settings, facts):
 
 def two_heads():
     keras.utils.set_random_seed(1)
-    body, heads = keras.layers.Dense(4, "tanh"), [keras.layers.Dense(3), keras.layers.Dense(3)]
+    body = keras.layers.Dense(4, "tanh")
+    heads = [keras.layers.Dense(3), keras.layers.Dense(3)]
     return [keras.Sequential([keras.Input((5,)), body, head]) for head in heads]
 
 
 def test_heads_that_take_turns_both_learn():
-    models, optimizer = two_heads(), KFAC(0.1)
+    models = two_heads()
+    optimizer = KFAC(0.1)
     variables = [*models[0].trainable_variables, *models[1].layers[-1].trainable_variables]
     optimizer.build(variables)
     before = [variable.numpy() for variable in variables]
-    x, y = RNG.normal(size=(8, 5)).astype("float32"), RNG.integers(0, 3, 8)
+    x = RNG.normal(size=(8, 5)).astype("float32")
+    y = RNG.integers(0, 3, 8)
     for step in range(4):
         model = models[step % 2]
         with tf.GradientTape() as tape:
@@ -328,7 +336,8 @@ def test_heads_that_take_turns_both_learn():
 def test_the_last_backward_pass_counts():
     """As in a GAN, whose generator's loss goes back through the discriminator too."""
     model, _ = two_heads()
-    x, y = RNG.normal(size=(8, 5)).astype("float32"), RNG.integers(0, 3, 8)
+    x = RNG.normal(size=(8, 5)).astype("float32")
+    y = RNG.integers(0, 3, 8)
     found = []
     for other_loss in (False, True):
         optimizer = KFAC(0.1)
@@ -349,7 +358,8 @@ def test_the_last_backward_pass_counts():
 def test_layers_that_are_frozen_later():
     model, _ = two_heads()
     optimizer = KFAC(0.1)
-    x, y = RNG.normal(size=(8, 5)).astype("float32"), RNG.integers(0, 3, 8)
+    x = RNG.normal(size=(8, 5)).astype("float32")
+    y = RNG.integers(0, 3, 8)
     for frozen in (False, True):
         model.layers[0].trainable = not frozen
         model.compile(optimizer, entropy())
@@ -362,7 +372,8 @@ def test_layers_that_are_frozen_later():
 
 
 def test_unsupported_losses_nan_and_reuse_are_refused():
-    x, y = RNG.normal(size=(16, 5)).astype("float32"), RNG.integers(0, 3, 16)
+    x = RNG.normal(size=(16, 5)).astype("float32")
+    y = RNG.integers(0, 3, 16)
     model, other = two_heads()
     model.compile(
         KFAC(0.1), keras.losses.SparseCategoricalCrossentropy(from_logits=True, reduction="sum")
@@ -383,7 +394,8 @@ def test_unsupported_losses_nan_and_reuse_are_refused():
 
 def test_steps_become_smaller_by_a_schedule():
     """The learning rate alone does not bound them."""
-    x, y = RNG.normal(size=(40, 5)).astype("float32"), RNG.integers(0, 3, 40)
+    x = RNG.normal(size=(40, 5)).astype("float32")
+    y = RNG.integers(0, 3, 40)
     lengths = {}
     for name, kl_clip in {
         "constant": 1e-4,

@@ -79,10 +79,8 @@ def create_rate_setter(
     rate: tf.Variable, velocities: list[tf.Variable]
 ) -> Callable[[float, float], None]:
     """A compiled function that sets the rate, and multiplies velocities by a number."""
-    rates, moved = (
-        copies(rate),
-        [copy for variable in velocities for copy in local_buffers(variable)],
-    )
+    rates = copies(rate)
+    moved = [copy for variable in velocities for copy in local_buffers(variable)]
 
     @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)] * 2)
     def move(value: tf.Tensor, factor: tf.Tensor) -> None:

@@ -299,7 +299,8 @@ def with_added_slots(
 
     Keras loads by position, and skips the whole state if the number of variables differs.
     """
-    variables, added = optimizer_variables(optimizer), added_slots(optimizer)
+    variables = optimizer_variables(optimizer)
+    added = added_slots(optimizer)
     if not added or len(store.keys()) != len(variables) - len(added):
         return store
     saved = (store[str(index)] for index in range(len(store.keys())))

@@ -16,7 +16,8 @@ from tfdist.errors import CommunicationError
 MAX_BYTES = 2**22
 _MAX_UNSENT_BYTES = 4 * MAX_BYTES
 _LENGTH = struct.Struct("!I")
-_HEARTBEAT_S, _SILENCE_S = 0.5, 3.0
+_HEARTBEAT_S = 0.5
+_SILENCE_S = 3.0
 
 
 class Connection:
@@ -31,15 +32,12 @@ class Connection:
     ) -> None:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket, self._cipher = (
-            connection,
-            AESGCM(hmac.digest(key, b"session" + hello, "sha256")),
-        )
-        self._sent, self._received = (
-            itertools.count(int(is_server), 2),
-            itertools.count(int(not is_server), 2),
-        )
-        self._outgoing, self._incoming = bytearray(), bytearray()
+        self.socket = connection
+        self._cipher = AESGCM(hmac.digest(key, b"session" + hello, "sha256"))
+        self._sent = itertools.count(int(is_server), 2)
+        self._received = itertools.count(int(not is_server), 2)
+        self._outgoing = bytearray()
+        self._incoming = bytearray()
         self._sent_s = self._received_s = time.monotonic()
 
     def send(self, data: bytes) -> bool:

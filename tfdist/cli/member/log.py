@@ -28,7 +28,8 @@ class Log(SyncObj):
     """
 
     def __init__(self, address: str, peers: Sequence[str], key: str, file: pathlib.Path) -> None:
-        votes, others = address in peers, [peer for peer in peers if peer != address]
+        votes = address in peers
+        others = [peer for peer in peers if peer != address]
         file.parent.mkdir(parents=True, exist_ok=True)
         settings = SyncObjConf(
             journalFile=str(file) if votes else None, logCompactionMinEntries=_NEVER, logCompactionMinTime=_NEVER,

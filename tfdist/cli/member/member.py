@@ -51,13 +51,11 @@ class Member:
     def __init__(
         self, log: Log, address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
     ) -> None:
-        self._log, self._address, self._peers, self._min_ranks, self._argv = (
-            log,
-            address,
-            peers,
-            min_ranks,
-            list(argv),
-        )
+        self._log = log
+        self._address = address
+        self._peers = peers
+        self._min_ranks = min_ranks
+        self._argv = list(argv)
         self._roster = log.roster
         self._run = 0  # the last run that it took part in
         self._refused_run = 0  # the last run that could not send its state
@@ -123,9 +121,12 @@ class Member:
 
         Returns its address and task index, or None if training is over.
         """
-        offered, since_s, logged_s = "", 0.0, time.monotonic()
+        offered = ""
+        since_s = 0.0
+        logged_s = time.monotonic()
         while not self._run or self._roster.ended < self._run:
-            now_s, run = time.monotonic(), self._roster.run
+            now_s = time.monotonic()
+            run = self._roster.run
             index = self._roster.index_of(offered)
             if index is not None:
                 self._run = run
@@ -137,7 +138,8 @@ class Member:
             elif run == self._refused_run:
                 pass  # the others may need its vote
             elif offered not in self._roster.offered.values():
-                offered, since_s = f"{self._address.rpartition(':')[0]}:{free_ports(1)[0]}", now_s
+                offered = f"{self._address.rpartition(':')[0]}:{free_ports(1)[0]}"
+                since_s = now_s
                 self._log.change("offer", self._address, offered)
             elif founders := self._founders(now_s - since_s):
                 self._log.change("begin", run, founders)

@@ -24,7 +24,8 @@ class Roster:
     """
 
     def __init__(self) -> None:
-        self.run, self.ended = 1, 0
+        self.run = 1
+        self.ended = 0
         self._clear()
 
     def _clear(self) -> None:
@@ -49,7 +50,8 @@ class Roster:
             self._owners = {
                 self.offered[member]: member for member in members if member in self.offered
             }
-            self.addresses, self.offered = list(self._owners), {}
+            self.addresses = list(self._owners)
+            self.offered = {}
             self.founders = len(self.addresses)
 
     def join(self, member: str, address: str) -> None:

@@ -24,7 +24,8 @@ from tfdist.comm.backends.tcp.ports import split_address
 _log = logging.getLogger(__name__)
 
 _ROUTE_BYTES, _RANDOM_BYTES = 32, 16  # the parts of a hello
-_CONNECT_S, _RETRY_S = 2.0, 0.5
+_CONNECT_S = 2.0
+_RETRY_S = 0.5
 
 
 class MemberTransport(Transport):
@@ -36,14 +37,13 @@ class MemberTransport(Transport):
 
     def __init__(self, address: str, others: Sequence[str], key: str) -> None:
         super().__init__(None, None, None)
-        self._address, self._key = (
-            address,
-            hashlib.pbkdf2_hmac("sha256", key.encode(), b"tfdist member", 100_000),
-        )
+        self._address = address
+        self._key = hashlib.pbkdf2_hmac("sha256", key.encode(), b"tfdist member", 100_000)
         self._callers = {_route(other, address): other for other in ("", *others)}
         self._connections: dict[Node, Connection] = {}
         self._new: collections.deque[tuple[Node, Connection]] = collections.deque()
-        self._closed, self._lock = threading.Event(), threading.Lock()
+        self._closed = threading.Event()
+        self._lock = threading.Lock()
         self._listener = (
             Listener(bind(0, [address], has_key=True), self._greet, self._admit)
             if address

@@ -117,7 +117,8 @@ def _run(
     output.
     """
     argv, variables = job_command(job, launcher)
-    results, log = list[Result](), list[str]()
+    results = list[Result]()
+    log = list[str]()
     try:
         process = subprocess.Popen(
             argv,

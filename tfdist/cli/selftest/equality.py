@@ -15,7 +15,9 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, LARS
 from tfdist.strategy.hierarchical import HierarchicalStrategy
 
-_WIDTH, _SHARD, _STEPS = 160, 4, 4
+_WIDTH = 160
+_SHARD = 4
+_STEPS = 4
 
 
 class Case(NamedTuple):
@@ -51,7 +53,8 @@ CASES = {
 
 def check(name: str, job: HierarchicalStrategy) -> Result:
     """All ranks must call it."""
-    case, replicas = CASES[name], job.topology.num_replicas
+    case = CASES[name]
+    replicas = job.topology.num_replicas
     if case.compression != "none" and job.topology.num_hosts == 1:
         return Result(
             name, "skipped", "only traffic between hosts is compressed: pass -H with two hosts"
@@ -88,7 +91,8 @@ def one_device(job: HierarchicalStrategy) -> tf.distribute.Strategy:
 
 def _samples(name: str, replicas: int) -> tuple[np.ndarray, np.ndarray]:
     """The last batch has one sample, so that other replicas have none."""
-    random, count = np.random.default_rng(0), _STEPS * _SHARD * replicas + 1
+    random = np.random.default_rng(0)
+    count = _STEPS * _SHARD * replicas + 1
     samples = random.normal(size=(count, 2 * _WIDTH)).astype("float32")
     if name == "dgc":  # it equals one process where all ranks select the same elements
         samples = np.tile(
@@ -114,7 +118,8 @@ def _train(
     model.set_weights(
         [random.normal(0, _WIDTH**-0.5, weight.shape) for weight in model.get_weights()]
     )
-    before, after = _flat_weights(model), []
+    before = _flat_weights(model)
+    after = []
     # Before the end of the epoch, at which `fit` would make the ranks' weights equal.
     record = keras.callbacks.LambdaCallback(
         on_batch_end=lambda batch, logs: after.append(_flat_weights(model))

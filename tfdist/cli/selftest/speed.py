@@ -13,7 +13,9 @@ from tfdist.cli.selftest.results import Result
 from tfdist.data.datasets.iterator import are_gpus
 from tfdist.strategy.hierarchical import HierarchicalStrategy
 
-_ROUNDS, _STEPS, _LAYERS = 7, 10, 4
+_ROUNDS = 7
+_STEPS = 10
+_LAYERS = 4
 _SIZES_BYTES = (2**12, 2**16, 2**20, 2**24, 2**27)
 _SLOW_GPU_S = 0.02  # for a million additions, which take real GPUs microseconds
 
@@ -40,7 +42,8 @@ def time_all_reduce(
     strategy: HierarchicalStrategy, size_bytes: int, repeats: int
 ) -> tuple[list[float], bool]:
     """The seconds of some all-reduces over all replicas, and whether the sum is right."""
-    group, first = strategy.extended.group, strategy.rank * len(strategy.devices)
+    group = strategy.extended.group
+    first = strategy.rank * len(strategy.devices)
     values = []
     for number, device in enumerate(strategy.devices, first + 1):
         with tf.device(device):
@@ -53,11 +56,9 @@ def time_all_reduce(
                 placed.append(tf.identity(copy))
         return group.all_reduce([placed])[0]
 
-    traced, count, times_s = (
-        tf.function(all_reduce, autograph=False),
-        strategy.topology.num_replicas,
-        [],
-    )
+    traced = tf.function(all_reduce, autograph=False)
+    count = strategy.topology.num_replicas
+    times_s = []
     is_right = bool((traced(values).numpy() == count * (count + 1) / 2).all())
     for _ in range(repeats):
         group.barrier(lambda: "time an all-reduce")

@@ -23,8 +23,11 @@ from tfdist.plans.advice import Compression, Job, sample_shapes, Shapes
 from tfdist.plans.buckets import plan_gradients
 from tfdist.strategy import HierarchicalStrategy
 
-_ELEMENTWISE, _ROUNDS = ("none", "bf16", "fp16", "int8"), 7
-_SIDE, _ELEMENTS, _EXCHANGES = 256, 2**14, 25
+_ELEMENTWISE = ("none", "bf16", "fp16", "int8")
+_ROUNDS = 7
+_SIDE = 256
+_ELEMENTS = 2**14
+_EXCHANGES = 25
 _LONGEST_S = 0.1
 
 
@@ -32,7 +35,8 @@ class _Echo(Subgroup):
     """Ranks that all send what this one sends, in no time."""
 
     def __init__(self, size: int) -> None:
-        self.size, self.rank = size, 0
+        self.size = size
+        self.rank = 0
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return tensor
@@ -52,10 +56,12 @@ def measure_compressions(
     All ranks run it at once, and the codecs take turns: as in training, they share the cores and
     find the caches cold.
     """
-    sample, elements = sample_shapes(shapes), sum(map(math.prod, shapes))
+    sample = sample_shapes(shapes)
+    elements = sum(map(math.prod, shapes))
     if not sample:
         return {}
-    probes, rounds_s = trace_probes(sample), []
+    probes = trace_probes(sample)
+    rounds_s = []
     for _ in range(_ROUNDS):
         for probe in probes.values():
             rounds_s.append(
@@ -66,14 +72,16 @@ def measure_compressions(
         * elements
         / sum(map(math.prod, sample))
     )
-    times_s, found = dict(zip(probes, medians_s.tolist(), strict=True)), {}
+    times_s = dict(zip(probes, medians_s.tolist(), strict=True))
+    found = {}
     for name in _ELEMENTWISE:
         compressor = COMPRESSORS[name]()
         ratio = 4 * _ELEMENTS / int(tf.size(compressor.encode(tf.ones([1, _ELEMENTS]))))
         # Each rank packs all gradients, and compresses its shard of the host's sum.
         compute_s = times_s["none"] + max(0.0, times_s[name] - times_s["none"]) / job.ranks_per_host
         found[name] = Compression(ratio, compute_s, residuals=int(compressor.keeps_error))
-    settings, dgc = PowerSGD(), DGC()
+    settings = PowerSGD()
+    dgc = DGC()
     if "powersgd" in probes:
         saved = sum(
             math.prod(matrix) - settings.rank * sum(matrix)

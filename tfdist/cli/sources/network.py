@@ -15,8 +15,10 @@ from tfdist.comm.backends.p2p.measure import measure_network
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.cost import Link, Network
 
-_LATENCY_S, _GBIT_PER_S = 5e-5, 10.0
-_INSIDE, _ADD_BYTES_PER_S = Link(1e-5, 5e9), 5e9
+_LATENCY_S = 5e-5
+_GBIT_PER_S = 10.0
+_INSIDE = Link(1e-5, 5e9)
+_ADD_BYTES_PER_S = 5e9
 
 
 class NetworkEstimate(NamedTuple):
@@ -75,7 +77,8 @@ def find_network(gbit_per_s: float | None) -> NetworkEstimate:
     A missing link between hosts is assumed to have `gbit_per_s`, or 10.
     """
     communicator = create_communicator()
-    hosts, rank = communicator.control.all_gather_host_names(), communicator.control.rank
+    hosts = communicator.control.all_gather_host_names()
+    rank = communicator.control.rank
     across = Link(_LATENCY_S, (gbit_per_s or _GBIT_PER_S) * 1e9 / 8)
     if len(hosts) == 1:
         return NetworkEstimate(

@@ -75,7 +75,8 @@ def layers_of(
         _PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes)
     )
     function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
-    graph, operations = function.graph, function.graph.get_operations()
+    graph = function.graph
+    operations = function.graph.get_operations()
     forward = operations[: operations.index(graph.get_operation_by_name(_BACKWARD))]
     saved = _saved(operations[len(forward) :], graph.outputs)
 
@@ -92,10 +93,13 @@ def layers_of(
     )
     # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose
     # targets are labels.
-    layers, owner, unknown = [Layer([], [], input_bytes + min(input_bytes, output_bytes))], None, 0
+    layers = [Layer([], [], input_bytes + min(input_bytes, output_bytes))]
+    owner = None
+    unknown = 0
     for op in forward:
         for key in [keys[tensor.name] for tensor in op.inputs if tensor.name in keys]:
-            previous, owner = owner, owners.get(id(variables[key]), owner)
+            previous = owner
+            owner = owners.get(id(variables[key]), owner)
             layers += [Layer([], [])] if previous is not None and owner is not previous else []
             layers[-1].weights.append(weights[key])
         for tensor in op.outputs if op.type not in ("ReadVariableOp", "Const") else ():
@@ -172,7 +176,8 @@ def _leaves(model: keras.Model) -> Iterator[keras.layers.Layer]:
 def _weight(
     variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, samples: int
 ) -> Weight:
-    dtype, readers = unwrap(variable).dtype, [] if handle is None else list(_readers(handle))
+    dtype = unwrap(variable).dtype
+    readers = [] if handle is None else list(_readers(handle))
     sizes = [
         _size(op.outputs[0], samples) if op.type in ("GatherV2", "ResourceGather") else None
         for op in readers
@@ -204,11 +209,13 @@ def _is_scratch(tensor: tf.Tensor) -> bool:
 
 
 def _size(tensor: tf.Tensor, samples: int) -> Size | None:
-    count, power = tensor.shape.num_elements(), 0
+    count = tensor.shape.num_elements()
+    power = 0
     if count is None or tensor.dtype == tf.variant:
         return None
     while count and count % samples == 0 and (not power or samples in _PRIMES):
-        count, power = count // samples, power + 1
+        count = count // samples
+        power = power + 1
     is_cast_weight = (
         tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
     )

@@ -70,10 +70,12 @@ def create_communicator(
             "cluster": name.cluster_spec().as_dict(),
             "task": {"type": name.task_type, "index": name.task_id},
         }
-        name, environ = "auto", {"TF_CONFIG": json.dumps(config)}
+        name = "auto"
+        environ = {"TF_CONFIG": json.dumps(config)}
     elif environ.get("TF_CONFIG") and (name == "tcp" or is_elastic):
         # TF_CONFIG overrides a surrounding launcher, which may describe other processes.
-        name, environ = "auto" if name == "tcp" else name, {"TF_CONFIG": environ["TF_CONFIG"]}
+        name = "auto" if name == "tcp" else name
+        environ = {"TF_CONFIG": environ["TF_CONFIG"]}
     if name != "auto" and name not in BACKENDS:
         raise InvalidArgumentError(
             f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}.", communicator=name

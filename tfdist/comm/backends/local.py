@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 class LocalControlPlane(ControlPlane):
     """The control plane of a single process."""
 
-    rank, size = 0, 1
+    rank = 0
+    size = 1
 
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
         return array
@@ -29,7 +30,8 @@ class LocalControlPlane(ControlPlane):
 class LocalBackend(Backend):
     """The backend of a single process."""
 
-    name, size = "local", 1
+    name = "local"
+    size = 1
 
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         return list(tensors)

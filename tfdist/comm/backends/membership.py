@@ -34,12 +34,10 @@ class Membership:
         stop: Callable[[], None] = lambda: None,
         is_peer_error: Callable[[Exception], bool] = lambda error: False,
     ) -> None:
-        self.mesh, self._connect_ranks, self._stop, self._is_peer_error = (
-            mesh,
-            connect,
-            stop,
-            is_peer_error,
-        )
+        self.mesh = mesh
+        self._connect_ranks = connect
+        self._stop = stop
+        self._is_peer_error = is_peer_error
         self.is_joining = mesh.is_joining
 
     def exit_if_evicted(self) -> None:

@@ -33,7 +33,8 @@ _DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
 _WARN_AFTER_S = 60.0
 _ANSWER_S = 3.0
 # Until then a rank may be only slower than the failed one, and about to raise alike.
-_INTERRUPT_S, _ABORT_S = 1.9, 2.7
+_INTERRUPT_S = 1.9
+_ABORT_S = 2.7
 # In which a call that does not need the lost rank, or that notices the loss, can return.
 _LOST_S = 5.0
 _FLUSH_S = 0.5  # for the last message and log line to get out
@@ -87,15 +88,15 @@ class Monitor:
     def __init__(
         self, control: ControlPlane, release: Callable[[int, str], None], *, is_elastic: bool
     ) -> None:
-        self._control, self._release, self._is_elastic = control, release, is_elastic
+        self._control = control
+        self._release = release
+        self._is_elastic = is_elastic
         self.timeout_s = timeout_s(os.environ, STALL_TIMEOUT, _DEFAULT_TIMEOUT_S) or math.inf
         self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
         self.mailbox: Mailbox | None = None
-        self.interrupt, self.graphs_can_block, self.unwinding = (
-            control.tensor_interrupt or Interrupt(),
-            True,
-            set[int](),
-        )
+        self.interrupt = control.tensor_interrupt or Interrupt()
+        self.graphs_can_block = True
+        self.unwinding = set[int]()
         self.aborts_on_lost_rank = False
         self._lost_ranks: list[int] = []
         self._blocked_frame: FrameType | None = None
@@ -105,18 +106,18 @@ class Monitor:
         self.num_barriers = self._steps = self._finished_steps = 0
         self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
         self._function: FrameType | None = None
-        self._method, self._have_all_entered, self._training_thread = (
-            "",
-            False,
-            threading.get_ident(),
-        )
+        self._method = ""
+        self._have_all_entered = False
+        self._training_thread = threading.get_ident()
         # A `fit` is known by the barriers before it, and the attempts since the last one.
-        self._fit, self._reason = [0, 0], ""
+        self._fit = [0, 0]
+        self._reason = ""
         self._failures: dict[int, _Failure] = {}
         self._statuses: dict[int, Status] = {}
         self._stop_steps: dict[int, int] = {}
         self._outgoing: collections.deque[Message] = collections.deque()
-        self._lock, self._stopped = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True, name="tfdist-monitor")
 
     def start(self) -> None:
@@ -139,7 +140,8 @@ class Monitor:
 
         def announce(error: BaseException) -> None:
             if self._method == "fit" and self.mailbox is not None:
-                self._method, self._reason = "", describe_error(error)
+                self._method = ""
+                self._reason = describe_error(error)
                 compile_s = self._idle_s if isinstance(error, CompilationError) else 0.0
                 failure = _Failure(
                     self._fit,
@@ -159,13 +161,13 @@ class Monitor:
                 self.num_barriers,
                 self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0,
             ]
-            self._steps, self._finished_steps, self._stop_steps = 0, 0, {}
+            self._steps = 0
+            self._finished_steps = 0
+            self._stop_steps = {}
         self._note_progress()
-        self._method, self._have_all_entered, self._training_thread = (
-            method,
-            False,
-            threading.get_ident(),
-        )
+        self._method = method
+        self._have_all_entered = False
+        self._training_thread = threading.get_ident()
         try:
             yield announce
         except BaseException as error:
@@ -187,7 +189,8 @@ class Monitor:
 
     def exit_barrier(self) -> None:
         self._note_progress()
-        self.waiting, self._have_all_entered = None, True
+        self.waiting = None
+        self._have_all_entered = True
 
     def begin_step(self) -> None:
         """Raises if local steps have taken this rank past the point where another has failed."""
@@ -290,7 +293,8 @@ class Monitor:
 
     def _check_failures(self) -> None:
         # Read first, or they might be of the next `fit`.
-        number, wait = self.num_barriers, self.waiting
+        number = self.num_barriers
+        wait = self.waiting
         failures = self._current_failures()
         if wait is not None:
             self._stuck_s += _POLL_S * bool(failures)
@@ -305,7 +309,8 @@ class Monitor:
             (rank, each) for rank, each in failures if each.in_step or self._is_past(each)
         ]:
             self._note_calls()
-            (rank, failure), activity = needed[0], self._status().activity
+            rank, failure = needed[0]
+            activity = self._status().activity
             is_stuck = activity == Activity.WAITING or (
                 activity == Activity.GRAPH and failure.in_step and self.graphs_can_block
             )
@@ -346,7 +351,9 @@ class Monitor:
             )
 
     def _check_stall(self) -> None:
-        wait, idle_s, rank = self.waiting, self._idle_s, self._control.rank
+        wait = self.waiting
+        idle_s = self._idle_s
+        rank = self._control.rank
         # Outside of Keras's methods, and until all have entered one, a rank may be working alone.
         is_limited = not self._is_elastic and (
             (self._method and self._have_all_entered) or (self._is_explicit and wait)

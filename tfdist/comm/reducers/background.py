@@ -31,10 +31,8 @@ class BlockingAllReduce:
     _numbers = itertools.count()
 
     def __init__(self, backend: Backend) -> None:
-        name, signature = (
-            f"tfdist.delayed.{next(self._numbers)}",
-            [tf.TensorSpec([None], tf.float32)],
-        )
+        name = f"tfdist.delayed.{next(self._numbers)}"
+        signature = [tf.TensorSpec([None], tf.float32)]
         self._all_reduce = tf.function(
             lambda tensor: backend.all_reduce([tensor], name)[0], signature, autograph=False
         )

@@ -28,7 +28,10 @@ class CompressedCollectives:
     def __init__(
         self, inside: Subgroup, across: Subgroup, compressor: Compressor, device: str = ""
     ) -> None:
-        self.inside, self.across, self._compressor, self.device = inside, across, compressor, device
+        self.inside = inside
+        self.across = across
+        self._compressor = compressor
+        self.device = device
         self._divisor = inside.size * across.size if compressor.divide_first else 1
 
     def reduce_scatter(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
@@ -41,7 +44,8 @@ class CompressedCollectives:
 
     def all_reduce(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
         """The sum of `length` elements."""
-        hosts, width = self.across.size, self._width(length)
+        hosts = self.across.size
+        width = self._width(length)
         total = yield from self._sum_rows(
             tf.reshape(_widened(tf.reshape(flat, [1, length]), hosts * width), [hosts, width]),
             state,
@@ -112,7 +116,9 @@ class CompressedReduceScatter:
     """
 
     def __init__(self, collectives: CompressedCollectives, order: list[int] | None) -> None:
-        self._collectives, self._inside, self._order = collectives, collectives.inside, order
+        self._collectives = collectives
+        self._inside = collectives.inside
+        self._order = order
 
     def create_residuals(self, length: int, state: ReducerState) -> None:
         """Creates those for a tensor of some length, so that they can be rescaled in a graph that
@@ -124,11 +130,9 @@ class CompressedReduceScatter:
 
     def steps(self, flat: tf.Tensor, state: ReducerState) -> FlatSteps:
         """Yields the messages, and returns this rank's shard out of equal ones."""
-        collectives, order, length = (
-            self._collectives,
-            self._order,
-            flat.shape[0] // self._inside.size,
-        )
+        collectives = self._collectives
+        order = self._order
+        length = flat.shape[0] // self._inside.size
         if order is not None and order != sorted(order):
             flat = tf.reshape(tf.gather(tf.reshape(flat, [len(order), -1]), order), [-1])
 

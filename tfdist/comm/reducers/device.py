@@ -23,7 +23,9 @@ class DeviceReducer(BucketReducer):
     def __init__(
         self, backend: Backend, local: LocalDevices, everyone: CollectiveGroup | None
     ) -> None:
-        self._backend, self._local, self._everyone = backend, local, everyone
+        self._backend = backend
+        self._local = local
+        self._everyone = everyone
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         everyone = self._everyone
@@ -42,8 +44,10 @@ class AfterLocalSum(BucketReducer):
     """Gives another reducer one copy of each value: the sum over this rank's devices."""
 
     def __init__(self, reducer: BucketReducer, local: LocalDevices) -> None:
-        self._reducer, self._local = reducer, local
-        self.start_step, self.is_low_rank = reducer.start_step, reducer.is_low_rank
+        self._reducer = reducer
+        self._local = local
+        self.start_step = reducer.start_step
+        self.is_low_rank = reducer.is_low_rank
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         return (

@@ -26,12 +26,15 @@ class ElasticReducer(BucketReducer):
     """
 
     def __init__(self, compression: str | PowerSGD, exact: BucketReducer, device: str = "") -> None:
-        self._compression, self._exact, self._device = compression, exact, device
+        self._compression = compression
+        self._exact = exact
+        self._device = device
         self._transports: dict[int, TcpTransport] = {}
         self._subgroups: dict[int, PlannedSubgroup] = {}  # inside this host, and across hosts
         self.is_connected = False
         if isinstance(compression, PowerSGD):
-            self.start_step, self.is_low_rank = compression.start_step, True
+            self.start_step = compression.start_step
+            self.is_low_rank = True
 
     def connect(self, mesh: Mesh, ranks: Sequence[int], topology: Topology) -> None:
         """Continues with these mesh ranks, all of which call it; graphs must then be traced
@@ -63,12 +66,10 @@ class ElasticReducer(BucketReducer):
         return self._encoded(values, compressor)
 
     def _encoded(self, values: list[Copies], compressor: Compressor) -> Steps:
-        steps, reply = (
-            HierarchicalReducer(
-                self._subgroups[0], self._subgroups[1], compressor, self._device
-            ).steps(values),
-            None,
-        )
+        steps = HierarchicalReducer(
+            self._subgroups[0], self._subgroups[1], compressor, self._device
+        ).steps(values)
+        reply = None
         try:
             while True:
                 # Horovod would impose no order.
@@ -82,7 +83,9 @@ class ElasticReducer(BucketReducer):
         """Keeps the errors of both encodings at their places in the whole bucket, whose shards move
         when ranks change.
         """
-        inside, across, local = self._subgroups[0], self._subgroups[1], sum_copies(values)
+        inside = self._subgroups[0]
+        across = self._subgroups[1]
+        local = sum_copies(values)
         flat = join(local)
         residual = state.variable(
             "bucket", lambda: tf.zeros(flat.shape), is_residual=True, device=self._device or "CPU:0"
@@ -102,7 +105,8 @@ class _ErrorRecorder(Compressor):
     """Encodes as another compressor does, and leaves the errors to its caller."""
 
     def __init__(self, compressor: Compressor) -> None:
-        self._compressor, self.divide_first = compressor, compressor.divide_first
+        self._compressor = compressor
+        self.divide_first = compressor.divide_first
         self.errors: list[tf.Tensor] = []
 
     def encode(self, x: tf.Tensor) -> tf.Tensor:

@@ -63,7 +63,8 @@ class ReducerFactory:
             if len(groups) == 1
             else (groups, list(zip(*groups, strict=True)))
         )
-        inside, across = create_subgroup(self.backend, hosts), create_subgroup(self.backend, peers)
+        inside = create_subgroup(self.backend, hosts)
+        across = create_subgroup(self.backend, peers)
         collectives = CompressedCollectives(
             inside, across, COMPRESSORS[self.compression](), self.device
         )
@@ -73,7 +74,8 @@ class ReducerFactory:
 
     def within(self, groups: Groups, rank: int) -> SubgroupReducer:
         """The all-reduce of gradients within this rank's group, through host memory."""
-        backend, ranks = self.backend.host, next(group for group in groups if rank in group)
+        backend = self.backend.host
+        ranks = next(group for group in groups if rank in group)
         inside, across = create_subgroups(backend, self.topology, groups)
         exact: BucketReducer = HierarchicalReducer(inside, across)
         if not self._compresses or across.size == 1:

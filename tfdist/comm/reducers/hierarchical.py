@@ -24,7 +24,9 @@ class HierarchicalReducer(BucketReducer):
         compressor: Compressor | None = None,
         device: str = "",
     ) -> None:
-        self._inside, self._across, self._device = inside, across, device
+        self._inside = inside
+        self._across = across
+        self._device = device
         self._compressed = (
             None
             if compressor is None

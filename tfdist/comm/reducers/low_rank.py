@@ -28,11 +28,14 @@ class LowRankReducer(BucketReducer):
     is_low_rank = True
 
     def __init__(self, settings: PowerSGD, exact: BucketReducer, device: str = "") -> None:
-        self._settings, self._exact, self._device = settings, exact, device
+        self._settings = settings
+        self._exact = exact
+        self._device = device
         self.start_step = settings.start_step
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
-        state, matrices = state or ReducerState(), dict[int, _Matrix]()
+        state = state or ReducerState()
+        matrices = dict[int, _Matrix]()
         for index, copies in enumerate(values):
             shape = self._settings.matrix_shape(copies[0].shape)
             if shape is not None:
@@ -73,7 +76,9 @@ class _Matrix:
         state: ReducerState,
         device: str,
     ) -> None:
-        self._settings, self._copies, self._shape = settings, copies, shape
+        self._settings = settings
+        self._copies = copies
+        self._shape = shape
         self._is_on_device = bool(device)
         # Of a matrix on a GPU, only the messages leave it.
         self._device = device or copies[0].device or "CPU:0"
@@ -85,7 +90,8 @@ class _Matrix:
         with tf.device(self._device):
             parts = [tf.reshape(copy, self._shape) for copy in self._copies]
             if self._settings.error_feedback:
-                (rows, columns), rank = self._shape, self._settings.rank
+                rows, columns = self._shape
+                rank = self._settings.rank
                 self._residual = [
                     self._variable("matrix", lambda: tf.zeros([rows, columns]), is_residual=True),
                     self._variable("basis", lambda: tf.zeros([rows, rank])),
@@ -155,12 +161,14 @@ def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
 
     Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns.
     """
-    (rows, columns), normals = matrix.shape, []
+    rows, columns = matrix.shape
+    normals = []
     for index in range(columns):
         column = matrix[index:, index : index + 1]
         # Its squares could overflow.
         column /= tf.maximum(tf.reduce_max(tf.abs(column)), np.finfo(np.float32).tiny)
-        head, length = column[:1], tf.norm(column)
+        head = column[:1]
+        length = tf.norm(column)
         normal = tf.concat(
             [tf.zeros([index, 1]), head + tf.where(head < 0, -length, length), column[1:]], 0
         )

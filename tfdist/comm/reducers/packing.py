@@ -63,7 +63,8 @@ class Packer:
                 copies=list(map(len, values)),
             )
         if _is_fused(values):
-            call, inputs = function, [self._concatenate(values)]
+            call = function
+            inputs = [self._concatenate(values)]
         else:
             if any("GPU" in copy.device for copy in itertools.chain(*values)):
                 # A GPU adds its copies faster than the host gets them.

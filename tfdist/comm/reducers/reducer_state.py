@@ -61,7 +61,8 @@ class ReducerState:
             shape
         ):
             with tf.init_scope(), tf.device(device), _only_on(device):
-                initial, saved = initializer(), self._saved.pop(name, None)
+                initial = initializer()
+                saved = self._saved.pop(name, None)
                 # Shards for another number of hosts are dropped.
                 if saved is not None and saved.shape == tuple(initial.shape):
                     initial = saved

@@ -64,13 +64,15 @@ class Planner:
     """
 
     def __init__(self, communicator: Communicator, algorithm: str) -> None:
-        self._communicator, self._algorithm = communicator, algorithm
+        self._communicator = communicator
+        self._algorithm = algorithm
         self.network: Network | None = None
 
     def all_reduce_for(self, topology: Topology) -> PlannedAllReduce:
         """The all-reduce over the current ranks, given their topology; all of them must call it."""
         # With two ranks no other plan sends less, or in fewer rounds.
-        is_auto, fixed = self._algorithm == "auto" and topology.size > 2, self._algorithm
+        is_auto = self._algorithm == "auto" and topology.size > 2
+        fixed = self._algorithm
         if is_auto and self.network is None:
             self.network = measure_network(self._communicator, topology)
             _log.info("Measured %s", self.network)
@@ -93,7 +95,8 @@ def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:
     """Divides each group by host, and by local rank; if its hosts have different numbers of its
     ranks, each counts as a host.
     """
-    inside, across = list[Sequence[int]](), list[Sequence[int]]()
+    inside = list[Sequence[int]]()
+    across = list[Sequence[int]]()
     for group in map(set, groups):
         hosts = [
             found

@@ -41,12 +41,10 @@ class SubgroupReducer:
         *,
         needs_graph: bool,
     ) -> None:
-        self._ranks, self._exact, self._compressed, self._needs_graph = (
-            list(ranks),
-            exact,
-            compressed,
-            needs_graph,
-        )
+        self._ranks = list(ranks)
+        self._exact = exact
+        self._compressed = compressed
+        self._needs_graph = needs_graph
         self.compresses, self._name = (
             compressed is not exact,
             f"tfdist.within.{next(self._numbers)}",
@@ -73,7 +71,8 @@ class SubgroupReducer:
         wide = [
             tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32) for tensor in tensors
         ]
-        totals, last = dict[int, tf.Tensor](), list[tf.Tensor]()
+        totals = dict[int, tf.Tensor]()
+        last = list[tf.Tensor]()
 
         def send(collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
             with outside_xla(), tf.control_dependencies(last):

@@ -39,8 +39,11 @@ class OwnerReducer:
         across: Subgroup | None = None,
         compressed: CompressedReduceScatter | None = None,
     ) -> None:
-        self._group, self._across, self._compressed = group, across, compressed
-        self.size, self.rank = group.size, group.rank
+        self._group = group
+        self._across = across
+        self._compressed = compressed
+        self.size = group.size
+        self.rank = group.rank
 
     def to_owners(
         self, values: list[tf.Tensor], owners: Sequence[int], state: ReducerState | None = None
@@ -48,7 +51,8 @@ class OwnerReducer:
         """Sums each value over all ranks, exactly unless a state is given; None for the values that
         other ranks own.
         """
-        shards, across = self._shards(values, owners), self._across
+        shards = self._shards(values, owners)
+        across = self._across
         packed = join([value for shard in shards for value in shard])
         if self._compressed is not None and state is not None and is_worth_compressing([packed]):
             shard = yield from self._compressed.steps(packed, state)
@@ -124,7 +128,8 @@ class Chunks:
             for bucket in buckets
             for message in cut_owner_bucket(bucket, sizes, owners, shard_bytes)
         ]
-        chunks, numbers = list(itertools.chain(*messages)), itertools.count()
+        chunks = list(itertools.chain(*messages))
+        numbers = itertools.count()
         self.messages = [[next(numbers) for _ in message] for message in messages]
         self.values = [
             [_cut(copy, span, dtypes[source].size) for copy in values[source]]

@@ -159,7 +159,8 @@ def _graphs(dataset: tf.data.Dataset) -> list[tf.Graph]:
 
 def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """The same data without prefetching at the end of the pipeline."""
-    options, given = tf.data.Options(), dataset.options().experimental_optimization
+    options = tf.data.Options()
+    given = dataset.options().experimental_optimization
     options.experimental_optimization.apply_default_optimizations = False
     if given.shuffle_and_repeat_fusion is None:  # a default that decides the order
         options.experimental_optimization.shuffle_and_repeat_fusion = (
@@ -174,13 +175,16 @@ def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
 
     Elements are batches downstream of the transformation that batches.
     """
-    kind, inputs = _kind(dataset), dataset._inputs()
+    kind = _kind(dataset)
+    inputs = dataset._inputs()
     if kind == "batch" and _kind(inputs[0]) == "dense_to_ragged":
-        kind, inputs = "ragged_batch", inputs[0]._inputs()
+        kind = "ragged_batch"
+        inputs = inputs[0]._inputs()
     if kind == "unbatch":
         inputs = _before_batch(inputs[0]) or inputs
     if kind == "rebatch" and batch_size_of(dataset) and _before_batch(inputs[0]):
-        kind, inputs = "batch", _before_batch(inputs[0])
+        kind = "batch"
+        inputs = _before_batch(inputs[0])
     nodes = tuple(
         read_chain(each, is_batched=is_batched and kind not in BATCHES) for each in inputs
     )

@@ -45,10 +45,12 @@ def distribute_dataset(
     OFF    each rank has its own dataset
     ```
     """
-    group, call = group_of(strategy), current_call()
+    group = group_of(strategy)
+    call = current_call()
     if is_presharded(dataset):
         return RankDataset(PreshardedInput(dataset, strategy.check_input), strategy)
-    world, policy = group.world, dataset.options().experimental_distribute.auto_shard_policy
+    world = group.world
+    policy = dataset.options().experimental_distribute.auto_shard_policy
     is_whole = inputs.reads_global_batches(call)
     if is_whole and is_per_rank(dataset):
         check_compatible({Feature.ELASTIC: world.is_elastic, Feature.PER_RANK_DATA: policy.name})
@@ -61,10 +63,8 @@ def distribute_dataset(
             strategy,
         )
     dataset = rewrite_for_ranks(dataset, world.rank) if world.has_peers else dataset
-    reads_ahead, shards_maps = (
-        world.size == 1 or not forbids_reading_ahead(call),
-        policy != _POLICY.DATA,
-    )
+    reads_ahead = world.size == 1 or not forbids_reading_ahead(call)
+    shards_maps = policy != _POLICY.DATA
     source = GlobalInput(dataset, world, reads_ahead, shards_maps, strategy.check_input, is_whole)
     # Not for datasets that Keras creates from arrays, and not again for each `evaluate`.
     is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
@@ -102,11 +102,14 @@ class RankDataset(input_lib.DistributedDataset):
     """
 
     def __init__(self, source: BatchSource, strategy: tf.distribute.Strategy) -> None:
-        self._source, self._dataset, self._strategy = source, source.dataset, strategy
+        self._source = source
+        self._dataset = source.dataset
+        self._strategy = strategy
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
         # By `fast_forward`: a worker may resume, and then join.
-        self.epochs_replayed, self.has_replayed_pass = 0, False
+        self.epochs_replayed = 0
+        self.has_replayed_pass = False
 
     def skip(self, count: int) -> RankDataset:
         return RankDataset(self._source.skip(count), self._strategy)
@@ -174,7 +177,9 @@ class _TracedInput(BatchSource):
     """What is left of a source inside a `tf.function`: enough to iterate it."""
 
     def __init__(self, dataset: tf.data.Dataset, elements: Elements, padding: Padding) -> None:
-        self._dataset, self._elements, self._padding = dataset, elements, padding
+        self._dataset = dataset
+        self._elements = elements
+        self._padding = padding
 
     @property
     def dataset(self) -> tf.data.Dataset:

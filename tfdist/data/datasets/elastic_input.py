@@ -57,7 +57,8 @@ def for_elastic_steps(
         or not group_of(strategy).global_world.is_elastic
     ):
         return dataset
-    source, group = dataset._source, group_of(strategy)
+    source = dataset._source
+    group = group_of(strategy)
     check_compatible(
         {
             Feature.ELASTIC: True,
@@ -101,7 +102,9 @@ class _ElasticInput(BatchSource):
     elements: Elements = "whole batches"
 
     def __init__(self, given: BatchSource, group: ProcessGroup) -> None:
-        self._given, self._group, self.whole = given, group, given.whole
+        self._given = given
+        self._group = group
+        self.whole = given.whole
 
     @property
     def num_batches(self) -> tf.Tensor:
@@ -129,7 +132,8 @@ class _ElasticDataset(RankDataset):
         return PendingBatch(self._source.first_shards)
 
     def __iter__(self) -> RankIterator:
-        iterator, shards = super().__iter__(), self._source.shards
+        iterator = super().__iter__()
+        shards = self._source.shards
         iterator.convert = lambda element: PendingBatch(functools.partial(shards, element))
         self._strategy.extended.runner.inputs.dataset = self._source.whole
         return iterator
@@ -143,10 +147,8 @@ class _Pipeline:
     def __init__(
         self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan
     ) -> None:
-        self.batches, self.layout = (
-            unmapped_batches(plan),
-            host_variable([0, num_local, 1], tf.int64),
-        )
+        self.batches = unmapped_batches(plan)
+        self.layout = host_variable([0, num_local, 1], tf.int64)
 
         def tag(before: tf.Tensor, batch: object) -> tuple[tf.Tensor, object]:
             return accumulate(
@@ -193,7 +195,8 @@ class _MappedInput(_ElasticInput):
 
     def __init__(self, given: GlobalInput, group: ProcessGroup, *, maps_all: bool = False) -> None:
         super().__init__(given, group)
-        self._maps_all, num_local = maps_all, 1 if maps_all else given.world.num_local
+        self._maps_all = maps_all
+        num_local = 1 if maps_all else given.world.num_local
         self._pipeline = cached_on_dataset(_Pipeline)(
             num_local, given.check, given.coverage, given.origin, given.plan
         )
@@ -247,7 +250,8 @@ class _PartialReads(_ElasticInput):
         self, given: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool
     ) -> None:
         super().__init__(given, group)
-        self._reread, self._checks = reread, checks
+        self._reread = reread
+        self._checks = checks
         self._dataset = (
             without_read_ahead(given.whole)
             if forbids_reading_ahead(current_call())

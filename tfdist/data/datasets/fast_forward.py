@@ -30,11 +30,13 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
     """
     if not isinstance(data, RankDataset):
         return
-    given, validation = call.arguments, validation_data(data, call)
+    given = call.arguments
+    validation = validation_data(data, call)
     if interleaves(data, validation, call):
         # The training iterator is older than some validations; see `ShuffleState`.
         validation = None
-    first, steps = given.get("initial_epoch") or 0, given.get("steps_per_epoch")
+    first = given.get("initial_epoch") or 0
+    steps = given.get("steps_per_epoch")
     for each in range(first + data.epochs_replayed, epoch):
         data.epochs_replayed += 1
         count = (iterators - data.iterators_made) // (epoch - each)
@@ -85,14 +87,16 @@ def _replay_validation(data: RankDataset, steps: int | None) -> None:
 
 
 def _replay_pass(data: RankDataset, steps: int | None) -> None:
-    dataset, is_first = data._source.undecoded, not data.has_replayed_pass
+    dataset = data._source.undecoded
+    is_first = not data.has_replayed_pass
     is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
     limit = (
         steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1)
         if steps and steps > 0
         else None
     )
-    data.iterators_made, data.has_replayed_pass = data.iterators_made + 1, True
+    data.iterators_made = data.iterators_made + 1
+    data.has_replayed_pass = True
     reads = must_read(dataset, is_first=is_first) and bool(limit or not is_endless)
     if reads and is_first and data._strategy.is_chief:
         notice(

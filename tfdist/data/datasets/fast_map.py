@@ -67,7 +67,8 @@ def _trace(
     function: Callable[..., object], inputs: tuple[object, ...], key: tuple[Hashable, ...]
 ) -> tuple[Any, Any]:
     """The function on flat lists of tensors, as datasets call it, and the spec of its result."""
-    cache, full_key = _traced if key else {}, (key, repr(inputs))
+    cache = _traced if key else {}
+    full_key = (key, repr(inputs))
     specs = []
 
     def call(*tensors: tf.Tensor) -> list[tf.Tensor]:
@@ -76,10 +77,8 @@ def _trace(
         return structure.to_tensor_list(specs[-1], result)
 
     if full_key not in cache:
-        signature, attributes = (
-            structure.get_flat_tensor_specs(inputs),
-            {"experimental_ints_on_device": True},
-        )
+        signature = structure.get_flat_tensor_specs(inputs)
+        attributes = {"experimental_ints_on_device": True}
         traced = tf.function(
             call, input_signature=signature, autograph=False, experimental_attributes=attributes
         )

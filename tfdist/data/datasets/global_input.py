@@ -107,7 +107,8 @@ class GlobalInput(BatchSource):
         if self.world.num_replicas == 1:
             return self.whole
         if self.world.size == 1:
-            local, count = self.world.parts, self.world.num_replicas
+            local = self.world.parts
+            count = self.world.num_replicas
             return fast_map(
                 self.whole,
                 lambda batch: tuple(take_shard(batch, each, count) for each in local),

@@ -34,12 +34,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         elements: Elements,
         padding: Padding,
     ) -> None:
-        self._iterator, self._strategy, self._elements, self._padding = (
-            iterator,
-            strategy,
-            elements,
-            padding,
-        )
+        self._iterator = iterator
+        self._strategy = strategy
+        self._elements = elements
+        self._padding = padding
         self._ahead: ReadAhead | None = None
         self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
 
@@ -88,7 +86,8 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """The shards of the next batch, or an empty optional at the end."""
         if tf.executing_eagerly():
-            value, call = next(self, None), current_call()
+            value = next(self, None)
+            call = current_call()
             if call is None or getattr(call.model, "steps_per_execution", None) in (None, 1):
                 return _Optional(value)
             # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only
@@ -143,7 +142,8 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         """Whether any rank has data left, and a batch for each local replica: an empty one where
         this rank has none.
         """
-        group, replicas = self._strategy.extended.group, self._strategy.extended.worker_devices
+        group = self._strategy.extended.group
+        replicas = self._strategy.extended.worker_devices
         found = group.timed_read(lambda: [self._iterator.get_next_as_optional() for _ in replicas])
         ranks_with_data = group.barrier(
             lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)
@@ -211,12 +211,10 @@ class RankIteratorSpec(tf.TypeSpec):
     def __init__(
         self, inner: tf.TypeSpec, strategy_id: int, elements: Elements, padding: Padding
     ) -> None:
-        self._inner, self._strategy_id, self._elements, self._padding = (
-            inner,
-            strategy_id,
-            elements,
-            padding,
-        )
+        self._inner = inner
+        self._strategy_id = strategy_id
+        self._elements = elements
+        self._padding = padding
 
     @classmethod
     def of(
@@ -281,12 +279,15 @@ class ReadAhead:
     def __init__(
         self, read: Callable[[], Any], devices: Sequence[str], *, has_fingerprint: bool
     ) -> None:
-        self._read, self._devices, self._has_fingerprint = read, devices, has_fingerprint
+        self._read = read
+        self._devices = devices
+        self._has_fingerprint = has_fingerprint
         self._thread = ThreadPoolExecutor(1, "tfdist-read-ahead")
         self.pending: Future[object] | None = None
 
     def __call__(self) -> object:
-        pending, self.pending = self.pending or self._thread.submit(self._batch), None
+        pending = self.pending or self._thread.submit(self._batch)
+        self.pending = None
         batch = pending.result()
         self.pending = self._thread.submit(self._batch)
         return batch

@@ -46,7 +46,9 @@ class PerRankInput(BatchSource):
     is_per_rank = True
 
     def __init__(self, dataset: tf.data.Dataset, group: ProcessGroup) -> None:
-        self._dataset, self._group, self._num_local = dataset, group, group.world.num_local
+        self._dataset = dataset
+        self._group = group
+        self._num_local = group.world.num_local
 
     @classmethod
     def by_policy(
@@ -61,10 +63,8 @@ class PerRankInput(BatchSource):
         replicas.
         """
         check_per_rank_data(dataset, group, shards_files=shards_files)
-        own, count = (
-            _shard_files(dataset, group.world, readers) if shards_files else dataset,
-            group.world.num_local,
-        )
+        own = _shard_files(dataset, group.world, readers) if shards_files else dataset
+        count = group.world.num_local
 
         def split(batch: object) -> tf.data.Dataset:
             shards = [
@@ -100,7 +100,8 @@ class PreshardedInput(BatchSource):
     whole: tf.data.Dataset
 
     def __init__(self, dataset: tf.data.Dataset, check: str) -> None:
-        self.whole, self._check = dataset, check
+        self.whole = dataset
+        self._check = check
 
     @functools.cached_property
     def dataset(self) -> tf.data.Dataset:
@@ -180,7 +181,8 @@ def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int])
     """Reads this rank's share of the files, in batches of its share of the global batch size; given
     `readers`, only they read.
     """
-    chain, count = sources(dataset), len(readers) or world.size
+    chain = sources(dataset)
+    count = len(readers) or world.size
     reads = any(
         hasattr(each, "_filenames") or any(op.type in _READERS for op in operations(each))
         for each in chain

@@ -78,7 +78,8 @@ class Batching:
     """A user's batching transformation. `size` is the global batch size; None if it can change."""
 
     def __init__(self, node: Node) -> None:
-        self._kind, self._given = node.kind, node.dataset
+        self._kind = node.kind
+        self._given = node.dataset
         self.size = None if node.kind == "rampable" else batch_size_of(node.dataset)
         self.drops_remainder = bool(getattr(self._given, "_drop_remainder", False))
 
@@ -87,10 +88,8 @@ class Batching:
         """How it pads a batch to its longest sample."""
         if self._kind != "padded_batch":
             return ()
-        shapes, values = (
-            nest.flatten(self._given._padded_shapes),
-            nest.flatten(self._given._padding_values),
-        )
+        shapes = nest.flatten(self._given._padded_shapes)
+        values = nest.flatten(self._given._padding_values)
         axes = [
             tuple(axis + 1 for axis, size in enumerate(shape.numpy()) if size < 0)
             for shape in shapes
@@ -128,10 +127,8 @@ class Batching:
     ) -> tf.data.Dataset:
         """Batches such pairs by one size."""
         if self._kind == "padded_batch":
-            shapes, values = (
-                (self._given._padded_shapes, [2]),
-                (self._given._padding_values, tf.constant(0, tf.int64)),
-            )
+            shapes = (self._given._padded_shapes, [2])
+            values = (self._given._padding_values, tf.constant(0, tf.int64))
             return samples.padded_batch(size, shapes, values, drops_remainder)
         batch = samples.ragged_batch if self._kind == "ragged_batch" else samples.batch
         return batch(size, drops_remainder)

@@ -188,7 +188,8 @@ def _rebuild(
 
 def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
     """A user's transformation of other inputs, in order; None if it cannot be reapplied."""
-    original, upstream = node.dataset, inputs[0]
+    original = node.dataset
+    upstream = inputs[0]
     call = on_element(lambda element: call_mapped(original, element), upstream)
     match node.kind:
         case "map":

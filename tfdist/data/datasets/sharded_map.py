@@ -154,7 +154,8 @@ class ShardedMap:
         def split(element: tuple[object, tf.Tensor]) -> _Element:
             batch, tags = element
             count = tags[0, 0] if static_size is None else static_size
-            shards, start = [], 0
+            shards = []
+            start = 0
             for replica in world.parts:
                 first, end = shard_bounds(count, replica, world.num_replicas)
                 shards.append(slice_batch(batch, start, start + end - first))

@@ -41,7 +41,9 @@ class ChiefCallbacks:
     """
 
     def __init__(self, recovery: Recovery, group: ProcessGroup, checkpoints: int) -> None:
-        self._recovery, self._group, self.checkpoints = recovery, group, checkpoints
+        self._recovery = recovery
+        self._group = group
+        self.checkpoints = checkpoints
         self.shares_checkpoints = self._is_written_on_host = self._is_written_in_job = False
         self._standbys: list[_StandbyCallback | StandbySaver] = []
         self._logs: list[int] = []
@@ -114,9 +116,11 @@ class ChiefCallbacks:
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
         """Learns each rank's `checkpoints`."""
-        hosts, rank = self._group.active_world.topology.hosts, self._group.rank
+        hosts = self._group.active_world.topology.hosts
+        rank = self._group.rank
         lower = [hosts[other] for other in range(rank) if numbers[other] == numbers[rank]]
-        self._is_written_in_job, self._is_written_on_host = bool(lower), hosts[rank] in lower
+        self._is_written_in_job = bool(lower)
+        self._is_written_on_host = hosts[rank] in lower
         self.shares_checkpoints = any(
             number >= 0 and number in numbers[:other] for other, number in enumerate(numbers)
         )
@@ -152,7 +156,9 @@ class _StandbyCallback(keras.callbacks.Callback):
         self, callback: keras.callbacks.Callback, num_committed: Callable[[], int], **params: object
     ) -> None:
         super().__init__()
-        self._callback, self._num_committed, self._extra_params = callback, num_committed, params
+        self._callback = callback
+        self._num_committed = num_committed
+        self._extra_params = params
         self._is_active = False
         self._epoch: int | None = None
         self._last_epoch_end: tuple[int, tuple[Any, ...], dict[str, object]] = (-1, (), {})
@@ -209,7 +215,9 @@ class StandbySaver:
     def __init__(
         self, model: keras.Model, is_writer: Callable[[], bool], num_committed: Callable[[], int]
     ) -> None:
-        self._model, self._is_writer, self._num_committed = model, is_writer, num_committed
+        self._model = model
+        self._is_writer = is_writer
+        self._num_committed = num_committed
         self._skipped: tuple[int, Callable[[], None]] | None = None
 
     @property

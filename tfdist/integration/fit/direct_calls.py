@@ -31,7 +31,8 @@ class DirectCalls:
     def __init__(
         self, traced: tf.types.experimental.PolymorphicFunction, call: StepFunction
     ) -> None:
-        self._traced, self._call = traced, call
+        self._traced = traced
+        self._call = call
         self._traces: dict[Hashable, tf.types.experimental.ConcreteFunction | None] = {}
 
     def __call__(self, batch: object) -> object:
@@ -64,7 +65,8 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
         return batch._shape_tuple(), batch.dtype
     keys: tuple[str, ...] = ()
     if type(batch) is dict and all(isinstance(key, str) for key in batch):
-        keys, parts = tuple(batch), [batch[key] for key in sorted(batch)]
+        keys = tuple(batch)
+        parts = [batch[key] for key in sorted(batch)]
     elif isinstance(batch, tf.distribute.DistributedValues):
         parts = batch.values
     elif isinstance(batch, AnyBatchSize):

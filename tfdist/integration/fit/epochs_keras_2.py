@@ -81,11 +81,9 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         super()._configure_dataset_and_inferred_steps(strategy, *args)
 
     def execution(self) -> tuple[int, bool | None]:
-        steps, first, last = (
-            self.inferred_steps,
-            self._current_step,
-            self._current_step + self.step_increment,
-        )
+        steps = self.inferred_steps
+        first = self._current_step
+        last = self._current_step + self.step_increment
         return (
             (min(last + 1, steps) - first, last + 1 >= steps) if steps else (last - first + 1, None)
         )
@@ -122,7 +120,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         elif position.iterators and not self.iterators_made(1):
             # The one that Keras creates before that of the first epoch, and never reads.
             iter(self._dataset)
-            self.iterator, self._is_open = iter(()), True
+            self.iterator = iter(())
+            self._is_open = True
         fast_forward(self._dataset, running_fit(), position.epoch, position.iterators)
 
     @property
@@ -133,7 +132,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         return None if self._adapter.should_recreate_iterator() else self.iterator
 
     def open_iterator(self) -> None:
-        self.iterator, self._is_open = iter(self._dataset), True
+        self.iterator = iter(self._dataset)
+        self._is_open = True
 
     def enumerate_epochs(self) -> Iterator[tuple[int, object]]:
         if self._is_open:
@@ -155,7 +155,8 @@ class _SkipOneIterator:
     """
 
     def __init__(self, epochs: Epochs) -> None:
-        self._epochs, self._dataset = epochs, epochs._dataset
+        self._epochs = epochs
+        self._dataset = epochs._dataset
 
     def __iter__(self) -> Iterator[object]:
         self._epochs._dataset = self._dataset

@@ -41,7 +41,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self.iterator: object = None  # of the dataset, from the first step on
         self._first = self._last = 0
         self._start: TrainingPosition | None = None
-        self._order, self._is_reading = BatchOrder(), False
+        self._order = BatchOrder()
+        self._is_reading = False
         if getattr(self._distributed_dataset, "is_per_rank", False):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             self.data_adapter._dataset = self._distributed_dataset
@@ -119,7 +120,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
 
         For arrays that changes no order.
         """
-        is_unread, self._is_reading = self._is_reading and self.steps_per_epoch is None, True
+        is_unread = self._is_reading and self.steps_per_epoch is None
+        self._is_reading = True
         if (
             is_unread
             and isinstance(self.data_adapter, ArrayDataAdapter)
@@ -130,7 +132,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         return super()._get_iterator()
 
     def _enumerate_iterator(self) -> Iterator[tuple[int, int, object]]:
-        call, self._is_reading = current_call(), False
+        call = current_call()
+        self._is_reading = False
         wrap_steps = runner_of(call.model.distribute_strategy).recovery.wrap_steps if call else None
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()
@@ -149,7 +152,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self, steps: Iterator[tuple[int, int, object]]
     ) -> Iterator[tuple[int, int, object]]:
         """Skips the steps before the position to resume at."""
-        start, self._start = self._start, None
+        start = self._start
+        self._start = None
         for step in steps:
             if start is not None:
                 if step[0] < start.step:

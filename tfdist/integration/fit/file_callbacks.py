@@ -15,7 +15,8 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, hash_paths, LOGGERS, StandbySaver
 from tfdist.step.runner import runner_of
 
-_CHECKPOINT, _BACKUP = keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAndRestore
+_CHECKPOINT = keras.callbacks.ModelCheckpoint
+_BACKUP = keras.callbacks.BackupAndRestore
 
 
 @contextlib.contextmanager
@@ -45,7 +46,8 @@ def _assigning_writers(call: Call) -> Iterator[None]:
     Subclasses are left alone, and so is a ModelCheckpoint whose path differs by rank. Keras 2
     itself saves on rank 0 only.
     """
-    strategy, given = call.model.distribute_strategy, call.arguments.get("callbacks")
+    strategy = call.model.distribute_strategy
+    given = call.arguments.get("callbacks")
     group = group_of(strategy)
     has_peers = is_ours(strategy) and group.active_world.has_peers
     if call.method != "fit" or not has_peers or isinstance(given, keras.callbacks.CallbackList):
@@ -128,7 +130,8 @@ def _saving_by(
 @contextlib.contextmanager
 def _writing_in_place(board: keras.callbacks.TensorBoard) -> Iterator[None]:
     """On every rank but the first, Keras 2 would write to a temporary folder and delete it."""
-    board._get_log_write_dir, board._delete_tmp_write_dir = lambda: board.log_dir, lambda: None
+    board._get_log_write_dir = lambda: board.log_dir
+    board._delete_tmp_write_dir = lambda: None
     try:
         yield
     finally:

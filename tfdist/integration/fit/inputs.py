@@ -34,7 +34,8 @@ def with_local_shards(given: dict[str, Any], strategy: tf.distribute.Strategy) -
     """
     if not is_ours(strategy):
         return given
-    runner, x = runner_of(strategy), given.get("x")
+    runner = runner_of(strategy)
+    x = given.get("x")
     is_whole = runner.group.size == 1 or runner.inputs.reads_global_batches(current_call())
     if (is_whole and not runner.recovery.is_elastic) or given.get("class_weight"):
         return given
@@ -60,7 +61,8 @@ class ShardedPyDataset(_PyDataset):
     def __init__(self, given: keras.utils.PyDataset, world: World) -> None:
         if KERAS_3:
             super().__init__(given.workers, given.use_multiprocessing, given.max_queue_size)
-        self._given, self._shards = given, ShardReader(given, world)
+        self._given = given
+        self._shards = ShardReader(given, world)
         self._shards.probe()
         # So it may not be thread-safe.
         is_serial = world.is_elastic and given.workers <= 1 and not given.use_multiprocessing

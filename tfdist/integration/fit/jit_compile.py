@@ -35,11 +35,9 @@ def requested_jit() -> Jit:
 )
 def patch_jit_compile(patch: Patch) -> None:
     """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""
-    compile_model, resolve, setting = (
-        keras.Model.compile,
-        keras.Model._resolve_auto_jit_compile,
-        keras.Model.jit_compile,
-    )
+    compile_model = keras.Model.compile
+    resolve = keras.Model._resolve_auto_jit_compile
+    setting = keras.Model.jit_compile
 
     def resolve_auto(self: keras.Model) -> bool:
         return compiles_by_default(self) if is_ours(self.distribute_strategy) else resolve(self)
@@ -112,7 +110,8 @@ def has_accelerator() -> bool:
 
 
 def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
-    make, name = getattr(keras.Model, f"make_{kind}_function"), f"{kind}_function"
+    make = getattr(keras.Model, f"make_{kind}_function")
+    name = f"{kind}_function"
 
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
@@ -152,7 +151,8 @@ def with_fallback(
 
     def call(batch: object) -> object:
         nonlocal step, has_run
-        is_first, has_run = not has_run, True
+        is_first = not has_run
+        has_run = True
         if is_first and requested_jit() == "auto" and tf.executing_eagerly():
             # Or a failure could cancel the barrier on some ranks, and not on others.
             context.group.forget_evenness()

@@ -45,7 +45,8 @@ def global_metrics(
         and has_custom_step(call.model)
     ):
         # `compile` creates the tracker even for a step that never updates it.
-        counted, mean = found[tracker.name], means[tracker.name]
+        counted = found[tracker.name]
+        mean = means[tracker.name]
         is_counted = tf.convert_to_tensor(unwrap(tracker.count)) > 0
         found[tracker.name] = tf.where(is_counted, counted, tf.cast(mean, counted.dtype))
     return found

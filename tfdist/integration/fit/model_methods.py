@@ -66,7 +66,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
     # Subclasses Keras: see `_compat/keras_version.py`.
     from tfdist.integration.fit.file_callbacks import file_callbacks_once
 
-    name, signature = method.__name__, inspect.signature(method)
+    name = method.__name__
+    signature = inspect.signature(method)
 
     @functools.wraps(method)
     def run(self: keras.Model, *args: object, **kwargs: object) -> object:
@@ -75,7 +76,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         except TypeError:
             return method(self, *args, **kwargs)  # raises Keras's own error
         given.apply_defaults()
-        call, strategy = Call(name, self, given.arguments), self.distribute_strategy
+        call = Call(name, self, given.arguments)
+        strategy = self.distribute_strategy
         patch_custom_losses(self)
         if name in ("fit", "train_on_batch"):
             check_distributed(self)
@@ -121,10 +123,8 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
     with contextlib.ExitStack() as stack:
         announce = None
         if is_ours(strategy):
-            monitor, backend = (
-                strategy._coordinator.monitor,
-                runner_of(strategy).group._global_executor._backend,
-            )
+            monitor = strategy._coordinator.monitor
+            backend = runner_of(strategy).group._global_executor._backend
             monitor.graphs_can_block = backend.transport is None or backend is not backend.host
             announce = stack.enter_context(monitor.watching(call.method, is_in_step))
         if call.method == "fit":

@@ -15,7 +15,8 @@ class _StepFunctions:
     """Stands for the step function of shards, and calls another one for whole batches."""
 
     def __init__(self, of_shards: Callable[..., object], of_batches: Callable[..., object]) -> None:
-        self._of_shards, self._of_batches = of_shards, of_batches
+        self._of_shards = of_shards
+        self._of_batches = of_batches
 
     def __call__(self, *args: object) -> object:
         return (self._of_batches if passes_whole_batch(current_call()) else self._of_shards)(*args)
@@ -39,7 +40,8 @@ def _making_two(name: str) -> Callable[..., object]:
 
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
-        strategy, exists = self.distribute_strategy, getattr(self, name) is not None and not force
+        strategy = self.distribute_strategy
+        exists = getattr(self, name) is not None and not force
         if (
             exists
             or not is_ours(strategy)

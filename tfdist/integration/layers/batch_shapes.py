@@ -23,11 +23,9 @@ _thread = threading.local()
 )
 def patch_batch_shapes(patch: Patch) -> None:
     """Pads to the longest sample of all replicas, inside Keras's steps."""
-    to_tensor, to_sparse, sequence_mask = (
-        tf.RaggedTensor.to_tensor,
-        tf.RaggedTensor.to_sparse,
-        tf.sequence_mask,
-    )
+    to_tensor = tf.RaggedTensor.to_tensor
+    to_sparse = tf.RaggedTensor.to_sparse
+    sequence_mask = tf.sequence_mask
     row_lengths = tf.RaggedTensor.row_lengths
 
     @functools.wraps(to_tensor)
@@ -37,7 +35,8 @@ def patch_batch_shapes(patch: Patch) -> None:
         name: str | None = None,
         shape: Sequence[int | None] | None = None,
     ) -> tf.Tensor:
-        dense, rank = to_tensor(self, default_value, name, shape), self.shape.rank
+        dense = to_tensor(self, default_value, name, shape)
+        rank = self.shape.rank
         if not _is_in_step() or rank is None:
             return dense
         given = (
@@ -53,7 +52,8 @@ def patch_batch_shapes(patch: Patch) -> None:
         ]
         if any(is_open) and _can_communicate(self.row_splits):
             _thread.has_ragged = True
-            local, static = tf.shape(dense, tf.int64), dense.shape
+            local = tf.shape(dense, tf.int64)
+            static = dense.shape
             dense = to_tensor(self, default_value, name, tf.where(is_open, _largest(local), local))
             dense.set_shape(
                 [

@@ -51,7 +51,8 @@ def _patch_activity_regularizers(patch: Patch) -> None:
 
     @functools.wraps(add_loss)
     def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
-        current, caller = corrector(), sys._getframe(1)
+        current = corrector()
+        caller = sys._getframe(1)
         is_penalty = caller.f_code.co_name == "__call__" and is_keras_module(
             caller.f_globals["__name__"]
         )

@@ -31,7 +31,8 @@ def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> 
         graph = for_any_batch_size(traced, samples).get_concrete_function().graph
     except Exception:  # user code may need values, or a static batch size
         return False
-    sources, doubts = Sources(), list[str]()
+    sources = Sources()
+    doubts = list[str]()
     analysis = Analysis(sources, doubts.append)
     uses = [op for op in graph.get_operations() if op.type != "ReadVariableOp" and _has_effect(op)]
     try:

@@ -25,7 +25,8 @@ Differentiate = Callable[[object, object, object], object]
 )
 def patch_gradients(patch: Patch) -> None:
     """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""
-    of_tape, of_graph = tf.GradientTape.gradient, tf.gradients
+    of_tape = tf.GradientTape.gradient
+    of_graph = tf.gradients
 
     @functools.wraps(of_tape)
     def gradient(
@@ -73,7 +74,8 @@ def _differentiate(
 ) -> object:
     if not in_replica() or step_context().step is None:
         return original(target, sources, seeds)
-    targets, flat = tf.nest.flatten(target), [unwrap(source) for source in tf.nest.flatten(sources)]
+    targets = tf.nest.flatten(target)
+    flat = [unwrap(source) for source in tf.nest.flatten(sources)]
     is_dense = all(isinstance(each, tf.Tensor) and each.dtype.is_floating for each in targets)
     current = corrector()
     if current is None or not is_dense or not targets:
@@ -111,7 +113,8 @@ def _differentiate(
 
 def _note_lookups(gradients: object) -> None:
     """Tells the all-reduce which slices to add up, in a step that is not analyzed."""
-    step, context = current_step(), step_context()
+    step = current_step()
+    context = step_context()
     if step.merges_slices or step.is_in_stage or tf.executing_eagerly():
         return
     for gradient in tf.nest.flatten(gradients):

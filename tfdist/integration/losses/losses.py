@@ -188,14 +188,16 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         reduction = _reduction(self)
         if reduction == "none" or not in_replica():
             return original(self, y_true, y_pred, sample_weight)
-        share, averages = step_context().batch_share(), step_context().averages
+        share = step_context().batch_share()
+        averages = step_context().averages
 
         def computed(*batch: tf.Tensor) -> tf.Tensor:
             with _allowing_means(self, averages):
                 return original(self, *batch)
 
         if not why_global_batch(self, y_true, y_pred):
-            filtered, loss_state.has_divisor = getattr(loss_state, "filtered", None), False
+            filtered = getattr(loss_state, "filtered", None)
+            loss_state.has_divisor = False
             found = computed(y_true, y_pred, sample_weight)
             if found.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
                 found = tf.reduce_sum(found)

@@ -151,14 +151,16 @@ def _update(
     args: tuple[object, ...],
     kwargs: dict[str, object],
 ) -> object:
-    current, is_builtin = corrector(), _is_builtin(metric)
+    current = corrector()
+    is_builtin = _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
         # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken
         # for the replica's part.
         if current is not None and (
             isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()
         ):
-            args, kwargs = _parts(current, metric, *args, **kwargs), {}
+            args = _parts(current, metric, *args, **kwargs)
+            kwargs = {}
         with using(None):
             return update(*args, **kwargs)
     given = _Arguments(current, args, kwargs)
@@ -208,7 +210,8 @@ def _parts(
     tensor = tf.cast(
         unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64
     )
-    value, is_mean = current.for_average(tensor), isinstance(metric, keras.metrics.Mean)
+    value = current.for_average(tensor)
+    is_mean = isinstance(metric, keras.metrics.Mean)
     # A constant may have been computed from this replica's samples where Python sees their values
     # or their number.
     may_be_local = current.replica.has_static_sizes and value.dependence.is_constant
@@ -253,7 +256,8 @@ class _Arguments:
     def __init__(
         self, current: Corrector | None, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> None:
-        self._structure, self.is_changed = (args, kwargs), False
+        self._structure = (args, kwargs)
+        self.is_changed = False
         flat = tf.nest.flatten(self._structure)
         self.values = [
             tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each

@@ -89,7 +89,8 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
 
     @functools.wraps(aggregate)
     def aggregate_samples(self: keras.Model, loss: tf.Tensor) -> tf.Tensor:
-        found, shape = aggregate(self, loss), tf.convert_to_tensor(loss).shape
+        found = aggregate(self, loss)
+        shape = tf.convert_to_tensor(loss).shape
         if not shape.rank or not in_replica() or corrector() is not None:
             return found
         # A regularizer may return one value per weight, with the batch size as its length; it
@@ -158,7 +159,8 @@ def _by_share(
             return loss if is_ours(tf.distribute.get_strategy()) else original(loss)
         if step_context().averages:
             return loss
-        share, current = tf.cast(step_context().batch_share(), loss.dtype), corrector()
+        share = tf.cast(step_context().batch_share(), loss.dtype)
+        current = corrector()
         if current is None or scale is not operator.mul:
             return scale(loss, share)
         value = current.for_average(tf.convert_to_tensor(loss))

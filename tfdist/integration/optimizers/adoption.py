@@ -92,7 +92,8 @@ def patch_nadam(patch: Patch) -> None:
     def update_step(
         self: keras.optimizers.Optimizer, gradient: Gradient, variable: tf.Variable
     ) -> None:
-        product, attributes = self._u_product, vars(self)
+        product = self._u_product
+        attributes = vars(self)
         devices = [each.device for each in getattr(product, "values", ())]
         if not devices:
             update(self, gradient, variable)

@@ -53,7 +53,8 @@ def _hook(
             is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
         )
         share = 1.0 if is_reduced else _share()
-        step, dense = unwrap(inner.iterations), [tf.convert_to_tensor(each) for each in gradients]
+        step = unwrap(inner.iterations)
+        dense = [tf.convert_to_tensor(each) for each in gradients]
         return [
             each + noise(index, each, step) * tf.cast(share, each.dtype)
             for index, each in enumerate(dense)

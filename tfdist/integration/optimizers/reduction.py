@@ -87,7 +87,8 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
     (keras-team/keras#20582).
     """
     cls = keras.optimizers.Optimizer
-    original, plain_all_reduce = cls._backend_apply_gradients, cls._all_reduce_sum_gradients
+    original = cls._backend_apply_gradients
+    plain_all_reduce = cls._all_reduce_sum_gradients
 
     def all_reduce(self: keras.optimizers.Optimizer, grads_and_vars: Pairs) -> Pairs:
         if not is_ours(tf.distribute.get_strategy()) or tf.distribute.in_cross_replica_context():

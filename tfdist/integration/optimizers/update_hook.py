@@ -50,7 +50,8 @@ def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
         distribution: tf.distribute.Strategy, grads_and_vars: Pairs, **kwargs: object
     ) -> object:
         """Keras 2 averages within the update, where a rank lacks the new weights of the others."""
-        pairs, inner.use_ema = list(grads_and_vars), False
+        pairs = list(grads_and_vars)
+        inner.use_ema = False
         try:
             result = update_shard(distribution, pairs, **kwargs)
         finally:

@@ -31,13 +31,15 @@ class Block:
     """
 
     def __init__(self, layer: keras.layers.Layer, indices: Mapping[int, int]) -> None:
-        self.layer, self.name = layer, str(layer.name)
+        self.layer = layer
+        self.name = str(layer.name)
         self.kernel = indices[id(weight_of(layer))]
         bias = getattr(layer, "bias", None)
         self.bias = None if bias is None else indices.get(id(unwrap(bias)))
         self._kernel_shape = [int(size) for size in weight_of(layer).shape]
         *inputs, outputs = self._kernel_shape
-        groups, size = int(getattr(layer, "groups", 1)), math.prod(inputs) + (self.bias is not None)
+        groups = int(getattr(layer, "groups", 1))
+        size = math.prod(inputs) + (self.bias is not None)
         self.shapes = [groups, size, size], [groups, outputs // groups, outputs // groups]
 
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
@@ -111,12 +113,11 @@ class Conv2DBlock(Block):
 
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
         height, width, channels, _ = self._kernel_shape
-        layer, groups = self.layer, self.shapes[0][0]
-        inputs, size, padding = (
-            self.channels_last(inputs),
-            [1, height, width, 1],
-            layer.padding.upper(),
-        )
+        layer = self.layer
+        groups = self.shapes[0][0]
+        inputs = self.channels_last(inputs)
+        size = [1, height, width, 1]
+        padding = layer.padding.upper()
         patches = tf.image.extract_patches(
             inputs, size, [1, *layer.strides, 1], [1, *layer.dilation_rate, 1], padding
         )
@@ -136,7 +137,8 @@ class EmbeddingBlock(Block):
         self.shapes = [1, self._kernel_shape[0]], self.shapes[1]
 
     def square_of_inputs(self, inputs: tf.Tensor) -> tf.Tensor:
-        size, rows = self._kernel_shape[0], tf.reshape(tf.cast(inputs, tf.int32), [-1])
+        size = self._kernel_shape[0]
+        rows = tf.reshape(tf.cast(inputs, tf.int32), [-1])
         return tf.reshape(
             tf.math.bincount(rows, minlength=size, maxlength=size, dtype=tf.float32), [1, size]
         )
@@ -144,7 +146,8 @@ class EmbeddingBlock(Block):
     def precondition(
         self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]
     ) -> tuple[Gradient, tf.Tensor]:
-        gradient, scales = gradients[0], inverses[0][0][:, None]
+        gradient = gradients[0]
+        scales = inverses[0][0][:, None]
         if not isinstance(gradient, tf.IndexedSlices):
             values = tf.cast(gradient, tf.float32)
             result = scales * values @ inverses[1][0]

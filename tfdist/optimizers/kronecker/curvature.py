@@ -54,7 +54,8 @@ class Curvature:
             for variable in variables:
                 unwrap(variable).tfdist_slot_of = weight_of(block.layer)
         self._steps = add_zeros([len(blocks)], "steps_of_layers") if blocks else None
-        self.blocks, self._owned = blocks, list[Block]()
+        self.blocks = blocks
+        self._owned = list[Block]()
         self.staged: FactorSums | None = None  # while a pipeline updates
 
     def update(
@@ -72,11 +73,9 @@ class Curvature:
         `given` holds the indices of the variables that have gradients, and `every_steps` the
         intervals of the two updates.
         """
-        updater, staged, blocks = (
-            _updater(distribution),
-            self.staged,
-            [block for block in self.blocks if block.kernel in given],
-        )
+        updater = _updater(distribution)
+        staged = self.staged
+        blocks = [block for block in self.blocks if block.kernel in given]
         uses = _recorded_uses(blocks) if staged is None else {}
         seen = (
             list(uses)
@@ -152,7 +151,8 @@ class Curvature:
 
         Called on each replica, with gradients by variable index.
         """
-        new, products = {}, [tf.zeros([])]
+        new = {}
+        products = [tf.zeros([])]
         for block in self._owned:
             indices = [index for index in (block.kernel, block.bias) if index is not None]
             # A frozen bias has no gradient.
@@ -206,12 +206,12 @@ class Curvature:
         """The three sums of each layer over all replicas, which only its owner may get, and then
         the number of samples.
         """
-        runner, staged, sums = runner_of(distribution), self.staged, list[list[tf.Tensor]]()
+        runner = runner_of(distribution)
+        staged = self.staged
+        sums = list[list[tf.Tensor]]()
         if staged is not None:
-            sums, counts = (
-                [[term] for block in blocks for term in staged.sums[block.kernel]],
-                [staged.samples],
-            )
+            sums = [[term] for block in blocks for term in staged.sums[block.kernel]]
+            counts = [staged.samples]
             if staged.owned is not None:
                 return [each[0] for each in (*sums, counts)]
         else:
@@ -393,7 +393,8 @@ def unfold(folded: tf.Tensor, shape: Sequence[int]) -> tf.Tensor:
     if not _is_worth_folding(shape):
         return folded
     half = folded.shape[-1]
-    corner, both = folded[..., :half, :], folded[..., half:, :]
+    corner = folded[..., :half, :]
+    both = folded[..., half:, :]
     first = _mirror(tf.linalg.band_part(both[..., :-1, :], 0, -1))
     second = _mirror(tf.linalg.band_part(both[..., 1:, :], -1, 0))
     top = tf.concat([first, corner], -1)

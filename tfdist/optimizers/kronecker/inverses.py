@@ -34,7 +34,8 @@ def damped_inverses(
     Reference:
         Martens and Grosse 2015, arXiv 1503.05671, section 6.3.
     """
-    input_mean, gradient_mean = _mean_of_diagonal(inputs), _mean_of_diagonal(gradients)
+    input_mean = _mean_of_diagonal(inputs)
+    gradient_mean = _mean_of_diagonal(gradients)
     pi = (input_mean / gradient_mean) ** 0.5 if input_mean > 0 and gradient_mean > 0 else 1.0
     for _ in range(_MAX_RETRIES + 1):
         try:

@@ -15,12 +15,14 @@ class MicrobatchFactors:
     """Implements `Factors`."""
 
     def __init__(self, curvature: Curvature, every_steps: int) -> None:
-        self._curvature, self._every_steps = curvature, every_steps
+        self._curvature = curvature
+        self._every_steps = every_steps
         self._blocks = {block.kernel: block for block in curvature.blocks}
         self.kernels = {block.kernel: weight_of(block.layer) for block in curvature.blocks}
 
     def take_calls(self, variables: Sequence[tf.Variable]) -> LayerCalls:
-        trained, calls = {id(unwrap(variable)) for variable in variables}, LayerCalls()
+        trained = {id(unwrap(variable)) for variable in variables}
+        calls = LayerCalls()
         for index, block in self._blocks.items():
             uses = [use for each in take_uses(block.layer) for use in each]
             if (

@@ -162,7 +162,8 @@ def _match_attribute(
     value: object,
     counterparts: Mapping[int, object],
 ) -> None:
-    found, state = vars(copy).get(name), _state_in(value)
+    found = vars(copy).get(name)
+    state = _state_in(value)
     if not state and _can_be_shared(value):
         vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
     elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
@@ -258,7 +259,8 @@ def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
 
 
 def _check_ties(model: keras.Model, copied: keras.Model) -> None:
-    pairs, counterparts = _top_level_pairs(model, copied), dict[int, tf.Variable]()
+    pairs = _top_level_pairs(model, copied)
+    counterparts = dict[int, tf.Variable]()
     for layer, copy in pairs:
         variables = [
             pair for inner in _nested_pairs(layer, copy) for pair in _variable_pairs(*inner)
@@ -321,7 +323,8 @@ def _can_be_shared(value: object) -> bool:
     """Whether a layer's copy may use a value too: it leads to no layer, variable or graph, not even
     through a closure.
     """
-    waiting, seen = [value], {}
+    waiting = [value]
+    seen = {}
     while waiting:
         each = waiting.pop()
         if (

@@ -60,11 +60,14 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
             "defines `pipeline_stages`."
         )
         raise UnsupportedError(message, model=type(model).__name__)
-    (inputs, outputs), by_depth = model_ends(model), _functional(model)._nodes_by_depth
-    edges, calls = {id(tensor): Edge(tensor) for tensor in inputs}, []
+    inputs, outputs = model_ends(model)
+    by_depth = _functional(model)._nodes_by_depth
+    edges = {id(tensor): Edge(tensor) for tensor in inputs}
+    calls = []
     first = list(edges.values())
     for node in (node for depth in sorted(by_depth, reverse=True) for node in by_depth[depth]):
-        layer, symbolic = node.operation if KERAS_3 else node.layer, tf.nest.flatten(node.outputs)
+        layer = node.operation if KERAS_3 else node.layer
+        symbolic = tf.nest.flatten(node.outputs)
         if isinstance(layer, keras.layers.InputLayer):
             continue
         taken = [
@@ -72,7 +75,8 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
         ]
         if inline and _can_inline(layer, node):
             inner = graph_of(layer, inline=True)
-            head, made = inner.calls[0], inner.outputs
+            head = inner.calls[0]
+            made = inner.outputs
             run = functools.partial(_enter, layer, node, inner)
             calls.append(
                 LayerCall(head.layer, taken, [*inner.inputs, *head.outputs], run, layer.name)

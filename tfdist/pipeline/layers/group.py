@@ -35,11 +35,9 @@ class LayerGroup(keras.layers.Layer):
             id(layer) for group in earlier for layer in group._flatten_layers()
         }
         self.__dict__.update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
-        self._convert_input_args, self._allow_non_tensor_positional_args, self.built = (
-            False,
-            True,
-            True,
-        )
+        self._convert_input_args = False
+        self._allow_non_tensor_positional_args = True
+        self.built = True
 
     def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
         tensors = dict(zip(self._graph.inputs, tf.nest.flatten(inputs), strict=True))

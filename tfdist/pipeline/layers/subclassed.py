@@ -93,7 +93,9 @@ class _Recording:
         *,
         training: bool,
     ) -> None:
-        self._model, self._training, self._is_inside = model, training, False
+        self._model = model
+        self._training = training
+        self._is_inside = False
         self._tensors: list[tuple[tf.Tensor, tf.Tensor | None]] = []  # each with its mask
         self.calls: list[tuple[keras.layers.Layer, object]] = []
 

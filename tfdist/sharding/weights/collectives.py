@@ -29,7 +29,9 @@ class ShardCollectives:
     def __init__(
         self, context: StepContext, groups: Sequence[Sequence[int]], inside: Subgroup | None = None
     ) -> None:
-        self._context, self._group, self._holders = context, context.group, list(groups[0])
+        self._context = context
+        self._group = context.group
+        self._holders = list(groups[0])
         across = list(zip(*groups, strict=True))
         self._inside = inside or self._group.split_on_devices(groups) or self._group.split(groups)
         self._across = (
@@ -82,7 +84,8 @@ class ShardCollectives:
 
         Half precision is summed as float32, since it could overflow.
         """
-        length, rows = layout.padded_rows * layout.width, len(layout.rows_of(self.place))
+        length = layout.padded_rows * layout.width
+        rows = len(layout.rows_of(self.place))
 
         def reduce(flat: tf.Tensor, name: str) -> tf.Tensor:
             # The host backends add in place. A snapshot copies only a buffer that something else
@@ -93,7 +96,8 @@ class ShardCollectives:
 
         with tf.device(self._group.device):
             wide = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
-            flat, state = _padded(wide, length * self.size), self.states[number]
+            flat = _padded(wide, length * self.size)
+            state = self.states[number]
             if self._compressed is not None and state is not None:
                 total = run_steps(
                     self._compressed.steps(flat, state), lambda send: self._in_order(send, flat)
@@ -132,7 +136,8 @@ class ShardCollectives:
             with tf.device("CPU:0"):
                 own = tf.cast(tf.reshape(indices, [-1]), tf.int64)
                 wanted = tf.unique(self._group.all_gather(own)).y
-                lowest, highest = tf.reduce_min(wanted), tf.reduce_max(wanted)
+                lowest = tf.reduce_min(wanted)
+                highest = tf.reduce_max(wanted)
                 message = (
                     f"The indices of a sharded table must be in [0, {layout.rows}). Received: "
                     "lowest and highest:"

@@ -45,7 +45,8 @@ class ElasticWeightSharding(WeightSharding):
     def __init__(
         self, runner: StepRunner, coordinator: Coordinator, members: Membership, fusion_bytes: int
     ) -> None:
-        self._members, self._group = members, runner.group
+        self._members = members
+        self._group = runner.group
         super().__init__(runner, coordinator, [], fusion_bytes)
         self.updater = _Updater(runner, self._store)
 
@@ -143,7 +144,8 @@ class _Updater(Updater):
     """Passes on what saving and preemption ask of the holder of optimizer state."""
 
     def __init__(self, runner: StepRunner, store: RedundantStore) -> None:
-        self._runner, self._store = runner, store
+        self._runner = runner
+        self._store = store
 
     def rebalance(self, *, is_leaving: bool | None = None) -> None:
         if is_leaving is not None:

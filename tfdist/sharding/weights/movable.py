@@ -69,14 +69,13 @@ class Movable(Sharded):
         """Keeps the whole value in a temporary file, so that reading it needs no other rank."""
         read = spilled(tf.convert_to_tensor(whole.reshape(self.shape)))
         self.drop_whole()
-        self._on_host, self.is_changed = read, is_changed
+        self._on_host = read
+        self.is_changed = is_changed
 
     def snapshot(self) -> Callable[[], None]:
-        shard, backup, whole = (
-            read_copy(self.shard),
-            read_copy(self.backup),
-            self.read() if self.is_on_device else None,
-        )
+        shard = read_copy(self.shard)
+        backup = read_copy(self.backup)
+        whole = self.read() if self.is_on_device else None
         read = self._on_host if whole is None else lambda: whole
         state = read, self.constant, self.is_changed, self.span, self.backup_span, self._held_shape
 
@@ -132,7 +131,8 @@ class MovableStore(ShardStore):
 
     def __init__(self, runner: StepRunner, coordinator: Coordinator) -> None:
         super().__init__(runner.group, coordinator, [range(runner.group.size)])
-        self._runner, self._wanted = runner, dict[int | None, Callable[[np.ndarray], None]]()
+        self._runner = runner
+        self._wanted = dict[int | None, Callable[[np.ndarray], None]]()
 
     def create(self, variable: tf.Variable) -> Movable:
         return Movable(variable, self)
@@ -146,7 +146,8 @@ class MovableStore(ShardStore):
             return
         with tf.init_scope():
             self.register(variables)
-            movable, is_chief = cast(Sequence[Movable], variables), self._group.rank == 0
+            movable = cast(Sequence[Movable], variables)
+            is_chief = self._group.rank == 0
             is_due = any(not each.is_placed or (is_chief and each.is_changed) for each in movable)
             if self._coordinator.barrier(f"shard the values of {len(movable)} variables", is_due):
                 self._runner.commit(lambda: self._move(movable), list)

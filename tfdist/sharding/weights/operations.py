@@ -38,7 +38,8 @@ REDUCTIONS: dict[str, Callable[[tf.Tensor], tf.Tensor]] = {
     **{"All": tf.reduce_all, "Any": tf.reduce_any, "Max": tf.reduce_max, "Min": tf.reduce_min},
 }
 """How the results of the shards are combined."""
-STASH, UNSTASH = "tfdist_stash", "tfdist_unstash"
+STASH = "tfdist_stash"
+UNSTASH = "tfdist_unstash"
 _GRADIENT = "tfdist_reduce_scatter"
 _CHEAP = ELEMENTWISE | IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
 

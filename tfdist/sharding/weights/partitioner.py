@@ -60,12 +60,10 @@ class Partitioner:
         shapes: Collection[tuple[int, ...]],
         unsharded: Sequence[Sharded] = (),
     ) -> None:
-        self._schedule, self._shapes, self._rules, self._unsharded = (
-            schedule,
-            shapes,
-            TensorRules(schedule, shapes),
-            unsharded,
-        )
+        self._schedule = schedule
+        self._shapes = shapes
+        self._rules = TensorRules(schedule, shapes)
+        self._unsharded = unsharded
         self._reads: dict[Sharded, Lazy] = {}
         self.written: set[Sharded] = set()
         self._barrier: list[tf.Operation] = []
@@ -125,7 +123,8 @@ class Partitioner:
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
         are_special = [isinstance(each, Lazy | Sharded) for each in inputs]
         if operations.is_marked_gradient(op):
-            gradient, number = self._schedule.whole(inputs[0]), operations.number_of_gradient(op)
+            gradient = self._schedule.whole(inputs[0])
+            number = operations.number_of_gradient(op)
             return [
                 self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
             ], after
@@ -137,10 +136,8 @@ class Partitioner:
             ], after
         if operations.mark_of(op) == operations.UNSTASH:
             shape = tuple(op.outputs[0].shape)
-            layout, shard = (
-                Layout.of(shape, self._schedule.collectives.size),
-                self._schedule.whole(inputs[0]),
-            )
+            layout = Layout.of(shape, self._schedule.collectives.size)
+            shard = self._schedule.whole(inputs[0])
             shard.set_shape([len(layout.rows_of(self._schedule.collectives.place)), layout.width])
             return [Lazy(shape, layout, lambda: shard)], after
         if operations.may_inline(op) and (
@@ -176,7 +173,8 @@ class Partitioner:
         self._schedule.add(new)
         if op.type == "PyFunc" and "tfdist_barrier" in op.name and not self._barrier:
             # Shards may be replaced until the step's barrier ends.
-            self._barrier, graph_state()["barrier"] = [new], new.outputs[0]
+            self._barrier = [new]
+            graph_state()["barrier"] = new.outputs[0]
             self._at_end.enter_context(self._materialized(self._unsharded, self._unsharded))
         return new.outputs, [new]
 
@@ -258,7 +256,8 @@ class Partitioner:
     def _scatter(
         self, op: tf.Operation, variable: Sharded, inputs: list[Value], after: list[tf.Operation]
     ) -> Results:
-        (indices, values), rows = map(self._schedule.whole, inputs), variable.rows
+        indices, values = map(self._schedule.whole, inputs)
+        rows = variable.rows
         with outside_xla(Outside.DYNAMIC):
             with tf.device("CPU:0"):
                 own = tf.reshape(tf.where((indices >= rows.start) & (indices < rows.stop)), [-1])

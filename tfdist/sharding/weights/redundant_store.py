@@ -38,7 +38,9 @@ class RedundantStore(MovableStore):
 
     def __init__(self, runner: StepRunner, coordinator: Coordinator, members: Membership) -> None:
         super().__init__(runner, coordinator)
-        self._mesh, self.is_idle, self.is_needed = members.mesh, members.is_joining, False
+        self._mesh = members.mesh
+        self.is_idle = members.is_joining
+        self.is_needed = False
         self._connected: World | None = None
         # Those that the running step has registered.
         self._new: dict[Movable, Callable[[], None]] | None = None
@@ -91,7 +93,8 @@ class RedundantStore(MovableStore):
 
     def back_up(self, variables: Sequence[Movable]) -> None:
         self.connect()
-        rank, targets = self._group.rank, backup_ranks(self._group.global_world.topology.hosts)
+        rank = self._group.rank
+        targets = backup_ranks(self._group.global_world.topology.hosts)
         source = targets.index(rank)
         spans = [
             each.layout.span_of(each.layout.rows_of(source)) if source != rank else range(0)
@@ -104,11 +107,10 @@ class RedundantStore(MovableStore):
         for index in np.flatnonzero(
             self._group.all_gather_stacked(stale, "back up shards").max(0)
         ).tolist():
-            each, span = variables[index], spans[index]
-            own, received = (
-                np.asarray(read_copy(each.shard)),
-                np.empty(len(span), each.dtype.as_numpy_dtype),
-            )
+            each = variables[index]
+            span = spans[index]
+            own = np.asarray(read_copy(each.shard))
+            received = np.empty(len(span), each.dtype.as_numpy_dtype)
             requests = [self._transport.receive(received, source)] if span else []
             requests += (
                 [self._transport.send(own, targets[rank])] if own.size and source != rank else []
@@ -128,7 +130,8 @@ class RedundantStore(MovableStore):
             self._group.barrier(lambda: "take a step")
             if trained is not None and self._coordinator.has_join_requests:
                 self._release_others(set(trained()))
-        self.is_idle, new = False, dict[Movable, Callable[[], None]]()
+        self.is_idle = False
+        new = dict[Movable, Callable[[], None]]()
 
         def run() -> object:
             # A failed attempt has traced the step, perhaps not on all ranks, and may have created
@@ -207,7 +210,8 @@ class RedundantStore(MovableStore):
             not leaves.all()
             and (leaves & leaves[backup_ranks(self._group.global_world.topology.hosts)]).any()
         ):
-            size, place = int(sum(~leaves)), int(sum(~leaves[: self._group.rank]))
+            size = int(sum(~leaves))
+            place = int(sum(~leaves[: self._group.rank]))
             for each in self.variables:
                 each.arrange(size, size if is_leaving else place)
             super()._move(self.variables)

@@ -62,8 +62,10 @@ class Schedule:
     """
 
     def __init__(self, collectives: ShardCollectives, block_bytes: int) -> None:
-        self.collectives, self.block_bytes = collectives, block_bytes
-        self._previous, self._current = _Block(), _Block()
+        self.collectives = collectives
+        self.block_bytes = block_bytes
+        self._previous = _Block()
+        self._current = _Block()
         self._prefetch_after: list[tf.Operation] = []
 
     def whole(self, value: Lazy | tf.Tensor) -> tf.Tensor:
@@ -80,7 +82,8 @@ class Schedule:
         if isinstance(value, Lazy) and value.layout == layout and value.compute_shard:
             value.shard = value.compute_shard() if value.shard is None else value.shard
             return value.shard
-        whole, rows = self.whole(value), layout.rows_of(self.collectives.place)
+        whole = self.whole(value)
+        rows = layout.rows_of(self.collectives.place)
         with tf.device(whole.device):  # a slice may be a view, which would keep the whole alive
             return tf.gather(tf.reshape(whole, layout[:2]), tf.range(rows.start, rows.stop))
 

@@ -81,7 +81,9 @@ class StageWeightSharding(WeightSharding):
                 self._store.register(sharded_among(training_variables_of(model)))
             yield
         finally:
-            self._pipeline, self._jit, self._collectives = None, False, of_all
+            self._pipeline = None
+            self._jit = False
+            self._collectives = of_all
 
     def begin_step(self) -> bool:
         return (
@@ -107,7 +109,8 @@ class StageWeightSharding(WeightSharding):
         """Each variable, with its number of shards and this rank's among them in the step that is
         traced.
         """
-        size, place = self._collectives.size, self._collectives.place
+        size = self._collectives.size
+        place = self._collectives.place
         return [
             (
                 each,

@@ -35,13 +35,12 @@ class ShardStore:
     def __init__(
         self, group: ProcessGroup, coordinator: Coordinator, groups: Sequence[Sequence[int]]
     ) -> None:
-        self._group, self._coordinator, self._holders, self.is_in_step = (
-            group,
-            coordinator,
-            groups[0],
-            False,
-        )
-        self._rank, self.size = group.rank, len(groups[0])
+        self._group = group
+        self._coordinator = coordinator
+        self._holders = groups[0]
+        self.is_in_step = False
+        self._rank = group.rank
+        self.size = len(groups[0])
         self.place = next(list(ranks).index(self._rank) for ranks in groups if self._rank in ranks)
         self._registered: dict[int, Sharded] = {}
         self._gathered: list[np.ndarray] = []
@@ -146,10 +145,8 @@ class ShardStore:
     def _read(self, sharded: Sharded, *, is_wanted: bool) -> None:
         whole = np.empty(sharded.layout[:2] if is_wanted else 0, sharded.dtype.as_numpy_dtype)
         for place, holder in enumerate(self._holders):
-            own, rows = (
-                np.asarray(read_copy(sharded.shard)) if holder == self._rank else None,
-                sharded.layout.rows_of(place),
-            )
+            own = np.asarray(read_copy(sharded.shard)) if holder == self._rank else None
+            rows = sharded.layout.rows_of(place)
             values = self._broadcast(own, sharded, rows, holder)
             if is_wanted:
                 whole[rows.start : rows.stop] = values

@@ -41,13 +41,16 @@ class TensorRules:
     """
 
     def __init__(self, schedule: Schedule, shapes: Collection[tuple[int, ...]]) -> None:
-        self._schedule, self._collectives, self._shapes = schedule, schedule.collectives, shapes
+        self._schedule = schedule
+        self._collectives = schedule.collectives
+        self._shapes = shapes
 
     def apply(self, op: tf.Operation, inputs: Sequence[Operand]) -> Operand | Partial | None:
         """The result of an operation that has one; None if it must run on whole tensors now."""
         if not inputs or len(op.outputs) != 1:
             return None
-        first, shape = inputs[0], static_shape(op.outputs[0])
+        first = inputs[0]
+        shape = static_shape(op.outputs[0])
         if op.type in ELEMENTWISE:
             like = next(
                 (each for each in inputs if isinstance(each, Lazy) and each.shape == shape), None
@@ -133,8 +136,10 @@ class TensorRules:
         """What has the size of a weight, and is computed from little: LoRA's product, a constant, a
         densified gradient.
         """
-        result, whole = self._deferred(op, inputs, shape), self._schedule.whole
-        rows, width = result.layout.rows_of(self._collectives.place), result.layout.width
+        result = self._deferred(op, inputs, shape)
+        whole = self._schedule.whole
+        rows = result.layout.rows_of(self._collectives.place)
+        width = result.layout.width
 
         def shard() -> tf.Tensor:
             with tf.device(op.device):
@@ -177,11 +182,9 @@ class TensorRules:
         return compute
 
     def _reduction(self, op: tf.Operation, value: Lazy) -> Partial:
-        shard, combine, (traced,) = (
-            self._schedule.shard(value, value.layout),
-            REDUCTIONS[op.type],
-            op.outputs,
-        )
+        shard = self._schedule.shard(value, value.layout)
+        combine = REDUCTIONS[op.type]
+        (traced,) = op.outputs
 
         def finish(of_shards: tf.Tensor) -> tf.Tensor:
             with tf.device(op.device):

@@ -50,14 +50,18 @@ class Sharded(Placement):
         is_changed: Whether its whole value may be newer than the shards.
     """
 
-    is_sharded, is_released = True, False
+    is_sharded = True
+    is_released = False
     _created = itertools.count()
 
     def __init__(self, variable: tf.Variable, store: Store) -> None:
         copy = first_copy(variable)
         self.store, self.variable, self.order = store, weakref.ref(variable), next(self._created)
-        self.name, self.shape, self.dtype = variable.name, tuple(variable.shape), variable.dtype
-        self.is_slot, self.device = variable.tfdist_slot_of is not None, copy.device
+        self.name = variable.name
+        self.shape = tuple(variable.shape)
+        self.dtype = variable.dtype
+        self.is_slot = variable.tfdist_slot_of is not None
+        self.device = copy.device
         self.arrange(store.size, store.place)
         with tf.device(self.device):
             self.shard = self._create_shard()
@@ -116,20 +120,28 @@ class Sharded(Placement):
             else None
         )
         self.drop_whole()
-        self._on_host, self.constant, self.is_changed = read or (lambda: value), constant, True
+        self._on_host = read or (lambda: value)
+        self.constant = constant
+        self.is_changed = True
 
     def materialize(self) -> None:
         """Puts the whole value into the variable until the next step."""
         if not self.is_on_device:
             tf.raw_ops.AssignVariableOp(resource=self.handle, value=self.read())
-        self._on_host, self.constant, self.is_on_device, self.is_changed = None, None, True, True
+        self._on_host = None
+        self.constant = None
+        self.is_on_device = True
+        self.is_changed = True
 
     def drop_whole(self) -> None:
         if self.is_on_device and self.variable() is not None:
             tf.raw_ops.AssignVariableOp(
                 resource=self.handle, value=tf.zeros([0, *self.shape[1:]], self.dtype)
             )
-        self._on_host, self.constant, self.is_on_device, self.is_changed = None, None, False, False
+        self._on_host = None
+        self.constant = None
+        self.is_on_device = False
+        self.is_changed = False
 
     def release(self) -> None:
         """Makes it an ordinary variable for good; another feature has given it a placement."""
@@ -183,7 +195,8 @@ def spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
     """Loaded optimizer state is several times the size of the weights, so it waits for the next
     step in a temporary file.
     """
-    shape, dtype = value.shape, value.dtype.as_numpy_dtype
+    shape = value.shape
+    dtype = value.dtype.as_numpy_dtype
     folder = tempfile.TemporaryDirectory(prefix="tfdist-state-")
     path = f"{folder.name}/values"
 

@@ -66,9 +66,12 @@ class WeightSharding(Weights):
         groups: Sequence[Sequence[int]],
         fusion_bytes: int,
     ) -> None:
-        self._context, self._groups, self._fusion_bytes = runner.context, groups, fusion_bytes
+        self._context = runner.context
+        self._groups = groups
+        self._fusion_bytes = fusion_bytes
         self._store = self._create_store(runner, coordinator)
-        self._sharded, self._is_chief = weakref.WeakSet[Sharded](), runner.group.rank == 0
+        self._sharded = weakref.WeakSet[Sharded]()
+        self._is_chief = runner.group.rank == 0
 
     def _create_store(self, runner: StepRunner, coordinator: Coordinator) -> ShardStore:
         return ShardStore(runner.group, coordinator, self._groups)
@@ -137,7 +140,8 @@ class WeightSharding(Weights):
     def reduce_scatter(
         self, gradient: Gradient, state: ReducerState | None = None
     ) -> tf.Tensor | None:
-        step, (local,) = self._context.step, self._context.copies(gradient)
+        step = self._context.step
+        (local,) = self._context.copies(gradient)
         if (
             step is None
             or not self._store.is_in_step

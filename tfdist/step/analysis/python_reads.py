@@ -66,7 +66,8 @@ def recording_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[
 
 def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]:
     """Records shapes and values that are read, and branches that are chosen by the local batch."""
-    cls, size = ops._EagerTensorBase, array_ops.size_internal
+    cls = ops._EagerTensorBase
+    size = array_ops.size_internal
     truth = cls.__bool__
 
     def recording(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:

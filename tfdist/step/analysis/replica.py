@@ -24,14 +24,14 @@ class StepReplica:
         reads: ReplicaCountReads,
         all_reduce: AllReduce,
     ) -> None:
-        self._context, self._step, self._inputs, self._reads, self._all_reduce = (
-            context,
-            step,
-            inputs,
-            reads,
-            all_reduce,
-        )
-        self.averages, self.warn, self.log = step.averages, context.warn, context.log_loss
+        self._context = context
+        self._step = step
+        self._inputs = inputs
+        self._reads = reads
+        self._all_reduce = all_reduce
+        self.averages = step.averages
+        self.warn = context.warn
+        self.log = context.log_loss
         self.warn_of_slices = context.warn_of_slices
 
     @property

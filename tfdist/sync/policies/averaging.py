@@ -72,7 +72,8 @@ class WeightAveraging(LocalStepPolicy):
         weights = [
             first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights
         ]
-        outers, parts = self._outers.get(model, []), self._fragments()
+        outers = self._outers.get(model, [])
+        parts = self._fragments()
         is_same = len(outers) == len(parts) and all(
             o.fits(weights[p]) for o, p in zip(outers, parts, strict=True)
         )
@@ -190,7 +191,8 @@ class WeightAveraging(LocalStepPolicy):
 
     def _outer_step(self, fragment: int, deltas: list[tf.Tensor]) -> list[tf.Tensor]:
         part = self._fragments()[fragment]
-        start, deltas = self._start[part], self._peers.tie(self._weights[part], deltas)
+        start = self._start[part]
+        deltas = self._peers.tie(self._weights[part], deltas)
         if self._model in self._outers:
             return self._outers[self._model][fragment].step(start, deltas)
         return [value - delta for value, delta in zip(start, deltas, strict=True)]
@@ -230,7 +232,8 @@ class WeightAveraging(LocalStepPolicy):
                 slot.assign(saved.get(f"outer{index}", slot))
 
     def _checkpoint_tag(self) -> str:
-        outer, fragments = self._sync.outer_optimizer, getattr(self._sync, "fragments", 1)
+        outer = self._sync.outer_optimizer
+        fragments = getattr(self._sync, "fragments", 1)
         parts = f" of {fragments} fragments" if fragments > 1 else ""
         return f"{super()._checkpoint_tag()}{parts}" + (
             f" with {type(outer).__name__}" if outer is not None else ""

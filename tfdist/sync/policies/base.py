@@ -47,7 +47,8 @@ class LocalStepPolicy(SyncPolicy):
         handed_bytes: What this rank has passed to all-reduces, before compression.
     """
 
-    has_local_steps, has_local_state = True, False
+    has_local_steps = True
+    has_local_state = False
 
     def __init__(self, sync: Sync, runner: StepRunner) -> None:
         if (
@@ -59,17 +60,18 @@ class LocalStepPolicy(SyncPolicy):
                 "`_deltas` and `_apply`."
             )
             raise UsageError(message, policy=type(self).__name__)
-        self._sync, self._runner, self._group, self._peers = (
-            sync,
-            runner,
-            runner.group,
-            runner.data_parallel,
-        )
-        self.exchanges, self.exchange_s, self.handed_bytes = 0, 0.0, 0
+        self._sync = sync
+        self._runner = runner
+        self._group = runner.group
+        self._peers = runner.data_parallel
+        self.exchanges = 0
+        self.exchange_s = 0.0
+        self.handed_bytes = 0
         self._residuals = ReducerState()  # the model's, from its first step on
         self._elastic_groups: list[ElasticSubgroup] = []
         self._background: ElasticSubgroup | SubgroupReducer | None = None
-        self._checked_at, self._exchange_deltas = 0, TracedExchange(runner)
+        self._checked_at = 0
+        self._exchange_deltas = TracedExchange(runner)
         if sync.features.get(Feature.BACKGROUND_SYNC):
             self._background = self._split_elastic(by_host=False)
             if self._background is None and (
@@ -164,7 +166,8 @@ class LocalStepPolicy(SyncPolicy):
         self.before_synchronous_step()
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        self._is_stepping, self._was_interrupted = False, not completed
+        self._is_stepping = False
+        self._was_interrupted = not completed
         _forget_shared_trace(model)
         if completed:
             self._replicate_optimizer_state()
@@ -177,7 +180,8 @@ class LocalStepPolicy(SyncPolicy):
                 self._replicate_optimizer_state()
 
     def begin_steps(self, model: keras.Model) -> None:
-        self._model, self._is_stepping = model, True
+        self._model = model
+        self._is_stepping = True
         self._residuals = self._runner.compression_state.current().within("sync")
 
     def end_steps(self) -> None:
@@ -210,7 +214,8 @@ class LocalStepPolicy(SyncPolicy):
     def _reduce_round(self) -> None:
         """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
         share = self._group.round_barrier(self._purpose, self.samples)
-        deltas, written = self._deltas(share), list(map(self._peers.held, self._statistics()))
+        deltas = self._deltas(share)
+        written = list(map(self._peers.held, self._statistics()))
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(
             value.shape.num_elements() * value.dtype.size for value in [*deltas, *values]
@@ -330,7 +335,8 @@ class LocalStepPolicy(SyncPolicy):
         self._residuals = self._runner.compression_state.of_model(model).within("sync")
         for subgroup in self._elastic_groups if "cut off" in saved else ():
             subgroup.stop()
-        counts, rank = saved["round"], self._peers.rank
+        counts = saved["round"]
+        rank = self._peers.rank
         is_same_size = len(counts) == self._peers.size
         self._counts.assign(counts[rank] if is_same_size else [0, 0])
         for index, statistic in _untrained_weights(model).items():

@@ -38,11 +38,14 @@ class ClientInput(BatchSource):
     def __init__(
         self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]
     ) -> None:
-        self._sync, self._round, self._is_simulated = sync, round_number, sync.clients is not None
+        self._sync = sync
+        self._round = round_number
+        self._is_simulated = sync.clients is not None
         self._clients = list(sync.clients) if sync.clients is not None else [given]
         self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
         self.rank: int | None = 0
-        self.size, self._counted_rounds = 1, round_number()
+        self.size = 1
+        self._counted_rounds = round_number()
         # Each client's rounds that this process has not read.
         self._missed: collections.Counter[int] = collections.Counter()
         self._replayed: set[int] = set()
@@ -98,7 +101,8 @@ class ClientInput(BatchSource):
 
     def batches_of(self, clients: list[int]) -> tf.data.Dataset:
         """The batches of some clients in a round; one empty batch if there is no client."""
-        datasets, epochs = [self._clients[client] for client in clients], self._sync.local_epochs
+        datasets = [self._clients[client] for client in clients]
+        epochs = self._sync.local_epochs
         if epochs > 1:  # the options keep tf.data from fusing a shuffle with the repeat
             datasets = [
                 dataset.with_options(tf.data.Options()).repeat(epochs) for dataset in datasets
@@ -123,7 +127,8 @@ class ClientInput(BatchSource):
         read.
         """
         # Counting may read the data, which comes first in any run.
-        _, epochs = self.steps, int(self._sync.local_epochs)
+        _ = self.steps
+        epochs = int(self._sync.local_epochs)
         for number in range(self._counted_rounds, self._round()) if self._shuffled else ():
             self._missed.update(self.sampled(number))
         self._counted_rounds = self._round()

@@ -50,7 +50,8 @@ class FederatedRounds(WeightAveraging):
 
     def __init__(self, sync: FederatedAveraging, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        self._rounds, self._finished_samples = host_variable(0, tf.int64), 0
+        self._rounds = host_variable(0, tf.int64)
+        self._finished_samples = 0
         self._is_in_round = False
         # This rank's clients, while it can take over those of a lost rank.
         self._taken: list[int] | None = None
@@ -111,7 +112,8 @@ class FederatedRounds(WeightAveraging):
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
-        self.repeats_round, self._client_state = True, []
+        self.repeats_round = True
+        self._client_state = []
         if self._has_own_data and not KERAS_3:
             raise UnsupportedError(
                 "FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__
@@ -142,7 +144,8 @@ class FederatedRounds(WeightAveraging):
         )
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        self._is_in_round, self._taken = False, None
+        self._is_in_round = False
+        self._taken = None
         super().on_fit_end(model, completed=completed)
 
     def end_epoch(self) -> None:
@@ -191,7 +194,8 @@ class FederatedRounds(WeightAveraging):
             retrace_train_step(model)
         self._taken = [] if self._runner.recovery.is_elastic and self._sync.clients else None
         self._begin_clients(self._input.clients())
-        self._totals, self._finished_samples = [tf.zeros_like(start) for start in self._start], 0
+        self._totals = [tf.zeros_like(start) for start in self._start]
+        self._finished_samples = 0
         return self._client_ends[-1]
 
     def _begin_clients(self, clients: list[int]) -> None:
@@ -235,7 +239,8 @@ class FederatedRounds(WeightAveraging):
         if self._client_ends and self.steps == self._client_ends[0]:
             self._drain()
             self._client_ends.pop(0)
-            samples, self._finished_samples = self.samples - self._finished_samples, self.samples
+            samples = self.samples - self._finished_samples
+            self._finished_samples = self.samples
             if samples:
                 self._totals = [
                     total + delta
@@ -293,10 +298,8 @@ class FederatedRounds(WeightAveraging):
         ]
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        saved, gather = (
-            {**super().state_dict(model), "rounds": np.array(self._round)},
-            self._peers.all_gather_stacked,
-        )
+        saved = {**super().state_dict(model), "rounds": np.array(self._round)}
+        gather = self._peers.all_gather_stacked
         if self.steps:
             saved["clients"] = gather(
                 np.array([self._input.checksum(), self._finished_samples], np.int64)
@@ -319,7 +322,8 @@ class FederatedRounds(WeightAveraging):
         if "clients" not in saved:
             super()._restore(model, saved)
             return
-        rank, rows = self._peers.rank, saved["clients"]
+        rank = self._peers.rank
+        rows = saved["clients"]
         if not self._is_in_round:
             differs = len(rows) != self._peers.size or rows[rank, 0] != self._input.checksum()
             self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
@@ -341,7 +345,8 @@ class FederatedRounds(WeightAveraging):
         if self._is_in_round and not self.repeats_round:
             self._runner.state.restore(self._client_state)
             self._counts.assign(saved["round"][rank])
-            self._client_state, self._finished_samples = [], int(rows[rank, 1])
+            self._client_state = []
+            self._finished_samples = int(rows[rank, 1])
             self._client_ends = [end for end in self._client_ends if end > self.steps]
             if self._finished_samples:
                 self._totals = [

@@ -28,11 +28,14 @@ class StageState:
     has_local_steps = True
 
     def __init__(self, policy: LocalStepPolicy, group: ProcessGroup) -> None:
-        self._policy, self._group, self.has_local_state = policy, group, policy.has_local_state
+        self._policy = policy
+        self._group = group
+        self.has_local_state = policy.has_local_state
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Each array comes from the first stage that has more than a placeholder."""
-        prefix, state = self._prefix(model), {}
+        prefix = self._prefix(model)
+        state = {}
         own = {
             (prefix + key if _PACKED.fullmatch(key) else key): each
             for key, each in self._policy.state_dict(model).items()

@@ -43,7 +43,8 @@ class StaleGradients(LocalStepPolicy):
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
-        self._in_flight, self._mean_squares = {}, {}
+        self._in_flight = {}
+        self._mean_squares = {}
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         # Its thread must not write residuals after `fit`, or run at exit.
@@ -87,11 +88,13 @@ class StaleGradients(LocalStepPolicy):
         sent.append(InFlight(self._begin_exchange(packed, number), weights))
         if len(sent) <= self._sync.staleness:
             return np.zeros(len(packed) - 1, np.float32)
-        arrived, start_s = sent.popleft(), time.perf_counter()
+        arrived = sent.popleft()
+        start_s = time.perf_counter()
         total = arrived.total.result()
         self.exchanges += 1
         self.exchange_s += time.perf_counter() - start_s
-        mean, before = total[:-1] / np.maximum(total[-1:], 1), self._mean_squares.get(number)
+        mean = total[:-1] / np.maximum(total[-1:], 1)
+        before = self._mean_squares.get(number)
         # Loss scaling skips it.
         if self._sync.compensation == "delay" and not np.isfinite(mean).all():
             return mean
@@ -121,11 +124,10 @@ class StaleGradients(LocalStepPolicy):
     def _repair(self) -> None:
         """Starts as a `fit` does, from the mean weights and rank 0's optimizer state."""
         super()._repair()
-        self._in_flight, self._mean_squares = {}, {}
-        trained, weights = (
-            list(map(unwrap, self._model.trainable_weights)),
-            {id(unwrap(each)) for each in self._model.weights},
-        )
+        self._in_flight = {}
+        self._mean_squares = {}
+        trained = list(map(unwrap, self._model.trainable_weights))
+        weights = {id(unwrap(each)) for each in self._model.weights}
         means = self._runner.exchange_deltas(
             [first_copy(weight) / self._group.size for weight in trained]
         )
@@ -172,7 +174,8 @@ class StaleGradients(LocalStepPolicy):
         self._mean_squares = {
             int(name[6:]): value for name, value in saved.items() if name.startswith("square")
         }
-        self._model, self._in_flight = model, {}
+        self._model = model
+        self._in_flight = {}
         keys = [name.removeprefix("sent") for name in saved if name.startswith("sent")]
         for key in sorted(keys, key=lambda key: int(key.partition(".")[2])):
             queue = self._in_flight.setdefault(int(key.partition(".")[0]), collections.deque())

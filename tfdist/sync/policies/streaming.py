@@ -29,7 +29,8 @@ class StreamingRounds(PeriodicAveraging):
         super().__init__(sync, runner)
         self._slices: list[slice] = []
         self._in_flight: InFlight | None = None
-        self._turns, self._has_diverged = 0, False
+        self._turns = 0
+        self._has_diverged = False
         # The counts of steps and samples when each fragment was last sent.
         self._sent_at: list[tuple[int, int]] = []
 
@@ -118,7 +119,8 @@ class StreamingRounds(PeriodicAveraging):
         self._reset_turns()
 
     def _reset_turns(self) -> None:
-        self._sent_at, self._turns = [(0, 0)] * len(self._slices), 0
+        self._sent_at = [(0, 0)] * len(self._slices)
+        self._turns = 0
 
     def _fragments(self) -> list[slice]:
         return self._slices
@@ -127,10 +129,12 @@ class StreamingRounds(PeriodicAveraging):
         """Applies the fragment in flight, and sends the next one unless no step has changed it."""
         self._drain()
         self._receive()
-        (steps, samples), now = self._sent_at[index], (self.steps, self.samples)
+        steps, samples = self._sent_at[index]
+        now = (self.steps, self.samples)
         if steps == now[0]:
             return
-        part, weight = self._slices[index], now[1] - samples
+        part = self._slices[index]
+        weight = now[1] - samples
         weights = pack([first_copy(variable) for variable in self._held[part]])
         packed = pack_weighted([pack(self._start[part]) - weights], weight).numpy()
         self._sent_at[index] = now
@@ -144,7 +148,8 @@ class StreamingRounds(PeriodicAveraging):
         if self._in_flight is None:
             return
         start_s = time.perf_counter()
-        (future, sent, index), self._in_flight = self._in_flight, None
+        future, sent, index = self._in_flight
+        self._in_flight = None
         total = future.result()
         self.exchange_s += time.perf_counter() - start_s
         if self._is_cut_off:  # the end of the round sends these changes again

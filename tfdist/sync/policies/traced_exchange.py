@@ -29,14 +29,10 @@ class TracedExchange:
             graph_state().update(barrier=values[0], is_untimed=True)
             return self._runner.exchange_deltas(values, state)
 
-        world, key = (
-            self._runner.group.global_world,
-            (id(state.variables), [(each.shape, each.dtype) for each in deltas]),
-        )
+        world = self._runner.group.global_world
+        key = (id(state.variables), [(each.shape, each.dtype) for each in deltas])
         if world is not self._world or key != self._key:
-            self._world, self._key, self._traced = (
-                world,
-                key,
-                tf.function(exchange, autograph=False),
-            )
+            self._world = world
+            self._key = key
+            self._traced = tf.function(exchange, autograph=False)
         return list(self._traced(deltas))

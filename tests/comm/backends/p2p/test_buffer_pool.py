@@ -19,7 +19,8 @@ def test_unused_sizes_are_evicted():
 def test_an_unreferenced_buffer_is_reused():
     pool = BufferPool()
     first = pool.take(100, np.dtype("float32"))
-    view, address = first[10:20].reshape(2, 5), first.ctypes.data
+    view = first[10:20].reshape(2, 5)
+    address = first.ctypes.data
     del first
     second = pool.take(100, np.dtype("float32"))
     assert second.ctypes.data != address
@@ -28,7 +29,8 @@ def test_an_unreferenced_buffer_is_reused():
 
 
 def test_tensorflow_wraps_a_buffer_without_a_copy():
-    pool, addresses = BufferPool(), []
+    pool = BufferPool()
+    addresses = []
 
     def fill(value):
         array = pool.take(1000, np.dtype("float32"))

@@ -69,7 +69,8 @@ def test_a_reduced_chunk_is_sent_before_its_round_ends():
         if transport.rank == 0:
             runner.run(runner.compile(ring(2, 4), 4), np.ones(4, np.float32))
             return None
-        mine, theirs = np.ones(4, np.float32), np.zeros(4, np.float32)
+        mine = np.ones(4, np.float32)
+        theirs = np.zeros(4, np.float32)
         requests = [transport.receive(theirs[index : index + 1], 0) for index in (2, 3, 0)]
         requests.append(transport.send(mine[:1], 0))
         while requests[2] is not None:

@@ -16,7 +16,9 @@ class ThreadTransport(Transport):
     """
 
     def __init__(self, rank, size, queues):
-        self.rank, self.size, self._queues = rank, size, queues
+        self.rank = rank
+        self.size = size
+        self._queues = queues
         self.sent_bytes = self.messages = 0
 
     def send(self, view, destination):
@@ -65,7 +67,8 @@ def run_ranks(size, action):
     """
     queues = {(a, b): queue.Queue() for a in range(size) for b in range(size)}
     transports = [ThreadTransport(rank, size, queues) for rank in range(size)]
-    results, errors = [None] * size, []
+    results = [None] * size
+    errors = []
 
     def work(rank):
         try:

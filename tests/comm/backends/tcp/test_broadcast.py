@@ -9,8 +9,10 @@ def test_no_rank_sends_a_broadcast_more_than_twice():
     values = np.arange(300_001.0)
 
     def broadcast(mesh):
-        transport, sent = TcpTransport(mesh), []
-        send, control = transport.send, TcpControlPlane(transport)
+        transport = TcpTransport(mesh)
+        sent = []
+        send = transport.send
+        control = TcpControlPlane(transport)
         transport.send = lambda view, to: sent.append(view.nbytes) or send(view, to)
         assert control.broadcast_bytes(b"", root=4) == b""
         sent.clear()

@@ -51,7 +51,8 @@ def test_the_remaining_ranks_continue():
     dies_at = {3: 2, 0: 4, 1: 4}
 
     def work(backend, mesh):
-        step, groups = 0, []
+        step = 0
+        groups = []
         while step < 8:
             if dies_at.get(mesh.rank) == step:
                 return None
@@ -75,7 +76,8 @@ def test_a_clean_exit_does_not_interrupt_other_ranks():
     connected = threading.Barrier(3, timeout=30)
 
     def work(backend, mesh):
-        transport, received = TcpTransport(mesh), np.zeros(1)
+        transport = TcpTransport(mesh)
+        received = np.zeros(1)
         connected.wait()
         if mesh.rank == 1:
             transport.wait_all([transport.receive(received, 2)])
@@ -158,7 +160,8 @@ def test_a_straggler_is_evicted():
 
 @pytest.mark.parametrize(("late", "where"), [(0, "sums"), (2, "sums"), (0, "agrees")])
 def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(late, where):
-    meshes, connected = {}, threading.Barrier(3, timeout=30)
+    meshes = {}
+    connected = threading.Barrier(3, timeout=30)
 
     def stand_still():
         while any(

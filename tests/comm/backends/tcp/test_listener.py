@@ -33,10 +33,8 @@ def send_malformed(mesh, count):
     """
     rng = random.Random(mesh.rank)
     for number in range(count):
-        hello, noise = (
-            _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 10 + number),
-            rng.randbytes(rng.randrange(200)),
-        )
+        hello = _HELLO.pack(_MAGIC, mesh._job, JOIN_CHANNEL, 10 + number)
+        noise = rng.randbytes(rng.randrange(200))
         data = hello[: rng.choice([0, 9, 20])] + noise
         with client(mesh) as connection:
             if number % 10 == 0:
@@ -63,7 +61,8 @@ def send_malformed(mesh, count):
 def test_a_job_continues_through_10000_malformed_messages():
     def work(backend, mesh):
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
-            sent, done = pool.submit(send_malformed, mesh, 5000), 0
+            sent = pool.submit(send_malformed, mesh, 5000)
+            done = 0
             while done < 2:
                 concurrent.futures.wait([sent], 0.003)
                 assert not mesh.join_requests.answer({})
@@ -130,7 +129,8 @@ def test_where_a_rank_listens(monkeypatch, caplog, resolved, peer, has_key, expe
         bound.append(address[0])
         return mock.MagicMock()
 
-    bound, found = [], [(socket.AF_INET, 0, 0, "", (each, 1)) for each in resolved]
+    bound = []
+    found = [(socket.AF_INET, 0, 0, "", (each, 1)) for each in resolved]
     monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=[found or socket.gaierror()]))
     monkeypatch.setattr(socket, "create_server", create_server)
     bind(0, ["a:1", f"{peer}:2"], has_key=has_key)

@@ -58,7 +58,8 @@ def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
 
 def test_collectives_and_subgroups():
     def exchange(mesh):
-        control, transport = TcpControlPlane(TcpTransport(mesh)), TcpTransport(mesh)
+        control = TcpControlPlane(TcpTransport(mesh))
+        transport = TcpTransport(mesh)
         ragged = control.all_gather_array(np.full((mesh.rank, 2), mesh.rank, np.int64))
         assert control.all_reduce_array(np.array([mesh.rank, 1])).tolist() == [6, 4]
         root = control.broadcast_array(np.array(mesh.rank + 5.0), root=2)
@@ -100,7 +101,8 @@ def test_a_lost_rank_is_named():
             transport.wait_some([transport.receive(np.empty(1), 1 if mesh.rank == 0 else 0)])
         return str(caught.value)
 
-    endpoints, connected = addresses(3), threading.Barrier(3, timeout=30)
+    endpoints = addresses(3)
+    connected = threading.Barrier(3, timeout=30)
     of_rank_0, _, of_rank_2 = run_ranks(endpoints, wait_for_rank_1)
     assert (
         of_rank_0
@@ -203,7 +205,8 @@ def test_an_unauthenticated_client_gets_no_proof():
 
 def test_a_client_notices_a_closed_handshake():
     with socket.create_server(("127.0.0.1", 0)) as server:
-        caller, (answerer, _) = socket.create_connection(server.getsockname()), server.accept()
+        caller = socket.create_connection(server.getsockname())
+        answerer, _ = server.accept()
     answerer.settimeout(0.1)
 
     class Busy:

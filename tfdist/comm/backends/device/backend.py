@@ -32,8 +32,11 @@ class DeviceBackend(Backend):
     sum_dtypes = frozenset({"float32", "float64", "int64"})
 
     def __init__(self, host: Backend, collectives: Collectives, rank: int) -> None:
-        self.name, self.size, self._host = host.name, host.size, host
-        self._collectives, self._rank = collectives, rank
+        self.name = host.name
+        self.size = host.size
+        self._host = host
+        self._collectives = collectives
+        self._rank = rank
         self._world = DeviceSubgroup(collectives, [range(self.size)], rank, None)
 
     @property
@@ -118,12 +121,10 @@ class DeviceSubgroup(Subgroup):
         number, ranks = next(
             (number, list(ranks)) for number, ranks in enumerate(groups) if rank in ranks
         )
-        self.size, self.rank, self._device, self._on_host = (
-            len(ranks),
-            ranks.index(rank),
-            collectives.devices[0],
-            on_host,
-        )
+        self.size = len(ranks)
+        self.rank = ranks.index(rank)
+        self._device = collectives.devices[0]
+        self._on_host = on_host
         self._group = collectives.group([self._device], self.size, number, len(groups))
         # TensorFlow orders the members by name, so that task 10 precedes task 2. Asking also
         # connects them before the first step.
@@ -169,7 +170,8 @@ class DeviceSubgroup(Subgroup):
                 return tf.ensure_shape(self._on_host.all_to_all(tensor, name), tensor.shape)
 
         def swap(words: tf.Tensor) -> tf.Tensor:
-            rows, other = tf.unstack(tf.reshape(words, [2, -1])), 1 - self.rank
+            rows = tf.unstack(tf.reshape(words, [2, -1]))
+            other = 1 - self.rank
             rows[other] = tf.reshape(self.all_gather(rows[other], name), [2, -1])[other]
             return tf.concat(rows, 0)
 

@@ -31,7 +31,8 @@ class Collectives:
     _keys = itertools.count(_FIRST_GROUP_KEY)  # process-wide, as TensorFlow's group keys are
 
     def __init__(self, devices: Sequence[str]) -> None:
-        self.devices, self.watchdog = list(devices), start_watchdog()
+        self.devices = list(devices)
+        self.watchdog = start_watchdog()
         self.tokens = {device: variable_on(device, 0.0, tf.float32) for device in devices}
         self.abort_check = AbortCheck(self._local_key("abort check"))
 
@@ -70,12 +71,10 @@ class CollectiveGroup:
     def __init__(
         self, collectives: Collectives, devices: Sequence[str], size: int, key: int
     ) -> None:
-        self._collectives, self.devices, self.size, self._key = (
-            collectives,
-            list(devices),
-            size,
-            key,
-        )
+        self._collectives = collectives
+        self.devices = list(devices)
+        self.size = size
+        self._key = key
 
     def all_reduce(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
         return self._run(tf.raw_ops.CollectiveReduceV2, tensors, name, **_SUM)
@@ -124,7 +123,8 @@ def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
 
     It is the same whether or not a rank knows the length when it traces.
     """
-    start, length = zlib.crc32(f"{name} {tensor.dtype.name}".encode()), tensor.shape.num_elements()
+    start = zlib.crc32(f"{name} {tensor.dtype.name}".encode())
+    length = tensor.shape.num_elements()
     if length is not None:
         return (start + _PRIME * int(length)) % _NUM_KEYS
     length = tf.size(tensor, tf.int64)

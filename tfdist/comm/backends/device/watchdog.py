@@ -40,7 +40,8 @@ class Watchdog:
     def __init__(self) -> None:
         self.timeout_s = 0.0
         self._numbers: dict[str, int] = {}  # of the collectives' names, from 1
-        self._started, self._pending = host_variable(0, tf.int64), host_variable(0, tf.int64)
+        self._started = host_variable(0, tf.int64)
+        self._pending = host_variable(0, tf.int64)
         self._eager_threads: set[int] = set()
         threading.Thread(target=self._run, daemon=True, name="tfdist-collective-watchdog").start()
 

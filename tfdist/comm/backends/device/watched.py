@@ -13,9 +13,13 @@ class WatchedBackend(Backend):
     """A backend without a transport, with a time-out."""
 
     def __init__(self, backend: Backend) -> None:
-        self._backend, self._watchdog = backend, start_watchdog()
-        self.name, self.members, self.in_order = backend.name, backend.members, backend.in_order
-        self.has_subgroups, self.has_gpu_kernels = backend.has_subgroups, backend.has_gpu_kernels
+        self._backend = backend
+        self._watchdog = start_watchdog()
+        self.name = backend.name
+        self.members = backend.members
+        self.in_order = backend.in_order
+        self.has_subgroups = backend.has_subgroups
+        self.has_gpu_kernels = backend.has_gpu_kernels
 
     @property
     def size(self) -> int:  # type: ignore[override]
@@ -37,7 +41,10 @@ class WatchedBackend(Backend):
 
 class _WatchedSubgroup(Subgroup):
     def __init__(self, group: Subgroup, watchdog: Watchdog) -> None:
-        self._group, self._watchdog, self.size, self.rank = group, watchdog, group.size, group.rank
+        self._group = group
+        self._watchdog = watchdog
+        self.size = group.size
+        self.rank = group.rank
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return self._watchdog.watch(

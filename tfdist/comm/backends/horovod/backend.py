@@ -43,7 +43,8 @@ class HorovodBackend(Backend):
     _process_sets: ClassVar[dict[tuple[int, ...], object]] = {}
 
     def __init__(self, hvd: ModuleType, control: ControlPlane) -> None:
-        self._hvd, self.control = hvd, control
+        self._hvd = hvd
+        self.control = control
         self.has_gpu_kernels = bool(hvd.nccl_built())
         self.has_subgroups = os.environ.get("HOROVOD_DYNAMIC_PROCESS_SETS") == "1"
 
@@ -116,8 +117,11 @@ class HorovodSubgroup(Subgroup):
     """Collectives on a Horovod process set; a single rank needs none."""
 
     def __init__(self, hvd: ModuleType, ranks: Sequence[int], process_set: object) -> None:
-        self._hvd, self._process_set, self._prefix = hvd, process_set, "-".join(map(str, ranks))
-        self.size, self.rank = len(ranks), list(ranks).index(hvd.rank())
+        self._hvd = hvd
+        self._process_set = process_set
+        self._prefix = "-".join(map(str, ranks))
+        self.size = len(ranks)
+        self.rank = list(ranks).index(hvd.rank())
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         return self._call(self._hvd.reducescatter, tensor, name, 1 / self.size, op=self._hvd.Sum)

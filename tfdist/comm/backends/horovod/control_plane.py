@@ -33,8 +33,10 @@ class HorovodControlPlane(ControlPlane):
     """
 
     def __init__(self, hvd: ModuleType, connect: Callable[[], TcpControlPlane | None]) -> None:
-        self._hvd, self._connect = hvd, connect
-        self.rank, self.size = hvd.rank(), hvd.size()
+        self._hvd = hvd
+        self._connect = connect
+        self.rank = hvd.rank()
+        self.size = hvd.size()
 
     @functools.cached_property
     def _tcp(self) -> TcpControlPlane | None:
@@ -99,12 +101,10 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
         return None
     # Horovod's own for objects would unpickle.
     allgather = HorovodControlPlane(hvd, lambda: None).all_gather_strings
-    addresses, key, mesh, reason = (
-        find_addresses(allgather, _own_host()),
-        generate_key(allgather),
-        None,
-        "",
-    )
+    addresses = find_addresses(allgather, _own_host())
+    key = generate_key(allgather)
+    mesh = None
+    reason = ""
     try:
         mesh = Mesh(rank, addresses, _START_S, key)
     except OSError as error:

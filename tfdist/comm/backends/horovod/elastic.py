@@ -34,14 +34,17 @@ class ElasticHorovod:
     """
 
     def __init__(self, hvd: ModuleType, mesh: ElasticMesh, control: TcpControlPlane) -> None:
-        self._hvd, self._mesh, self._control = hvd, mesh, control
+        self._hvd = hvd
+        self._mesh = mesh
+        self._control = control
         self._connections = set[tuple[int, object, object]]()
 
     def connect(self, ranks: Sequence[int]) -> None:
         """Initializes Horovod among these mesh ranks; raises `ConnectionError` if one is lost
         meanwhile.
         """
-        control, here = self._control, self._mesh.own_address()
+        control = self._control
+        here = self._mesh.own_address()
         control.connect(ranks)
         with _rendezvous_server(ranks) if control.rank == 0 else contextlib.nullcontext(0) as port:
             where = json.loads(control.broadcast_bytes(json.dumps((here, port)).encode()))
@@ -87,7 +90,8 @@ class ElasticHorovod:
         """The file descriptor and both endpoints of each connection to another rank, except those
         of the mesh.
         """
-        hosts, port = self._mesh.hosts(), self._mesh.own_port()
+        hosts = self._mesh.hosts()
+        port = self._mesh.own_port()
         found = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
         return {
             (each.fd, each.laddr, each.raddr)
@@ -100,7 +104,8 @@ class ElasticHorovod:
 
         Each rank poses as a host; NCCL detects nearby GPUs by itself.
         """
-        rank, size = str(self._control.rank), str(self._control.size)
+        rank = str(self._control.rank)
+        size = str(self._control.size)
         interface = next(
             name
             for name, found in psutil.net_if_addrs().items()
@@ -125,7 +130,8 @@ class ElasticHorovod:
 @contextlib.contextmanager
 def _rendezvous_server(ranks: Sequence[int]) -> Iterator[int]:
     """Runs Horovod's rendezvous server, and yields its port."""
-    rank_by_name, size = {str(number): rank for rank, number in enumerate(ranks)}, len(ranks)
+    rank_by_name = {str(number): rank for rank, number in enumerate(ranks)}
+    size = len(ranks)
 
     class Handler(RendezvousHandler):
         def _get_value(self, scope: str, key: str) -> bytes:

@@ -22,8 +22,10 @@ class MpiControlPlane(ControlPlane):
     """Gathers and broadcasts on one MPI communicator, which nothing else uses at the same time."""
 
     def __init__(self, comm: MPI.Intracomm, interrupt: Interrupt | None = None) -> None:
-        self._comm, self._interrupt = comm, interrupt
-        self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self._comm = comm
+        self._interrupt = interrupt
+        self.rank = comm.Get_rank()
+        self.size = comm.Get_size()
 
     def all_gather_array(self, array: np.ndarray) -> np.ndarray:
         array = np.ascontiguousarray(array)

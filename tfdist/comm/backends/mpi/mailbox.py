@@ -19,7 +19,8 @@ class MpiMailbox:
     """A `Mailbox` on a communicator of its own; it falls silent if the script finalizes MPI."""
 
     def __init__(self, comm: MPI.Comm) -> None:
-        self._mpi, self._comm = importlib.import_module("mpi4py.MPI"), comm.Dup()
+        self._mpi = importlib.import_module("mpi4py.MPI")
+        self._comm = comm.Dup()
         self._sent: list[MPI.Request] = []  # they keep their buffers alive
 
     def send(self, rank: int, message: Message) -> None:

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 _Result = TypeVar("_Result")
 _IMMEDIATE_POLLS = 20
-_MIN_SLEEP_S, _MAX_SLEEP_S = 3e-5, 2e-4
+_MIN_SLEEP_S = 3e-5
+_MAX_SLEEP_S = 2e-4
 _CHECK_INTERVAL_S = 0.005
 
 
@@ -30,8 +31,11 @@ class MpiTransport(Transport):
     """Point-to-point messages on one MPI communicator, which nothing else uses at the same time."""
 
     def __init__(self, mpi: ModuleType, comm: MPI.Comm, interrupt: Interrupt | None = None) -> None:
-        self._mpi, self._comm, self._interrupt = mpi, comm, interrupt
-        self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self._mpi = mpi
+        self._comm = comm
+        self._interrupt = interrupt
+        self.rank = comm.Get_rank()
+        self.size = comm.Get_size()
 
     def send(self, view: np.ndarray, destination: int) -> MPI.Request:
         return self._comm.Isend(as_bytes(view), destination)
@@ -61,14 +65,18 @@ class ElasticMpiTransport(Transport):
     """
 
     def __init__(self, mpi: ModuleType, mesh: ElasticMesh) -> None:
-        self._mpi, self._comm, self._mesh, self._checked_s = mpi, mpi.COMM_WORLD.Dup(), mesh, 0.0
+        self._mpi = mpi
+        self._comm = mpi.COMM_WORLD.Dup()
+        self._mesh = mesh
+        self._checked_s = 0.0
         # By id, of subgroups too; they keep buffers that MPI may still use.
         self._abandoned: dict[int, MPI.Request] = {}
         self._select(range(mesh.size))
 
     def _select(self, ranks: Sequence[int]) -> None:
         self._ranks, self._tag, self._failure = list(ranks), self._mesh.reserve_channel(), ""
-        self.rank, self.size = self._ranks.index(self._mesh.rank), len(ranks)
+        self.rank = self._ranks.index(self._mesh.rank)
+        self.size = len(ranks)
 
     def connect(self, ranks: Sequence[int]) -> None:
         """Continues with these mesh ranks; messages in flight are lost."""

@@ -37,7 +37,9 @@ class HostBackend(Backend):
         transport: Transport,
         all_reduce_array: Callable[[np.ndarray], np.ndarray] | None = None,
     ) -> None:
-        self.name, self.control, self.transport = name, control, transport
+        self.name = name
+        self.control = control
+        self.transport = transport
         self._all_reduce = all_reduce_array or (
             lambda array: self._ring(array.flatten()).reshape(array.shape)
         )
@@ -69,7 +71,8 @@ class PlannedSubgroup(Subgroup):
     """Collective operations over a transport that reaches just the ranks of the group."""
 
     def __init__(self, transport: Transport) -> None:
-        self.size, self.rank = transport.size, transport.rank
+        self.size = transport.size
+        self.rank = transport.rank
         self._runner = PlanRunner(transport)
         self._pool = BufferPool()
         self._scatter = PlannedAllReduce(

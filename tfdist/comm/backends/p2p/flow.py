@@ -78,10 +78,8 @@ def _dependencies(receives: list[Chunk], sends: list[Chunk]) -> tuple[np.ndarray
         # Sorted by start, the receives that may overlap a message are adjacent.
         first = np.searchsorted(np.maximum.accumulate(stops[of_round]), starts[later], side="right")
         counts = np.maximum(np.searchsorted(starts[of_round], stops[later]) - first, 0)
-        waiting, begins = (
-            np.repeat(later, counts),
-            np.repeat(first - np.cumsum(counts) + counts, counts),
-        )
+        waiting = np.repeat(later, counts)
+        begins = np.repeat(first - np.cumsum(counts) + counts, counts)
         receive = of_round[begins + np.arange(len(begins))]
         pairs.append(np.stack([waiting, receive])[:, stops[receive] > starts[waiting]])
     waiting, receive = np.concatenate(pairs, axis=1)
@@ -105,8 +103,10 @@ class Flow:
     """
 
     def __init__(self, schedule: RankSchedule, array: np.ndarray, scratch: np.ndarray) -> None:
-        self.array, self.left = array, len(schedule.needs)
-        self._schedule, self.needs = schedule, list(schedule.needs)
+        self.array = array
+        self.left = len(schedule.needs)
+        self._schedule = schedule
+        self.needs = list(schedule.needs)
         self.views: list[np.ndarray] = []
         used = 0
         for message in schedule.receives:

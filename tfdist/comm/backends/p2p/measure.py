@@ -44,7 +44,8 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     leaders = [ranks[0] for ranks in topology.groups]
     across = list(zip(leaders[::2], leaders[1::2], strict=False))
     links = [_measure_link(control, runner, pairs) for pairs in (inside, across) if pairs]
-    array, other = np.zeros(_LONG, np.float32), np.zeros(_LONG, np.float32)
+    array = np.zeros(_LONG, np.float32)
+    other = np.zeros(_LONG, np.float32)
     add_s = _slowest_s(control, lambda: np.add(array, other, out=array))
     return Network(links[0], links[-1], array.nbytes / max(add_s, 1e-9))
 
@@ -71,7 +72,8 @@ def _exchange(
         2 * length,
         lambda: iter([transfers(*both, starts, starts + length, add=False)]),
     )
-    rounds, array = runner.compile(plan, 4), np.zeros(2 * length, np.float32)
+    rounds = runner.compile(plan, 4)
+    array = np.zeros(2 * length, np.float32)
     return lambda: runner.run(rounds, array)
 
 

@@ -32,7 +32,8 @@ class PlanRunner:
     """
 
     def __init__(self, transport: Transport, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> None:
-        self._transport, self._chunk_bytes = transport, chunk_bytes
+        self._transport = transport
+        self._chunk_bytes = chunk_bytes
         self._pool = BufferPool()
         self._requests: list[object] = []
         self._messages: list[tuple[Flow, int]] = []
@@ -119,7 +120,8 @@ class PlannedAllReduce:
     """
 
     def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
-        self._runner, self.progress = runner, runner.progress
+        self._runner = runner
+        self.progress = runner.progress
         cache = functools.lru_cache(_MAX_CACHED_PLANS)
         self._schedule_for = cache(
             lambda length, itemsize: runner.compile(make_plan(length, itemsize), itemsize)

@@ -27,7 +27,8 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
     Raises:
         OSError: If this process's port is taken, or another process does not start in time.
     """
-    mesh, interrupt = _mesh(launch), Interrupt()
+    mesh = _mesh(launch)
+    interrupt = Interrupt()
     backend = _create_backend(mesh, interrupt=interrupt)
     backend.hosts = (
         tuple(address.rpartition(":")[0] for address in launch.addresses) if launch else ()

@@ -64,10 +64,8 @@ def readable(connections: Mapping[int, socket.socket], timeout_ms: int) -> list[
     """Waits for connections that are readable or broken, and returns their ranks."""
     if not connections:
         return []
-    poll, by_fd = (
-        select.poll(),
-        {connection.fileno(): rank for rank, connection in connections.items()},
-    )
+    poll = select.poll()
+    by_fd = {connection.fileno(): rank for rank, connection in connections.items()}
     for fd in by_fd:
         poll.register(fd, select.POLLIN)
     return [by_fd[fd] for fd, _ in poll.poll(timeout_ms)]

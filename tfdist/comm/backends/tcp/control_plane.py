@@ -54,9 +54,11 @@ class TcpControlPlane(ControlPlane):
         return gathered
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
-        total, self._awaited = array, {}
+        total = array
+        self._awaited = {}
         for number, turn in enumerate(self._turns):
-            received, requests = np.empty_like(array), []
+            received = np.empty_like(array)
+            requests = []
             if turn.source is not None:
                 requests.append(self._transport.receive(received, turn.source))
                 if number == 0 and doubling(turn.source, self.size)[0].destination == self.rank:
@@ -73,7 +75,9 @@ class TcpControlPlane(ControlPlane):
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         """Down a binary tree, in which a rank passes one chunk on while it receives the next."""
-        array, position, sends = np.array(array, order="C"), (self.rank - root) % self.size, []
+        array = np.array(array, order="C")
+        position = (self.rank - root) % self.size
+        sends = []
         parent = ((position - 1) // 2 + root) % self.size
         children = [
             (child + root) % self.size

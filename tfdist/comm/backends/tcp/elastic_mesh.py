@@ -22,9 +22,12 @@ from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError, has_ende
 
 _log = logging.getLogger(__name__)
 
-_ENTER_S, _GONE_AFTER_S, _FAIL_ALIKE_S = 10.0, 5.0, 2.0
+_ENTER_S = 10.0
+_GONE_AFTER_S = 5.0
+_FAIL_ALIKE_S = 2.0
 _UNREACHABLE = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
-_POLL_MS, _PAUSE_S = 1000, 0.1
+_POLL_MS = 1000
+_PAUSE_S = 0.1
 _WAKEUP_BYTES = 64  # more than there are threads
 
 
@@ -69,20 +72,20 @@ class ElasticMesh(Mesh):
         is_joining: bool = False,
         silence_s: float = 15.0,
     ) -> None:
-        self.epoch, self.is_broken, self._is_evicted, self.is_joining, self._silence_s = (
-            0,
-            False,
-            False,
-            is_joining,
-            silence_s,
-        )
-        self._members, self._ended = set(range(len(addresses))), set[int]()
+        self.epoch = 0
+        self.is_broken = False
+        self._is_evicted = False
+        self.is_joining = is_joining
+        self._silence_s = silence_s
+        self._members = set(range(len(addresses)))
+        self._ended = set[int]()
         self._reports: dict[int, Message] = {}  # the "here" of other ranks
         # When and where `fit` has raised on other ranks.
         self.failures: dict[int, tuple[float, list[int]]] = {}
         self.failed_ranks: Callable[[float], list[int]] = lambda age_s: []  # those of them to evict
         self._contact: socket.socket | None = None
-        self._read_lock, self._heartbeat_s = threading.Lock(), 0.0
+        self._read_lock = threading.Lock()
+        self._heartbeat_s = 0.0
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._alarm = select.epoll() if hasattr(select, "epoll") else None
         if self._alarm is not None:
@@ -273,10 +276,13 @@ class ElasticMesh(Mesh):
 
     def _apply(self, membership: Message, new: Sequence[int]) -> dict[int, object]:
         """Adopts a membership, and connects to the ranks that are new to this one."""
-        self.epoch, self._next_channel = membership["epoch"], membership["channel"]
+        self.epoch = membership["epoch"]
+        self._next_channel = membership["channel"]
         addresses = {int(rank): address for rank, address in membership["addresses"].items()}
         self._addresses |= addresses
-        self._members, self._ended, self._reports = set(addresses), set(), {}
+        self._members = set(addresses)
+        self._ended = set()
+        self._reports = {}
         if self.is_broken:
             self._wakeup_reader.recv(_WAKEUP_BYTES)
             self.is_broken = False

@@ -18,7 +18,8 @@ from collections.abc import Callable
 from tfdist.errors import CommunicationError
 
 HANDSHAKE_S = 20.0  # a busy process answers late
-_NONCE_BYTES, _PROOF_BYTES = 16, 32
+_NONCE_BYTES = 16
+_PROOF_BYTES = 32
 
 
 def call(connection: socket.socket, hello: bytes, key: bytes) -> bool:
@@ -44,12 +45,10 @@ class ServerHandshake:
         hello_bytes: int,
         is_expected: Callable[[bytes], bool],
     ) -> None:
-        self._connection, self._key, self._hello_bytes, self._is_expected = (
-            connection,
-            key,
-            hello_bytes,
-            is_expected,
-        )
+        self._connection = connection
+        self._key = key
+        self._hello_bytes = hello_bytes
+        self._is_expected = is_expected
         self._received = self._nonce = b""
 
     def advance(self) -> bytes | None:

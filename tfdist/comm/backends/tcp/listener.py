@@ -19,7 +19,8 @@ _log = logging.getLogger(__name__)
 NO_FILES_LEFT = (errno.EMFILE, errno.ENFILE)
 MAX_PENDING = 512
 _BACKLOG = 1024
-_POLL_S, _PAUSE_S = 1.0, 0.05
+_POLL_S = 1.0
+_PAUSE_S = 0.05
 
 
 class Listener:
@@ -43,8 +44,11 @@ class Listener:
         greet: Callable[[socket.socket], ServerHandshake],
         admit: Callable[[socket.socket, bytes], None],
     ) -> None:
-        self._servers, self._greet, self._admit = servers, greet, admit
-        self.port, self.is_closed = int(servers[0].getsockname()[1]), False
+        self._servers = servers
+        self._greet = greet
+        self._admit = admit
+        self.port = int(servers[0].getsockname()[1])
+        self.is_closed = False
         self.failure: OSError | None = None
         # With deadlines, the oldest first.
         self._pending: dict[socket.socket, tuple[ServerHandshake, float]] = {}

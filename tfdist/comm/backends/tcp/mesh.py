@@ -55,12 +55,11 @@ class Mesh:
     def __init__(
         self, rank: int, addresses: Sequence[str], timeout_s: float, key: str = ""
     ) -> None:
-        self.rank, self.size = rank, len(addresses)
+        self.rank = rank
+        self.size = len(addresses)
         self._addresses = dict(enumerate(addresses))
-        self._job, self._secret = (
-            zlib.crc32(" ".join(addresses).encode()),
-            (secret(os.environ) or key).encode(),
-        )
+        self._job = zlib.crc32(" ".join(addresses).encode())
+        self._secret = (secret(os.environ) or key).encode()
         self._next_channel = 0
         self._accepted: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
@@ -88,11 +87,9 @@ class Mesh:
             TimeoutError: If a rank does not connect in time.
             ConnectionError: If a rank has died.
         """
-        channel, wanted, end_s = (
-            self._next_channel,
-            set(ranks) - {self.rank},
-            time.monotonic() + timeout_s,
-        )
+        channel = self._next_channel
+        wanted = set(ranks) - {self.rank}
+        end_s = time.monotonic() + timeout_s
         found: dict[int, socket.socket] = {}
         seen: set[int] = set()
         while True:

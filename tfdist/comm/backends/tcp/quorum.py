@@ -6,7 +6,9 @@ from collections.abc import Collection
 
 from tfdist.comm.backends.tcp.ports import split_address
 
-_ATTEMPTS, _PAUSE_S, _TIMEOUT_S = 3, 0.02, 1.0
+_ATTEMPTS = 3
+_PAUSE_S = 0.02
+_TIMEOUT_S = 1.0
 
 
 class EvictedError(RuntimeError):

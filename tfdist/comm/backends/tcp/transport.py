@@ -34,7 +34,9 @@ class TcpTransport(Transport):
     def __init__(
         self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
     ) -> None:
-        self._mesh, self._progress_s, self._interrupt = mesh, 0.0, interrupt or Interrupt()
+        self._mesh = mesh
+        self._progress_s = 0.0
+        self._interrupt = interrupt or Interrupt()
         self._links: dict[int, _Link] = {}
         self.connect(range(mesh.size) if ranks is None else ranks)
 
@@ -50,7 +52,8 @@ class TcpTransport(Transport):
         }
 
     def send(self, view: np.ndarray, destination: int) -> Request:
-        link, request = self._links[destination], Request(view)
+        link = self._links[destination]
+        request = Request(view)
         link.outgoing.append(request)
         link.send()
         return request
@@ -79,7 +82,8 @@ class TcpTransport(Transport):
 
     def _progress(self) -> None:
         """Waits until some connection is ready, and transfers what it can."""
-        poll, by_fd = select.poll(), {}
+        poll = select.poll()
+        by_fd = {}
         for link in self._links.values():
             if events := select.POLLOUT * bool(link.outgoing) | select.POLLIN * bool(link.incoming):
                 poll.register(link.connection, events)
@@ -124,7 +128,9 @@ class _Link:
     """One connection and its queues of requests."""
 
     def __init__(self, mesh: Mesh, rank: int, connection: socket.socket) -> None:
-        self._mesh, self._rank, self.connection = mesh, rank, connection
+        self._mesh = mesh
+        self._rank = rank
+        self.connection = connection
         self.outgoing: collections.deque[Request] = collections.deque()
         self.incoming: collections.deque[Request] = collections.deque()
 
