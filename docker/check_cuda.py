@@ -1,5 +1,4 @@
-"""Loads NVIDIA's libraries by TensorFlow's own loader, which needs no GPU; exits with 1 if one is
-missing.
+"""Loads NVIDIA's libraries with TensorFlow's loader, without a GPU; exits with 1 if one is missing.
 
     python docker/check_cuda.py
 
@@ -18,8 +17,9 @@ ABSL_OK = 1
 
 
 def loads(framework: ctypes.CDLL, library: str) -> bool:
-    """Calls `tsl::internal::DsoLoader::Get...DsoHandle`, which returns an `absl::StatusOr<void*>`
-    through a hidden pointer.
+    """Calls `tsl::internal::DsoLoader::Get...DsoHandle`.
+
+    That function returns an `absl::StatusOr<void*>` through a hidden pointer.
     """
     name = f"Get{library}DsoHandle"
     result = (ctypes.c_size_t * 2)()

@@ -1,6 +1,7 @@
 """Ablations of five published methods, on character recognition and on next-character prediction.
 
-    python examples/ablations.py                            two tasks, five seeds: about 50 minutes on two cores
+    python examples/ablations.py
+        two tasks, five seeds: about 50 minutes on two cores
     python examples/ablations.py --tasks text --methods LARS --seeds 1
 
 Each method is trained beside itself without the part that its paper adds. Prints mean and spread of
@@ -46,7 +47,7 @@ def main() -> None:
     stages = [tf.config.LogicalDeviceConfiguration()] * options.stages
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], stages)
     path = options.out / "ablations.json"
-    found: dict[str, dict[str, dict[str, list[float]]]] = (
+    results: dict[str, dict[str, dict[str, list[float]]]] = (
         json.loads(path.read_text()) if path.exists() else {}
     )
     for name in options.tasks:
@@ -72,12 +73,12 @@ def main() -> None:
                     f"{accuracies[variant][-1]:.2f} %",
                     flush=True,
                 )
-            rows = found.setdefault(name, {}).get(method, {}) | accuracies
-            found[name][method] = {
+            rows = results.setdefault(name, {}).get(method, {}) | accuracies
+            results[name][method] = {
                 variant: rows[variant] for variant in METHODS[method] if variant in rows
             }
-            path.write_text(json.dumps(found, indent=1) + "\n")
-    report(found, options.out)
+            path.write_text(json.dumps(results, indent=1) + "\n")
+    report(results, options.out)
 
 
 def read_options() -> argparse.Namespace:
@@ -225,14 +226,14 @@ TASKS = {
 }
 
 
-def report(found: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Path) -> None:
+def report(results: dict[str, dict[str, dict[str, list[float]]]], out: pathlib.Path) -> None:
     methods = [
-        method for method in METHODS if any(method in by_method for by_method in found.values())
+        method for method in METHODS if any(method in by_method for by_method in results.values())
     ]
-    size = 7 * len(found), 1.3 * len(methods)
+    size = 7 * len(results), 1.3 * len(methods)
     figure = Figure(figsize=size, layout="constrained")
-    panels = figure.subplots(len(methods), len(found), squeeze=False)
-    for column, (task, by_method) in enumerate(found.items()):
+    panels = figure.subplots(len(methods), len(results), squeeze=False)
+    for column, (task, by_method) in enumerate(results.items()):
         for method, panel in zip(methods, panels[:, column], strict=True):
             variants = by_method.get(method, {})
             print(f"{task}: {method}")

@@ -1,5 +1,4 @@
-"""Trains a small network on MNIST with tensorflow-addons' LAMB and its progress bar, on the addons
-stack.
+"""Trains on MNIST with the LAMB and progress bar of tensorflow-addons, on the addons stack.
 
     python examples/addons_lamb.py
     tfdist run -np 2 examples/addons_lamb.py

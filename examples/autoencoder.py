@@ -1,9 +1,11 @@
-"""How far do 1,000 updates get? K-FAC against SGD with momentum, on an autoencoder that is known to
-be hard to train.
+"""Compares K-FAC with momentum SGD over 1,000 updates of an autoencoder that is hard to train.
 
-    python examples/autoencoder.py                               five seeds: about 30 minutes on two cores
-    python examples/autoencoder.py --seeds 1 --updates 100       to see that it works
-    python examples/autoencoder.py --search                      four settings of each, for 200 updates
+    python examples/autoencoder.py
+        five seeds: about 30 minutes on two cores
+    python examples/autoencoder.py --seeds 1 --updates 100
+        to see that it works
+    python examples/autoencoder.py --search
+        four settings of each, for 200 updates
 
 Images of digits go through layers of 1000, 500, 250 and 30 units, and back. Prints the loss over
 4,000 training images, in nats an image: the cross-entropy of the pixels, less that of the images
@@ -40,12 +42,12 @@ def main() -> None:
                     flush=True,
                 )
         return
-    found: dict[str, list[list[float]]] = {}
+    results: dict[str, list[list[float]]] = {}
     for name, size in SIZES.items():
         for seed in range(options.seeds):
-            found.setdefault(name, []).append(train(name, size, images, options.updates, seed))
-            print(f"{name}, seed {seed}: {found[name][-1][-1]:.1f}", flush=True)
-    report(found, options)
+            results.setdefault(name, []).append(train(name, size, images, options.updates, seed))
+            print(f"{name}, seed {seed}: {results[name][-1][-1]:.1f}", flush=True)
+    report(results, options)
 
 
 def read_options() -> argparse.Namespace:
@@ -86,11 +88,11 @@ def nats(images, logits):
     return tf.reduce_sum(tf.nn.sigmoid_cross_entropy_with_logits(images, logits) - own, -1)
 
 
-def report(found: dict[str, list[list[float]]], options: argparse.Namespace) -> None:
+def report(results: dict[str, list[list[float]]], options: argparse.Namespace) -> None:
     figure = Figure(figsize=(6, 4), layout="constrained")
     panel = figure.subplots()
     means = {}
-    for name, curves in found.items():
+    for name, curves in results.items():
         last = [curve[-1] for curve in curves]
         means[name] = statistics.mean(last)
         print(

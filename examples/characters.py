@@ -20,8 +20,9 @@ Split = tuple[np.ndarray, np.ndarray]
 
 
 def load_text(samples: int = 50_000) -> tuple[Split, Split]:
-    """Training samples from Python's documentation, and 10,000 test samples from other parts: 16
-    characters and the next.
+    """Returns training samples from Python's documentation, and 10,000 held-out test samples.
+
+    A sample is 16 characters, labeled with the next one.
 
     Characters are one-hot over 29 classes: lowercase letters, the space, the full stop, and
     anything else.
@@ -49,7 +50,7 @@ def load_images(samples: int = 50_000) -> tuple[Split, Split]:
     noisy.
     """
     random = np.random.default_rng(0)
-    glyphs = [[_glyph(path, each) for path in _fonts()] for each in CLASSES]
+    glyphs = [[_glyph(path, character) for path in _fonts()] for character in CLASSES]
     labels = random.integers(len(CLASSES), size=samples + 10_000)
     images = np.stack(
         [_distorted(glyphs[label][random.integers(len(glyphs[0]))], random) for label in labels]
@@ -66,8 +67,8 @@ def _fonts() -> list[pathlib.Path]:
     import matplotlib
 
     folder = pathlib.Path(matplotlib.get_data_path()) / "fonts" / "ttf"
-    found = sorted(path for name in FONTS for path in folder.glob(f"{name}.ttf"))
-    return [path for path in found if not any(name in path.name for name in OTHERS)]
+    paths = sorted(path for name in FONTS for path in folder.glob(f"{name}.ttf"))
+    return [path for path in paths if not any(name in path.name for name in OTHERS)]
 
 
 def _glyph(font: pathlib.Path, character: str) -> Any:

@@ -1,6 +1,7 @@
 """The accuracy cost of gradient compression: five settings, two models, the same batches.
 
-    tfdist run -np 2 python examples/compression.py             five seeds: about 20 minutes on two cores
+    tfdist run -np 2 python examples/compression.py
+        five seeds: about 20 minutes on two cores
     tfdist run -np 2 python examples/compression.py --seeds 1
 
 The models, and what is printed, are those of sync_family.py. Writes compression.png.

@@ -46,9 +46,7 @@ class KillFirstWorker(keras.callbacks.Callback):
 
 
 class Report(keras.callbacks.Callback):
-    """Prints the number of ranks and the longest step, when the ranks change and every tenth
-    epoch.
-    """
+    """Prints the number of ranks and the longest step, when ranks change and every tenth epoch."""
 
     ranks = 0
 

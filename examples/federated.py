@@ -1,6 +1,7 @@
 """Federated averaging on non-IID data: twenty clients with two digits each, five of them per round.
 
-    tfdist run -np 2 python examples/federated.py               five seeds: about 10 minutes on two cores
+    tfdist run -np 2 python examples/federated.py
+        five seeds: about 10 minutes on two cores
     tfdist run -np 2 python examples/federated.py --seeds 1
 
 Compares FedAvg with FedProx, whose proximal term keeps clients near the global weights. The server
@@ -37,7 +38,7 @@ def main() -> None:
             for own in indices
         ]
 
-    found: dict[str, list[list[float]]] = {}
+    results: dict[str, list[list[float]]] = {}
     for name, proximal in (("FedAvg", 0.0), ("FedProx", options.proximal)):
         for seed in range(options.seeds):
             keras.utils.set_random_seed(seed)
@@ -65,11 +66,11 @@ def main() -> None:
             history = model.fit(
                 epochs=options.rounds, verbose=0, validation_data=test, validation_batch_size=1000
             ).history
-            found.setdefault(name, []).append(history["val_accuracy"])
+            results.setdefault(name, []).append(history["val_accuracy"])
             if strategy.is_chief:
                 print(f"{name}, seed {seed}: {100 * history['val_accuracy'][-1]:.1f} %", flush=True)
     if strategy.is_chief:
-        report(found, options)
+        report(results, options)
 
 
 def read_options() -> argparse.Namespace:
@@ -100,10 +101,10 @@ def build_model(keras):
     )
 
 
-def report(found: dict[str, list[list[float]]], options: argparse.Namespace) -> None:
+def report(results: dict[str, list[list[float]]], options: argparse.Namespace) -> None:
     figure = Figure(figsize=(6, 4), layout="constrained")
     panel = figure.subplots()
-    for name, runs in found.items():
+    for name, runs in results.items():
         ends = [100 * statistics.mean(run[-10:]) for run in runs]
         reached = [rounds_to_target(run) for run in runs]
         mean = statistics.mean(ends)

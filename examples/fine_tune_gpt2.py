@@ -1,10 +1,12 @@
-"""Fine-tunes distilgpt2 with KerasHub on Python's language reference, then generates text and saves
-a preset.
+"""Fine-tunes KerasHub's distilgpt2 on Python's language reference, samples it and saves a preset.
 
     pip install '.[hub,cli,mpi]'
-    tfdist run -np 2 examples/fine_tune_gpt2.py                                   all weights
-    tfdist run -np 2 examples/fine_tune_gpt2.py --lora 4                          LoRA of rank 4
-    tfdist run -np 2 examples/fine_tune_gpt2.py --shard weights --text book.txt   less memory, and your own text
+    tfdist run -np 2 examples/fine_tune_gpt2.py
+        all weights
+    tfdist run -np 2 examples/fine_tune_gpt2.py --lora 4
+        LoRA of rank 4
+    tfdist run -np 2 examples/fine_tune_gpt2.py --shard weights --text book.txt
+        less memory, and your own text
 
 Without the call of `tfdist.distribute` it is an ordinary KerasHub script. The first run downloads
 350 MB from Hugging Face.

@@ -1,9 +1,13 @@
-"""Synchronous SGD, binary-blocks all-reduce, DGC, mixed precision and LARS together, with warm-up
-and a batch size ramp.
+"""Combines synchronous SGD, binary-blocks all-reduce, DGC, mixed precision and LARS.
 
-    tfdist run -H a:2,b:1 examples/five_methods.py                  3 ranks on two hosts; about a minute on two cores
-    tfdist run -H a:3,b:3 examples/five_methods.py --task text      6 ranks
-    tfdist run -np 3 examples/five_methods.py --dense               dense LARS in float32, for comparison
+Training uses warmup and a batch size ramp.
+
+    tfdist run -H a:2,b:1 examples/five_methods.py
+        3 ranks on two hosts; about a minute on two cores
+    tfdist run -H a:3,b:3 examples/five_methods.py --task text
+        6 ranks
+    tfdist run -np 3 examples/five_methods.py --dense
+        dense LARS in float32, for comparison
 
 The survey arXiv 1810.11787 recommends this combination. Prints the test accuracy of each epoch.
 """

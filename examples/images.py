@@ -1,7 +1,8 @@
 """Trains a small convolutional network on a folder of images, in which each class has a folder.
 
     tfdist run -np 2 examples/images.py photos
-    tfdist run -np 2 examples/images.py             draws 2,100 circles, squares and triangles first; about a minute on two cores
+    tfdist run -np 2 examples/images.py
+        draws 2,100 circles, squares and triangles first; about a minute on two cores
 
 Each rank decodes its own part of each batch. Prints the images a second, and what share of a step
 was spent waiting for them.

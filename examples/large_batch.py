@@ -1,7 +1,7 @@
-"""Compares five optimizers across batch sizes, by the steps and seconds to a target training
-accuracy.
+"""Compares five optimizers across batch sizes, by steps and seconds to a target training accuracy.
 
-    python examples/large_batch.py                       the table of the documentation: about 35 minutes on two cores
+    python examples/large_batch.py
+        the table of the documentation: about 35 minutes on two cores
     python examples/large_batch.py --seeds 1 --batches 512 --tasks images
 
 A network with eight hidden layers trains on 4,000 MNIST images to 97.5 %. A small one predicts the
@@ -51,9 +51,7 @@ OPTIMIZERS = {
 
 
 class Until(keras.callbacks.Callback):
-    """Stops `fit` at a target accuracy, and records the steps and seconds to it; inf if it is not
-    reached.
-    """
+    """Stops `fit` at a target accuracy, and records the steps and seconds (inf if not reached)."""
 
     def __init__(self, data: Any, accuracy: float, every_steps: int, max_steps: float) -> None:
         super().__init__()
@@ -122,13 +120,13 @@ def main() -> None:
         "images": Task(load_images()[0], images_model, 0.975),
         "text": Task(load_text()[0], text_model, 0.72),
     }
-    found: dict[tuple[str, int, str], list[Until]] = {}
+    results: dict[tuple[str, int, str], list[Until]] = {}
     for task in options.tasks:
         for batch in options.batches:
             for name, (create, rates) in OPTIMIZERS.items():
                 trainer = Trainer(tasks[task], create(rates[0]), batch)
                 rate = trainer.search(rates)
-                runs = found[task, batch, name] = [
+                runs = results[task, batch, name] = [
                     trainer.run(rate, seed) for seed in range(options.seeds)
                 ]
                 steps, seconds = (
@@ -140,7 +138,7 @@ def main() -> None:
                     f"rate {rate}",
                     flush=True,
                 )
-    report(found, options)
+    report(results, options)
 
 
 def read_options() -> argparse.Namespace:
@@ -167,21 +165,21 @@ def images_model(keras):
     )
 
 
-def report(found: dict[tuple[str, int, str], list[Until]], options: argparse.Namespace) -> None:
+def report(results: dict[tuple[str, int, str], list[Until]], options: argparse.Namespace) -> None:
     figure = Figure(figsize=(10, 4), layout="constrained")
     panels = figure.subplots(1, len(options.tasks), squeeze=False)
     for task, panel in zip(options.tasks, panels[0], strict=True):
         for name in OPTIMIZERS:
             steps = {
-                batch: [run.steps for run in found[task, batch, name]]
+                batch: [run.steps for run in results[task, batch, name]]
                 for batch in sorted(options.batches)
             }
             # All seeds got there.
-            steps = {batch: each for batch, each in steps.items() if math.isfinite(sum(each))}
-            spreads = [np.std(each) for each in steps.values()]
+            steps = {batch: counts for batch, counts in steps.items() if math.isfinite(sum(counts))}
+            spreads = [np.std(counts) for counts in steps.values()]
             panel.errorbar(
                 list(steps),
-                [np.mean(each) for each in steps.values()],
+                [np.mean(counts) for counts in steps.values()],
                 spreads,
                 marker="o",
                 capsize=3,

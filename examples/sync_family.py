@@ -1,7 +1,7 @@
-"""The accuracy cost of synchronizing less often: several sync policies, two models, the same
-batches.
+"""Compares the accuracy of several sync policies, on two models with the same batches.
 
-    tfdist run -np 4 python examples/sync_family.py             five seeds: about 40 minutes on two cores
+    tfdist run -np 4 python examples/sync_family.py
+        five seeds: about 40 minutes on two cores
     tfdist run -np 4 python examples/sync_family.py --seeds 1
 
 One model classifies 4,000 MNIST images. The other one predicts what follows ten letters of Python's
@@ -50,7 +50,7 @@ def compare(variants: dict[str, dict[str, Any]], name: str) -> None:
         "images": (load_images(), digits_model, 15, 0.02),
         "text": (load_text(), text_model, 10, 0.05),
     }
-    found: dict[tuple[str, str], list[float]] = {}
+    results: dict[tuple[str, str], list[float]] = {}
     for task in options.tasks:
         (train, test), build, epochs, first_rate = tasks[task]
         steps = epochs * len(train[0]) // BATCH
@@ -68,14 +68,12 @@ def compare(variants: dict[str, dict[str, Any]], name: str) -> None:
                     )
                 model.fit(*train, batch_size=BATCH, epochs=epochs, verbose=0)
                 accuracy = 100 * model.evaluate(*test, batch_size=1000, verbose=0)[1]
-                found.setdefault((task, variant), []).append(accuracy)
+                results.setdefault((task, variant), []).append(accuracy)
             if strategy.is_chief:
-                print(
-                    f"{task:7} {variant:30} {[round(value, 2) for value in found[task, variant]]}",
-                    flush=True,
-                )
+                rounded = [round(value, 2) for value in results[task, variant]]
+                print(f"{task:7} {variant:30} {rounded}", flush=True)
     if strategy.is_chief:
-        report(found, list(variants), options, name)
+        report(results, list(variants), options, name)
 
 
 def read_options() -> argparse.Namespace:
@@ -136,7 +134,7 @@ def load_text() -> tuple[tuple[np.ndarray, np.ndarray], tuple[np.ndarray, np.nda
 
 
 def report(
-    found: dict[tuple[str, str], list[float]],
+    results: dict[tuple[str, str], list[float]],
     variants: list[str],
     options: argparse.Namespace,
     name: str,
@@ -144,11 +142,11 @@ def report(
     figure = Figure(figsize=(10, 3.5), layout="constrained")
     panels = figure.subplots(1, len(options.tasks), sharey=True, squeeze=False)
     for task, panel in zip(options.tasks, panels[0], strict=True):
-        base = statistics.mean(found[task, variants[0]])
+        base = statistics.mean(results[task, variants[0]])
         print(f"{task}: test accuracy over {options.seeds} seeds")
         for position, variant in enumerate(variants):
-            mean = statistics.mean(found[task, variant])
-            spread = statistics.pstdev(found[task, variant])
+            mean = statistics.mean(results[task, variant])
+            spread = statistics.pstdev(results[task, variant])
             print(f"  {variant:30} {mean:6.2f} % +- {spread:.2f}   {mean - base:+.2f} points")
             panel.errorbar(
                 [mean - base], [position], xerr=[spread], marker="o", capsize=3, color="C0"

@@ -1,5 +1,4 @@
-"""Plots the quick start, a run that is killed and resumed, and the failures that would otherwise
-hang a job.
+"""Plots the quick start, a killed and resumed run, and failures that would otherwise hang a job.
 
     make pictures                        about 3 minutes on two cores
     python tools/pictures.py resume      one of them
@@ -66,13 +65,13 @@ def quick_start(folder):
 
 
 def resume(folder):
-    whole = run(folder, 2)
+    uninterrupted = run(folder, 2)
     killed = run(folder, 2, "--resume", "--fault=kill", fails=True)
     again = run(folder, 2, "--resume")
     if again.steps[0, 0] == 1:
         sys.exit(f"The job has begun anew:\n{output(again.lines)}")
     figure, panel = one_panel("Two processes, killed within an epoch and started again")
-    panel.plot(*whole.steps.T, color="silver", linewidth=6, label="never stopped")
+    panel.plot(*uninterrupted.steps.T, color="silver", linewidth=6, label="never stopped")
     panel.plot(
         *killed.steps.T,
         marker="x",
@@ -80,7 +79,9 @@ def resume(folder):
         markersize=10,
         label=f"killed after step {killed.steps[-1, 0]:.0f}",
     )
-    label = f"started again, from step {again.steps[0, 0]:.0f}:\n{compared(again, whole, 0)}"
+    label = (
+        f"started again, from step {again.steps[0, 0]:.0f}:\n{compared(again, uninterrupted, 0)}"
+    )
     panel.plot(*again.steps.T, "--", marker="o", markevery=[0], label=label)
     panel.legend()
     return figure
@@ -101,7 +102,7 @@ def it_hangs(folder):
 def draw_fault(panel, title, pattern, job):
     """Draws a bar until the job ends, and a marker with the text of its diagnosis."""
     said = [
-        (time_s, found.group()) for time_s, line in job.lines if (found := re.search(pattern, line))
+        (time_s, match.group()) for time_s, line in job.lines if (match := re.search(pattern, line))
     ]
     if not said:
         sys.exit(f"{title}, and the job did not say so:\n{output(job.lines)}")
@@ -164,9 +165,9 @@ def run(folder, size, *options, fails=False):
 
 
 def take(path, read):
-    found = read(path) if path.exists() else None
+    content = read(path) if path.exists() else None
     path.unlink(missing_ok=True)
-    return found
+    return content
 
 
 def output(lines):

@@ -1,6 +1,4 @@
-"""The job that pictures.py runs: the quick start with a seed, a log of its steps, and fault
-injection.
-"""
+"""The job that pictures.py runs: the quick start with a seed, a step log and fault injection."""
 
 import argparse
 import os
