@@ -12,8 +12,21 @@ ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2
 CUDA = $(if $(wildcard /dev/nvidia[0-9]*),gpu,gpu-emulator)
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 
+STACKS = current oldest addons hub next
+SOAKS = checkpoint elastic equality features
+SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm pretrained
+# Set these on the command line. The environment is ignored, since it often has a NAME of its own.
+STACK = current
+KIND = checkpoint
+NAME =
+REVISION = HEAD
+# $(call choice,VARIABLE,VALUES) is the variable's value, or an error that lists the valid ones.
+choice = $(or $(filter $($(1)),$(2)),$(error Set $(1) to one of: $(2)))
+
 .DEFAULT_GOAL := help
-.PHONY: help train test test-quick test-oldest test-next test-addons test-hub test-gpu hub-pretrained lint lint-copies horovod ray-test spark-test slurm-test docs pictures bench bench-quick audit audit-kernels soak soak-elastic soak-equality soak-features install-test image-test gpu-image-test newcomer-test scenario-test clean
+.PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-quick horovod clean
+.PHONY: test-quick lint-copies pictures $(STACKS:%=test-%) $(SOAKS:%=soak-%) $(SYSTEM_TESTS:%=system-%)
+MAKEFLAGS += --no-print-directory
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -21,44 +34,21 @@ help: ## Show this list
 train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
-test: .venv/tested ## Run all tests on the current stack
-	$(ALLOCATOR) .venv/bin/$(PYTEST) $(if $(BRIEF),-m "not rest")
+test: ## Run the tests; STACK=current (default), oldest, addons, hub or next
+	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
-test-quick: .venv/tested ## Run what to run after each change: pure tests, and one of several ranks of each family
-	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "pure or quick"
-
-test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested) ## Run all tests on the oldest versions that the current stack allows
-	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
-
-test-next: .venv-next/tested ## Run tests on the newest TensorFlow and Keras, pre-releases too, and count by file what fails
-	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not pure and not rest"
-
-test-addons: .venv-addons/$(if $(BRIEF),ready,tested) ## Run the tests that touch TensorFlow or Keras on the addons stack
-	.venv-addons/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
-
-test-hub: .venv-hub/ready ## Test each feature on tiny KerasHub models
-	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(if $(BRIEF),-m "not rest")
+test-all: .venv/tested ## Run every test on the current stack
+	$(ALLOCATOR) .venv/bin/$(PYTEST)
 
 test-gpu: $(if $(BRIEF),.venv-gpu/ready,.venv-gpu/tested .venv-hub/ready) ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects
 	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m "not rest")
 	$(if $(BRIEF)$(CASES),,$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub)
 
-hub-pretrained: .venv-hub/ready ## Compare distilgpt2 on 2 ranks with one process; downloads 350 MB; CASES="lora or gpipe" selects
-	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
+test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm or pretrained
+	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
-	./tools/horovod.sh .venv
-
-ray-test: .venv/ready ## Train by Ray Train's TensorflowTrainer, and again with a worker that is killed; installs ray
-	.venv/bin/python -m pip install --quiet -e '.[ray]'
-	.venv/bin/python tools/ray_test.py
-
-spark-test: .venv/ready ## Train by Spark's MirroredStrategyRunner, unchanged; installs pyspark, needs Java
-	.venv/bin/python -m pip install --quiet -e '.[spark]'
-	.venv/bin/python tools/spark_test.py
-
-slurm-test: .venv/ready ## Train under Slurm on two test hosts, one of which is lost; needs root and Debian's slurm-wlm, skips elsewhere
-	.venv/bin/python tools/slurm_test.py
+soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality or features
+	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/tested ## Check style, types and the direction of imports
 	.venv/bin/ruff check .
@@ -66,22 +56,110 @@ lint: .venv/tested ## Check style, types and the direction of imports
 	.venv/bin/mypy
 	.venv/bin/lint-imports
 
-lint-copies: .venv/ready ## Name six lines or more of code that stand in two files of the package; installs pylint
-	.venv/bin/python -m pip install --quiet 'pylint>=3'
-	.venv/bin/pylint --disable=all --enable=duplicate-code --min-similarity-lines=5 --score=n tfdist callbacks
-
 docs: .venv/ready ## Build the documentation; warnings fail
 	.venv/bin/python -m pip install --quiet -e '.[docs]'
 	.venv/bin/python -m sphinx -W --keep-going -b html docs docs/_build/html
 
-pictures: .venv/ready ## Draw the pictures of the quick start and of two guides from jobs, about 3 minutes
-	.venv/bin/python tools/pictures.py
-
 bench: .venv/tested .venv-hub/ready .venv-addons/tested .venv-peers/ready ## Run all benchmarks, several hours; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
 
-bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, about 5 minutes; those between test hosts need root
-	.venv/bin/python benchmarks/quick.py
+bench-quick: .venv/tested ## Compare speed with a git revision, REVISION=HEAD by default; cases on test hosts need root
+	.venv/bin/python benchmarks/quick.py --revision $(REVISION)
+
+horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
+	./tools/horovod.sh .venv
+
+clean: ## Remove all environments and all results
+	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-gpu results docs/_build
+
+# ---- make test STACK=...
+
+# Run all tests on the current stack.
+test-current: .venv/tested
+	$(ALLOCATOR) .venv/bin/$(PYTEST) $(if $(BRIEF),-m "not rest")
+
+# Run all tests on the oldest versions that the current stack allows.
+test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested)
+	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
+
+# Run the tests that touch TensorFlow or Keras on the addons stack.
+test-addons: .venv-addons/$(if $(BRIEF),ready,tested)
+	.venv-addons/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
+
+# Test each feature on tiny KerasHub models.
+test-hub: .venv-hub/ready
+	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(if $(BRIEF),-m "not rest")
+
+# Run tests on the newest TensorFlow and Keras, pre-releases too, and count by file what fails.
+test-next: .venv-next/tested
+	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not pure and not rest"
+
+# ---- make test-system NAME=...; see tests/system/README.md
+
+system-install:
+	./tests/system/install_test.sh $(PYTHON)
+
+system-image: .venv/tested
+	./tests/system/image_test.sh
+
+system-gpu-image:
+	./tests/system/gpu_image_test.sh
+
+system-newcomer:
+	./tests/system/newcomer_test.sh
+
+system-scenario: .venv/tested
+	.venv/bin/python -m pytest tests/system/scenarios/run.py
+
+system-ray: .venv/ready
+	.venv/bin/python -m pip install --quiet -e '.[ray]'
+	.venv/bin/python tests/system/run_ray.py
+
+system-spark: .venv/ready
+	.venv/bin/python -m pip install --quiet -e '.[spark]'
+	.venv/bin/python tests/system/run_spark.py
+
+system-slurm: .venv/ready
+	.venv/bin/python tests/system/run_slurm.py
+
+system-pretrained: .venv-hub/ready
+	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
+
+# ---- make soak KIND=...
+
+# Kill training at 24 moments, on three layouts; about 9 minutes.
+soak-checkpoint: .venv/tested
+	.venv/bin/python tests/killing.py
+
+# Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes.
+soak-elastic: .venv/tested
+	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)
+	.venv/bin/python tests/elastic/soak.py --events 20 --seed $$(date +%Y%m%d) --engine horovod
+
+# Train 300 random programs on three layouts, and compare them with one process; about 20 minutes.
+soak-equality: .venv/tested
+	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
+
+# Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run.
+soak-features: .venv/tested
+	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
+
+# ---- Maintenance
+
+# Run what to run after each change: pure tests, and one of several ranks of each family.
+test-quick: .venv/tested
+	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "pure or quick"
+
+# Name six lines or more of code that stand in two files of the package; installs pylint.
+lint-copies: .venv/ready
+	.venv/bin/python -m pip install --quiet 'pylint>=3'
+	.venv/bin/pylint --disable=all --enable=duplicate-code --min-similarity-lines=5 --score=n tfdist callbacks
+
+# Draw the pictures of the quick start and of two guides from jobs, about 3 minutes.
+pictures: .venv/ready
+	.venv/bin/python tools/pictures.py
+
+# ---- Environments
 
 # What trains, out of wheels. The tests need more, and Horovod compiled.
 .venv/ready: setup.cfg tools/environment.sh
@@ -127,38 +205,4 @@ bench-quick: .venv/tested ## Say which headline of the benchmarks has fallen, ab
 .venv-peers/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-peers peers
 
-image-test: .venv/tested ## Build the image and train in it, about 8 minutes; needs root and Debian's packages, skips elsewhere
-	./tools/image_test.sh
-
-gpu-image-test: ## Build the GPU image without a GPU, about 10 minutes; needs the same
-	./tools/gpu_image_test.sh
-
-install-test: ## Install a wheel and a git URL in new environments, and train on 2 ranks with each; about 3 minutes
-	./tools/install_test.sh $(PYTHON)
-
-newcomer-test: ## Go from clone to a trained model on a bare Debian, about 5 minutes; needs the same
-	./tools/newcomer_test.sh
-
-scenario-test: .venv/tested ## Run six user tasks by the manual's commands, about 5 minutes; those on two hosts need root
-	.venv/bin/python -m pytest tests/scenarios/run.py
-
-# Former names: the GPU tests check by the emulator's trace what these simulated.
-audit audit-kernels:
-	@echo '"make $@" is now "make test-gpu".' >&2
-	$(MAKE) test-gpu
-
-soak-equality: .venv/tested ## Train 300 random programs on three layouts, and compare them with one process; about 20 minutes
-	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
-
-soak-features: .venv/tested ## Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run
-	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
-
-soak-elastic: .venv/tested ## Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes
-	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)
-	.venv/bin/python tests/elastic/soak.py --events 20 --seed $$(date +%Y%m%d) --engine horovod
-
-soak: .venv/tested ## Kill training at 24 moments, on three layouts; about 9 minutes
-	.venv/bin/python tests/killing.py
-
-clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-gpu results docs/_build
+include tools/aliases.mk

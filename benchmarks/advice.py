@@ -1,12 +1,13 @@
 """Does `tfdist plan --advise` predict the step time of each setting, and name the fastest?
 
     sudo python benchmarks/advice.py                                           about 7 minutes
-    sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0   the cases that the planner's constants were fitted to
+    # The cases that the planner's constants were fitted to:
+    sudo python benchmarks/advice.py --models dense conv wide --rates 1000 0
 
 Two test hosts with one process each train small models by `fit`, on several networks, with each
 setting in turns. The command runs in the same job, and is told how long a step takes on a host that
 trains alone. Prints the error of each prediction. Times are medians over rounds of the mean step.
-Writes results/advice.json and .png, where a run replaces only its own cases.
+Writes results/advice.json, where a run replaces only its own cases.
 """
 
 import argparse
@@ -80,17 +81,6 @@ def main() -> None:
                 {"set_rate": lab.set_rate, "keep": keep}[action](*arguments)
                 request.unlink()
         job.result()
-    found = json.loads((common.RESULTS / "advice.json").read_text())["found"]
-    panels = {
-        name: {key: each["predicted_ms"][key] / ms for key, ms in each["measured_ms"].items()}
-        for name, each in found.items()
-    }
-    common.draw_bars(
-        common.RESULTS / "advice.png",
-        "Step times of tfdist plan --advise",
-        "predicted / measured",
-        panels,
-    )
 
 
 def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
@@ -98,10 +88,10 @@ def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
     advice = printed["advice"]
     file = common.RESULTS / "advice.json"
     predicted = {
-        name: each
-        for each in advice["settings"]
+        name: setting
+        for setting in advice["settings"]
         for name in times_ms
-        if SETTINGS[name] == each["write"]
+        if SETTINGS[name] == setting["write"]
     }
     measured_ms = {name: statistics.median(times_ms[name]) for name in predicted}
     first = min(predicted, key=lambda name: predicted[name]["step_s"])
@@ -117,7 +107,7 @@ def keep(case: str, times_ms: dict[str, list[float]], printed: dict) -> None:
             flush=True,
         )
     result = {"times_ms": times_ms, "measured_ms": measured_ms, "network": printed["network"]}
-    result["predicted_ms"] = {name: 1000 * each["step_s"] for name, each in predicted.items()}
+    result["predicted_ms"] = {name: 1000 * setting["step_s"] for name, setting in predicted.items()}
     result |= {key: advice[key] for key in ("advised", "job", "compressions")}
     common.write(
         "advice",
@@ -142,13 +132,11 @@ def work(options: argparse.Namespace, name: str) -> None:
 
     # Traced once for a model, and timed anew for each network.
     costs.trace_probes = functools.cache(costs.trace_probes)
-    shape, filters, widths, rows = MODELS[name]
+    shape, filters, widths, batch_size = MODELS[name]
     group = tfdist.HierarchicalStrategy(["CPU:0"]).extended.group
 
     def ask(*request):
-        """Has the process outside the hosts do something, so that one job, traced once, serves all
-        rates.
-        """
+        """Sends a request to the process outside the hosts, so one traced job serves all rates."""
         if group.rank == 0:
             options.worker.with_suffix(".new").write_text(json.dumps(request))
             options.worker.with_suffix(".new").rename(options.worker)
@@ -172,7 +160,9 @@ def work(options: argparse.Namespace, name: str) -> None:
             model = keras.Sequential([keras.Input(shape), *layers, keras.layers.Dense(1)])
             dgc = functools.partial(tfdist.optimizers.DGC, rampup=(), flush_momentum=True)
             model.compile((dgc if is_dgc else keras.optimizers.SGD)(1e-6, momentum=0.9), "mse")
-        x = np.random.default_rng(0).standard_normal((strategy.size * rows, *shape), "float32")
+        x = np.random.default_rng(0).standard_normal(
+            (strategy.size * batch_size, *shape), "float32"
+        )
         # Whole rounds of a sync policy are timed, and stale gradients once their queue is full.
         skipped, timed = (1, 50) if "DiLoCo" in write else (5, 8) if "Stale" in write else (2, 8)
         data = tf.data.Dataset.from_tensors((x, np.ones((len(x), 1), "float32"))).repeat(
@@ -205,7 +195,8 @@ def work(options: argparse.Namespace, name: str) -> None:
             for setting, side in sides.items():
                 times_ms[setting].append(float(steps_ms(*side).mean()))
         step_s, spread_s = (
-            str(np.median(each(alone_ms, axis=(1, 2))) / 1000) for each in (np.mean, np.std)
+            str(np.median(statistic(alone_ms, axis=(1, 2))) / 1000)
+            for statistic in (np.mean, np.std)
         )
         about = [
             "--step-s",

@@ -1,9 +1,9 @@
-"""All benchmarks on this machine, one after the other.
+"""Runs all benchmarks in sequence, and lists those that failed at the end.
 
-    sudo make bench                                       about three hours; those between test hosts need root
-    sudo .venv/bin/python benchmarks/all.py input idle    some of them
+    sudo make bench                                     several hours
+    sudo .venv/bin/python benchmarks/all.py input fit   only these
 
-Goes on when one fails, and names those that have failed in the end.
+Benchmarks between test hosts need root.
 """
 
 import os
@@ -13,12 +13,10 @@ import sys
 import time
 
 HERE = pathlib.Path(__file__).parent
-NOT_MEANT = ("all", "common", "hosts", "quick")
+EXCLUDED = ("all", "common", "hosts", "quick")
 STARTS = {"layerwise": ["mpirun", "-np", "2"], "step_profile": ["tfdist", "run", "-np", "2"]}
-TORCH, KERAS_2, HUB = (
-    str(HERE.parent / folder / "bin" / "python")
-    for folder in (".venv-peers", ".venv-addons", ".venv-hub")
-)
+TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
+KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 OPTIONS = {
     "allreduce": ["--torch", TORCH],
     "fit": ["--peers", TORCH, "--keras-2", KERAS_2],
@@ -34,19 +32,19 @@ ENVIRON = {
 
 
 def main() -> None:
-    everything = sorted(file.stem for file in HERE.glob("*.py") if file.stem not in NOT_MEANT)
+    everything = sorted(file.stem for file in HERE.glob("*.py") if file.stem not in EXCLUDED)
     failed = [name for name in sys.argv[1:] or everything if not run(name)]
     if failed:
         sys.exit(f"These have failed: {', '.join(failed)}.")
 
 
 def run(name: str) -> bool:
-    """Whether a benchmark came to its end."""
+    """Runs a benchmark and returns whether it succeeded."""
     print(f"\n{name}.py", flush=True)
     begun_s = time.monotonic()
     command = [
         *STARTS.get(name, []),
-        HUB if name == "pipeline_balance" else sys.executable,
+        sys.executable,
         f"benchmarks/{name}.py",
         *OPTIONS.get(name, []),
     ]

@@ -1,6 +1,7 @@
 """How fast are a model's gradients summed, by us and by others?
 
-    sudo python benchmarks/allreduce.py --torch .venv-peers/bin/python       about 15 minutes; without --torch, PyTorch is left out
+    # About 15 minutes. Without --torch, PyTorch is left out.
+    sudo python benchmarks/allreduce.py --torch .venv-peers/bin/python
 
 ResNet-50's 161 gradients, 102.2 MB: on two processes of one test host, and on two test hosts at 1
 Gbit/s with two replicas each. Sides:
@@ -8,9 +9,11 @@ Gbit/s with two replicas each. Sides:
     tfdist-mpi         one process a host with two devices; the default strategy under mpirun
     tfdist-tensorflow  the same by TF_CONFIG, with nothing but TensorFlow installed
     tfdist-horovod     the same under horovodrun
-    horovod            called the usual way: one process a replica, one allreduce a gradient, Horovod's own settings
-    multiworker        tf.distribute.MultiWorkerMirroredStrategy in a custom loop, one process a host with two devices
-    ddp                PyTorch's DistributedDataParallel over Gloo, one process a replica, gradients as views of its buckets
+    horovod            one process per replica, one allreduce per gradient, default settings
+    multiworker        tf.distribute.MultiWorkerMirroredStrategy in a custom loop, one process
+                       per host with two devices
+    ddp                PyTorch's DistributedDataParallel over Gloo, one process per replica,
+                       gradients as views of its buckets
 
 The sides take turns: each round starts each side once, and times a few steps after two that warm
 up. On all sides gradients are there at once, so that nothing but their sum is timed. PyTorch takes
@@ -34,7 +37,7 @@ import hosts
 SIDES = ("tfdist-mpi", "tfdist-tensorflow", "tfdist-horovod", "horovod", "multiworker", "ddp")
 REPLICAS = 2
 STEPS = 4
-PLACES = {"one host": (1, None), "2 hosts, 1 Gbit/s": (2, 1000)}
+LAYOUTS = {"one host": (1, None), "2 hosts, 1 Gbit/s": (2, 1000)}
 """How many hosts, and the rate between them in 10^6 bits a second."""
 
 
@@ -69,15 +72,15 @@ def main() -> None:
         "medians_s": {},
         "found": {},
     }
-    for place, (count, rate_mbit) in PLACES.items():
-        found = run_sides(__file__, sides, rate_mbit, options.rounds, count, options.torch)
+    for layout, (count, rate_mbit) in LAYOUTS.items():
+        by_side = run_sides(__file__, sides, rate_mbit, options.rounds, count, options.torch)
         if rate_mbit:
-            results["bounds_s"][place] = bound_s(rate_mbit)
-        results["medians_s"][place] = {
-            side: statistics.median(values["times_s"]) for side, values in found.items()
+            results["bounds_s"][layout] = bound_s(rate_mbit)
+        results["medians_s"][layout] = {
+            side: statistics.median(values["times_s"]) for side, values in by_side.items()
         }
-        results["found"][place] = found
-        report(place, found, results["bounds_s"].get(place))
+        results["found"][layout] = by_side
+        report(layout, by_side, results["bounds_s"].get(layout))
     path = common.write("allreduce", results)
     common.draw_bars(
         path, "Sum of ResNet-50's gradients", "seconds", results["medians_s"], results["bounds_s"]
@@ -101,8 +104,8 @@ def run_sides(
     count: int = 2,
     torch: pathlib.Path | None = None,
 ) -> dict[str, dict[str, list[float]]]:
-    """What the sides of a benchmark tell, which so many test hosts run in turns."""
-    found: dict[str, dict[str, list[float]]] = {
+    """Runs the sides in turn on `count` test hosts, and returns their times and traffic."""
+    by_side: dict[str, dict[str, list[float]]] = {
         side: {"times_s": [], "sent_bytes": []} for side in sides
     }
     with hosts.make_lab(count, rate_mbit) as lab:
@@ -110,18 +113,18 @@ def run_sides(
             for side in sides:
                 # Not resolved: a link into an environment is what makes it one.
                 python = str(torch.absolute()) if torch and side == "ddp" else sys.executable
-                told = common.told(
+                result = common.parse_result(
                     lab.run(command(lab, side, script, python), 600, hosts.environ(lab))
                 )
-                for name, values in told.items():
-                    found[side][name] += values
-    return found
+                for name, values in result.items():
+                    by_side[side][name] += values
+    return by_side
 
 
-def report(place: str, found: dict, least_s: float | None) -> None:
-    print(place, f"(the wire's bound: {least_s:.3f} s)" if least_s else "")
-    first = statistics.median(next(iter(found.values()))["times_s"])
-    for side, values in found.items():
+def report(layout: str, by_side: dict, least_s: float | None) -> None:
+    print(layout, f"(the wire's bound: {least_s:.3f} s)" if least_s else "")
+    first = statistics.median(next(iter(by_side.values()))["times_s"])
+    for side, values in by_side.items():
         median_s = statistics.median(values["times_s"])
         sent_mb = statistics.median(values["sent_bytes"]) / 1e6
         bound = f", {median_s / least_s:.3f} x the bound" if least_s else ""
@@ -133,8 +136,9 @@ def report(place: str, found: dict, least_s: float | None) -> None:
 
 
 def command(lab: hosts.Lab, side: str, script: str, python: str = sys.executable) -> list[str]:
-    """One process a host, unless the side has none with several replicas, or the host has no
-    other.
+    """Returns the command that launches one side.
+
+    Horovod, DDP and single-host runs use one process per replica, the others one per host.
     """
     per_host = REPLICAS if side in ("horovod", "ddp") or len(lab.hosts) == 1 else 1
     worker = [python, script, "--worker", side]
@@ -186,7 +190,7 @@ def make_and_time(make: Callable, devices: int = REPLICAS) -> None:
 
 
 def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: int) -> None:
-    """Times some steps; rank 0 tells them."""
+    """Times some steps; rank 0 reports them."""
     step()
     step()  # PyTorch plans its buckets anew after the first one
     times_s = []
@@ -201,7 +205,7 @@ def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: 
         times_s.append(time.perf_counter() - begin)
         sent_bytes.append(hosts.sent_bytes() - sent)
     if rank == 0:
-        common.tell({"times_s": times_s, "sent_bytes": sent_bytes})
+        common.print_result({"times_s": times_s, "sent_bytes": sent_bytes})
     barrier()
 
 
@@ -271,7 +275,7 @@ def replicated_step(tf, strategy):
 
 
 def use(tf, sums):
-    """A number that can be told only when all sums are there."""
+    """Returns a number that depends on every sum, so reading it waits for all of them."""
     return tf.add_n([tf.reshape(total, [-1])[0] for total in sums])
 
 
@@ -318,13 +322,13 @@ def make_ddp():
         @staticmethod
         def backward(context, gradient):
             # Else PyTorch copies them once more, since Python holds them.
-            return tuple(each.detach() for each in gradients)
+            return tuple(tensor.detach() for tensor in gradients)
 
     class Model(torch.nn.Module):
         def __init__(self):
             super().__init__()
             self.weights = torch.nn.ParameterList(
-                [torch.nn.Parameter(torch.zeros_like(each)) for each in gradients]
+                [torch.nn.Parameter(torch.zeros_like(tensor)) for tensor in gradients]
             )
 
         def forward(self):

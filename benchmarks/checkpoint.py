@@ -1,8 +1,10 @@
 """What a checkpoint costs in time and memory, and whether the last committed one survives faults.
 
     python benchmarks/checkpoint.py           both parts
-    python benchmarks/checkpoint.py cost      one process trains Dense layers with Adam, and saves to the temporary folder
-    python benchmarks/checkpoint.py faults    SIGKILL, a simulated full disk and a failing bucket; needs s3fs and moto
+    python benchmarks/checkpoint.py cost      one process trains Dense layers with Adam, and saves
+                                              to the temporary folder
+    python benchmarks/checkpoint.py faults    SIGKILL, a simulated full disk and a failing bucket;
+                                              needs s3fs and moto
 
 `pause_s` is the time in the callback. `with_next_step_s` adds what the next step takes longer than
 usual, and `lost_s` what all steps do until the commit: on CPUs, the writer shares their cores.
@@ -86,7 +88,8 @@ def cost(layers: int) -> dict:
         [],
         [],
         {},
-        # Steps as (seconds in the callback, seconds in all, peak bytes); for a save, until its commit.
+        # Each step is (seconds in the callback, total seconds, peak bytes).
+        # A save is measured until its commit.
     )
 
     class Saving(CheckpointAndResume):
@@ -131,7 +134,7 @@ def cost(layers: int) -> dict:
             with contextlib.suppress(InterruptedError):
                 model.fit(x, x, batch_size=2, shuffle=False, verbose=0, callbacks=[kind(folder)])
     _, step_s, usual_bytes = np.median(plain[PLAIN_STEPS:], 0)
-    found = {
+    costs = {
         "state_mb": size / 1e6,
         "step_s": step_s,
         "pause_s": statistics.median(steps[0][0] for steps in saves),
@@ -145,7 +148,7 @@ def cost(layers: int) -> dict:
         )
         / size,
     }
-    return {name: round(float(value), 3) for name, value in (found | resumed).items()}
+    return {name: round(float(value), 3) for name, value in (costs | resumed).items()}
 
 
 if __name__ == "__main__":

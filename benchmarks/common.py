@@ -1,4 +1,4 @@
-"""What all benchmarks share: how results are told and kept, and whose gradients are summed."""
+"""Shared benchmark code: starting ranks, and reporting, storing and plotting results."""
 
 import datetime
 import functools
@@ -17,9 +17,7 @@ SHAPES = "RESNET50_SHAPES"
 
 
 def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> pathlib.Path:
-    """Writes results/NAME.json, with what is needed to read it later, and returns the path for its
-    picture.
-    """
+    """Writes results/NAME.json with the machine and versions, and returns the path for a plot."""
     RESULTS.mkdir(exist_ok=True)
     packages = (
         "tensorflow",
@@ -61,9 +59,7 @@ def draw_bars(
     panels: dict[str, dict[str, float]],
     marks: dict[str, float] | None = None,
 ) -> None:
-    """Draws a panel of bars for each setting, and a line where `marks` has a value for it; one
-    below the other, to fit a phone.
-    """
+    """Draws one bar chart per setting, stacked, with a line where `marks` has a value."""
     from matplotlib.figure import Figure
 
     bars = [len(values) for values in panels.values()]
@@ -100,10 +96,9 @@ def rounded(value: float) -> str:
 
 @functools.cache
 def resnet50_shapes() -> list[tuple[int, ...]]:
-    """The shapes of ResNet-50's 161 gradients, 102.2 MB: Keras's model, without the biases before
-    normalisation.
+    """Returns the shapes of ResNet-50's 161 gradients (102.2 MB), without convolution biases.
 
-    Keras takes seconds to make the model: processes that a benchmark starts are told by `SHAPES`.
+    Building the model takes seconds, so workers read the shapes from the environment.
     """
     if SHAPES in os.environ:
         return [tuple(shape) for shape in json.loads(os.environ[SHAPES])]
@@ -117,13 +112,13 @@ def resnet50_shapes() -> list[tuple[int, ...]]:
     ]
 
 
-def tell(results: object) -> None:
-    """Says, in a process that a benchmark started, what it has found; see `told`."""
+def print_result(results: object) -> None:
+    """Prints a worker's results in the format that `parse_result` reads."""
     print("RESULT", json.dumps(results), flush=True)
 
 
-def told(output: str) -> Any:
-    """What one of the processes has found whose output this is."""
+def parse_result(output: str) -> Any:
+    """Returns the first result in the output of a job."""
     line = next(line for line in output.splitlines() if "RESULT " in line)
     return json.loads(line[line.index("RESULT ") + 7 :])
 
@@ -135,19 +130,17 @@ def _version(package: str) -> str | None:
         return None
 
 
-def start_ranks(size: int, *words: str) -> list[subprocess.Popen]:
-    """Starts a script as the ranks of a job on this machine, which are talked to by their input and
-    output.
-    """
+def start_ranks(size: int, *arguments: str) -> list[subprocess.Popen]:
+    """Starts a script as the ranks of a local job, with pipes to their stdin and stdout."""
     from tfdist.cli.start import Job
     from tfdist.cli.workers import rank_command
     from tfdist.comm.backends.tcp.ports import free_ports
 
-    job = Job(size, (), (sys.executable, *words))
+    job = Job(size, (), (sys.executable, *arguments))
     ports = free_ports(size)
     starts = [rank_command(job, ["localhost"] * size, ports, rank) for rank in range(size)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     return [
-        subprocess.Popen(words, env={**os.environ, **variables}, **pipes)
-        for words, variables in starts
+        subprocess.Popen(command, env={**os.environ, **variables}, **pipes)
+        for command, variables in starts
     ]

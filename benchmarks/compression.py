@@ -33,15 +33,15 @@ def main() -> None:
             else lambda tf: allreduce.tfdist_plain(tf, options.worker)
         )
         return
-    found = allreduce.run_sides(__file__, SIDES, RATE_MBIT, options.rounds)
-    medians_s = {side: statistics.median(values["times_s"]) for side, values in found.items()}
-    for side, values in found.items():
+    by_side = allreduce.run_sides(__file__, SIDES, RATE_MBIT, options.rounds)
+    medians_s = {side: statistics.median(values["times_s"]) for side, values in by_side.items()}
+    for side, values in by_side.items():
         print(
             f"{side:10} {medians_s[side]:7.3f} s (median of {len(values['times_s'])}), "
             f"{medians_s['none'] / medians_s[side]:5.1f} x faster than none, "
             f"{statistics.median(values['sent_bytes']) / 1e6:8.2f} MB a host"
         )
-    path = common.write("compression", {"rate_mbit": RATE_MBIT, "sides": found})
+    path = common.write("compression", {"rate_mbit": RATE_MBIT, "sides": by_side})
     title = "A step with ResNet-50's gradients, 2 hosts x 2 replicas"
     common.draw_bars(path, title, "seconds", {f"{RATE_MBIT} Mbit/s": medians_s})
 

@@ -5,7 +5,7 @@
 Both run the same custom training loop, since Keras 3's `fit` raises under TensorFlow's strategy, on
 2 processes with one CPU device each, and all-reduce by TensorFlow's ring. That strategy runs with
 its default packing, and with packs of 1 MiB. The sides alternate. Writes
-benchmarks/results/device_backend.json and .png.
+benchmarks/results/device_backend.json.
 """
 
 import os
@@ -35,13 +35,18 @@ def main() -> None:
         turns = [sorted(sides, reverse=bool(turn % 2)) for turn in range(1 + ROUNDS)]
         # The first traces.
         _, *rounds = ({side: step_ms(sides[side], model, side) for side in turn} for turn in turns)
-        medians[model] = {side: statistics.median(each[side] for each in rounds) for side in sides}
+        medians[model] = {
+            side: statistics.median(times_ms[side] for times_ms in rounds) for side in sides
+        }
         ratios = {
-            side: sorted(each[side] / each[OURS] for each in rounds) for side in (THEIRS, PACKED)
+            side: sorted(times_ms[side] / times_ms[OURS] for times_ms in rounds)
+            for side in (THEIRS, PACKED)
         }
         results[model] = {"step_ms": rounds, "speedups": ratios}
-        for side, found in ratios.items():
-            speedup = f"{statistics.median(found):.2f} x ({found[0]:.2f} to {found[-1]:.2f})"
+        for side, speedups in ratios.items():
+            speedup = (
+                f"{statistics.median(speedups):.2f} x ({speedups[0]:.2f} to {speedups[-1]:.2f})"
+            )
             print(
                 f"{model}: {medians[model][OURS]:.1f} ms a step, {speedup} the throughput of {side}"
             )
@@ -50,19 +55,15 @@ def main() -> None:
         process.stdin.close()
     for process in processes:
         process.wait()
-    common.draw_bars(
-        common.write("device_backend", results),
-        "TensorFlow's ring, 2 processes",
-        "ms a step",
-        medians,
-    )
+    common.write("device_backend", results)
 
 
 def step_ms(ranks: list[subprocess.Popen], model: str, side: str) -> float:
     for process in ranks:
         print(f"{model};{side}", file=process.stdin, flush=True)
     return max(
-        common.told(next(line for line in process.stdout if "RESULT " in line)) for process in ranks
+        common.parse_result(next(line for line in process.stdout if "RESULT " in line))
+        for process in ranks
     )
 
 
@@ -123,7 +124,7 @@ def rank(job: str) -> None:
         start_s = time.perf_counter()
         for _ in range(count):
             steps[line]()
-        common.tell(1000 * (time.perf_counter() - start_s) / count)
+        common.print_result(1000 * (time.perf_counter() - start_s) / count)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""What DGC costs in accuracy, alone and in examples/five_methods.py, and how much sooner that
-recipe is done at 100 Mbit/s.
+"""Measures the accuracy of DGC and examples/five_methods.py, and time to accuracy at 100 Mbit/s.
 
-    sudo python benchmarks/dgc.py                                   all cases: about two hours on two cores
+    sudo python benchmarks/dgc.py    all cases: about two hours on two cores
     python benchmarks/dgc.py sgd flushed --tasks text --seeds 0
 
 Each run replaces its entry in the stored results as soon as it ends. Dense training does not depend
@@ -124,18 +123,20 @@ def main() -> None:
     report(json.loads(STORED.read_text())["runs"])
 
 
-def launch(case: Case, words: list[str]) -> None:
+def launch(case: Case, arguments: list[str]) -> None:
     run = [str(pathlib.Path(sys.executable).with_name("tfdist")), "run", "--launcher", "tensorflow"]
     if len(case.ranks) == 1:
         start = [sys.executable] if case.ranks == (1,) else [*run, "-np", str(case.ranks[0])]
-        subprocess.run([*start, *words], env={**os.environ, **THREADS}, check=True)
+        subprocess.run([*start, *arguments], env={**os.environ, **THREADS}, check=True)
         return
     with hosts.make_lab(len(case.ranks), case.mbit) as lab:
         slots = ",".join(
             f"{host}:{count}" for host, count in zip(lab.hosts, case.ranks, strict=True)
         )
         subprocess.run(
-            lab.command([*run, "-H", slots, *words]), env={**lab.environ(), **THREADS}, check=True
+            lab.command([*run, "-H", slots, *arguments]),
+            env={**lab.environ(), **THREADS},
+            check=True,
         )
 
 
@@ -224,9 +225,7 @@ def train_seeds(
 def print_profile(
     model, train: characters.Split, test: characters.Split, batch_size: int, steps: int = 30
 ) -> None:
-    """Prints where the time of a step of the first epoch goes, with the input and the callbacks of
-    the timed run.
-    """
+    """Prints a step profile of the first epoch, with the input and callbacks of the timed run."""
     import five_methods
     import keras
     from step_profile import Profile
@@ -279,10 +278,10 @@ def report(runs: dict) -> None:
             for name in CASES
             if name in cases
         }
-        for name, found in final.items():
+        for name, accuracies in final.items():
             print(
-                f"{task:7} {name:18} {statistics.mean(found):.2f} +- "
-                f"{statistics.pstdev(found):.2f} %, {len(found)} seeds"
+                f"{task:7} {name:18} {statistics.mean(accuracies):.2f} +- "
+                f"{statistics.pstdev(accuracies):.2f} %, {len(accuracies)} seeds"
             )
             case = CASES[name]
             dense = name.replace("recipe", "lars")

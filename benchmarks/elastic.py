@@ -30,7 +30,7 @@ import time
 import common
 import numpy as np
 
-PLACES = ("forward", "sending", "update", "metric", "callback", "between steps")
+KILL_POINTS = ("forward", "sending", "update", "metric", "callback", "between steps")
 FEATURES = 1000
 WIDTHS = (5000, 4000)
 BATCH = 16
@@ -62,25 +62,27 @@ def measure(options: argparse.Namespace) -> None:
         events = disturb(folder)
         difference = compare_with_one_process(folder)
     medians = {
-        name: {kind: statistics.median(times) for kind, times in found.items()}
-        for name, found in costs.items()
+        name: {kind: statistics.median(times) for kind, times in by_kind.items()}
+        for name, by_kind in costs.items()
     }
     results = {"events": events, "weights": difference, "step_s": medians, "steps_s": costs}
-    results["cost"] = {name: found["elastic"] / found["plain"] for name, found in medians.items()}
+    results["cost"] = {
+        name: by_kind["elastic"] / by_kind["plain"] for name, by_kind in medians.items()
+    }
     report(results)
     path = common.write("elastic", results, "one a rank")
     panels = {
-        "until the next step is done": {each["place"]: each["pause_s"] for each in events},
-        "while another one joins": {each["place"]: each["join_s"] for each in events},
+        "until the next step is done": {event["place"]: event["pause_s"] for event in events},
+        "while another one joins": {event["place"]: event["join_s"] for event in events},
     }
     common.draw_bars(path, "Of three ranks, one is killed, and another comes", "seconds", panels)
 
 
 def report(results: dict) -> None:
     print(f"{'killed in':16}{'noticed':>9}{'next step':>11}{'joined':>9}")
-    for each in results["events"]:
-        times = f"{each['noticed_s']:8.2f}s{each['pause_s']:10.2f}s{each['join_s']:8.2f}s"
-        print(f"{each['place']:16}{times}")
+    for event in results["events"]:
+        times = f"{event['noticed_s']:8.2f}s{event['pause_s']:10.2f}s{event['join_s']:8.2f}s"
+        print(f"{event['place']:16}{times}")
     print(f"\nweights differ from one process's by {results['weights']:.1e}")
     for name, cost in results["cost"].items():
         print(
@@ -121,7 +123,7 @@ def time_epochs(optimizer: str, options: argparse.Namespace) -> dict[str, list[f
         kind: common.start_ranks(2, __file__, "--worker", kind, *arguments)
         for kind in ("elastic", "plain")
     }
-    found: dict[str, list[float]] = {kind: [] for kind in jobs}
+    step_times: dict[str, list[float]] = {kind: [] for kind in jobs}
     try:
         for repeat in range(options.repeats + 1):
             for kind in sorted(jobs, reverse=bool(repeat % 2)):
@@ -129,12 +131,12 @@ def time_epochs(optimizer: str, options: argparse.Namespace) -> dict[str, list[f
                     rank.stdin.write("go on\n")
                     rank.stdin.flush()
                 times_s = [float(rank.stdout.readline()) for rank in jobs[kind]]
-                found[kind] += [max(times_s) / STEPS] if repeat else []
+                step_times[kind] += [max(times_s) / STEPS] if repeat else []
     finally:
         for rank in [rank for job in jobs.values() for rank in job]:
             rank.kill()
             rank.wait()
-    return found
+    return step_times
 
 
 def take_turns(options: argparse.Namespace) -> None:
@@ -175,18 +177,16 @@ def launch(folder: str) -> None:
     host_pool.HostPool.note_failure = lambda self, host, now_s: self.cooldown_until_s.update(
         {host: now_s + COOLDOWN_S}
     )
-    words = [sys.executable, __file__, "--worker", folder]
-    sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "3", *words]
+    arguments = [sys.executable, __file__, "--worker", folder]
+    sys.argv[1:] = ["-np", "3", "--min-np", "1", "--max-np", "3", *arguments]
     sys.exit(workers.main())
 
 
 def disturb(folder: pathlib.Path) -> list[dict]:
-    """Kills a rank in each place, when all three train; what comes in its stead has joined before
-    the next is killed.
-    """
+    """Kills one of three ranks at each point of a step, waiting for its replacement each time."""
     events = []
     with subprocess.Popen([sys.executable, __file__, "--launch", str(folder)]) as process:
-        for place in PLACES:
+        for kill_point in KILL_POINTS:
             steps = wait_for(
                 folder,
                 process,
@@ -195,7 +195,7 @@ def disturb(folder: pathlib.Path) -> list[dict]:
             alive = [
                 file for file in folder.glob("*.steps") if time.time() - file.stat().st_mtime < 5
             ]
-            write(folder / "victim", f"{max(int(file.stem) for file in alive)} {place}")
+            write(folder / "victim", f"{max(int(file.stem) for file in alive)} {kill_point}")
             steps = wait_for(
                 folder,
                 process,
@@ -203,7 +203,7 @@ def disturb(folder: pathlib.Path) -> list[dict]:
             )
             events.append(
                 {
-                    "place": place,
+                    "place": kill_point,
                     **times(steps, killed(folder), float((folder / "noticed").read_text())),
                 }
             )
@@ -246,9 +246,7 @@ def joined(steps: list, killed_s: float) -> bool:
 
 
 def times(steps: list, killed_s: float, noticed_s: float) -> dict[str, float]:
-    """Of the ranks that were left: until a step was done again, until they noticed, and the step in
-    which another joined.
-    """
+    """Returns the surviving ranks' times to recover, to detect the failure and to admit a rank."""
     moments = [moment for moment, _, _ in steps]
     first = next(index for index, moment in enumerate(moments) if moment > noticed_s)
     third = next(index for index in range(first + 1, len(steps)) if steps[index][1] == 3)
@@ -274,11 +272,11 @@ def wait_for(folder: pathlib.Path, process: subprocess.Popen, is_so) -> list:
 def read_steps(folder: pathlib.Path) -> list[tuple[float, int, int]]:
     """Moment, number of ranks and epoch of each step."""
     texts = [file.read_text() for file in folder.glob("*.steps")]
-    found = [
+    records = [
         [line.split() for line in text.splitlines(keepends=True) if line.endswith("\n")]
         for text in texts
     ]
-    alive = max(found, key=lambda lines: float(lines[-1][0]) if lines else 0, default=[])
+    alive = max(records, key=lambda lines: float(lines[-1][0]) if lines else 0, default=[])
     return [(float(moment), int(ranks), int(epoch)) for moment, ranks, epoch in alive]
 
 
@@ -296,23 +294,23 @@ def train(folder: pathlib.Path) -> None:
     number = json.loads(os.environ.get("TF_CONFIG", '{"task": {"index": -1}}'))["task"]["index"]
     log = open(folder / f"{number}.steps", "w", buffering=1)
 
-    def check(place):
+    def check(kill_point):
         file = folder / "victim"
         text = ""
         with contextlib.suppress(FileNotFoundError):  # the victim removes it
             text = file.read_text()
-        if text == f"{number} {place}":
+        if text == f"{number} {kill_point}":
             file.unlink()
             write(folder / "killed", str(time.time()))
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def before(cls, name, place):
+    def before(cls, name, kill_point):
         """Looks each time before a method runs, in a graph or not."""
         method = getattr(cls, name)
 
         def look_first(self, *args, **kwargs):
-            check(place) if tf.executing_eagerly() else tf.numpy_function(
-                lambda: check(place), [], []
+            check(kill_point) if tf.executing_eagerly() else tf.numpy_function(
+                lambda: check(kill_point), [], []
             )
             return method(self, *args, **kwargs)
 

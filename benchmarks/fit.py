@@ -1,6 +1,7 @@
 """How fast is a whole `fit`, by tfdist and by what people would use instead?
 
-    sudo python benchmarks/fit.py --peers .venv-peers/bin/python --keras-2 .venv-addons/bin/python          about 30 minutes
+    # About 30 minutes:
+    sudo python benchmarks/fit.py --peers .venv-peers/bin/python --keras-2 .venv-addons/bin/python
 
 An MLP, a transformer and a convolutional network train by Adam, on two ranks of one test host, and
 on two test hosts with one rank each at 10 and 1 Gbit/s. Each rank has one thread for operations;
@@ -46,7 +47,7 @@ SIDES = {
 }
 ONE_PROCESS = ("jax", "alone", "alone-graph")
 ONE_HOST = (*ONE_PROCESS, "tfdist-mpi-custom", "by-hand-graph")
-PLACES = {1: {"one host": None}, 2: {"two hosts, 10 Gbit/s": 10_000, "two hosts, 1 Gbit/s": 1000}}
+LAYOUTS = {1: {"one host": None}, 2: {"two hosts, 10 Gbit/s": 10_000, "two hosts, 1 Gbit/s": 1000}}
 """By the number of hosts, the rates between them in 10^6 bits a second."""
 TURN_S = 600
 
@@ -84,7 +85,7 @@ class Job:
             / "fit_sides"
             / ("torch_side.py" if side == "ddp" else "keras_sides.py")
         )
-        words = [
+        arguments = [
             "env",
             *(f"{name}={value}" for name, value in settings.items()),
             python,
@@ -95,20 +96,24 @@ class Job:
         ]
         if "horovod" in side:  # a stopped job must not time out
             launcher = str(pathlib.Path(python).with_name("horovodrun"))
-            words = [
+            arguments = [
                 launcher,
                 *lab.horovodrun_options(per_host),
                 "--gloo-timeout-seconds",
                 "7200",
                 "--no-stall-check",
-                *words,
+                *arguments,
             ]
         elif self._size > 1:
-            words = ["mpirun", *lab.mpirun_options(per_host), *words]
+            arguments = ["mpirun", *lab.mpirun_options(per_host), *arguments]
         with open(folder / "log", "w") as log:
             environ = lab.environ() | hosts.environ(lab)
             self._launcher = subprocess.Popen(
-                lab.command(words), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environ
+                lab.command(arguments),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environ,
             )
 
     def take_turn(self) -> tuple[float, float]:
@@ -140,16 +145,14 @@ class Job:
 
 
 def measure(count: int, pythons: dict[str, str], models: list[str], rounds: int) -> dict[str, dict]:
-    """By place, model and side: the seconds of each epoch and of the first step, and the last
-    loss.
-    """
-    found: dict[str, dict] = {place: {} for place in PLACES[count]}
+    """Returns the epoch times, first-step time and final loss, by layout, model and side."""
+    by_layout: dict[str, dict] = {layout: {} for layout in LAYOUTS[count]}
     sides = [side for side in pythons if count == 1 or side not in ONE_HOST]
     with (
         tempfile.TemporaryDirectory() as folder,
-        hosts.make_lab(count, next(iter(PLACES[count].values()))) as lab,
+        hosts.make_lab(count, next(iter(LAYOUTS[count].values()))) as lab,
     ):
-        arguments = [str(rounds * len(found)), *models]
+        arguments = [str(rounds * len(by_layout)), *models]
         jobs = {
             side: Job(lab, side, pythons[side], pathlib.Path(folder, side), arguments)
             for side in sides
@@ -158,26 +161,26 @@ def measure(count: int, pythons: dict[str, str], models: list[str], rounds: int)
             job.wait_until_stopped()
         for model in models:
             first_s = {side: job.take_turn()[0] for side, job in jobs.items()}
-            for place, rate_mbit in PLACES[count].items():
+            for layout, rate_mbit in LAYOUTS[count].items():
                 if rate_mbit:
                     lab.set_rate(rate_mbit)
-                results = found[place][model] = {
+                results = by_layout[layout][model] = {
                     side: {"first_step_s": first_s[side], "epochs_s": []} for side in sides
                 }
                 for _ in range(rounds):
                     for side, job in jobs.items():
                         epoch_s, results[side]["loss"] = job.take_turn()
                         results[side]["epochs_s"].append(round(epoch_s, 5))
-                report(place, model, results)
-    return found
+                report(layout, model, results)
+    return by_layout
 
 
 def throughputs(model: str, result: dict) -> list[float]:
     return [BATCHES[model] * STEPS[model] / epoch_s for epoch_s in result["epochs_s"]]
 
 
-def report(place: str, model: str, results: dict[str, dict]) -> None:
-    print(f"{place}, {model}")
+def report(layout: str, model: str, results: dict[str, dict]) -> None:
+    print(f"{layout}, {model}")
     first = next(iter(results.values()))["epochs_s"]
     for side, result in results.items():
         ratios = sorted(own / other for own, other in zip(result["epochs_s"], first, strict=True))
@@ -193,30 +196,28 @@ def report(place: str, model: str, results: dict[str, dict]) -> None:
         )
 
 
-def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> None:
-    """A row for each place and a column for each model: the median, with a line from the slowest
-    round to the fastest.
-    """
+def draw(path: pathlib.Path, by_layout: dict[str, dict], cpus: dict[str, str]) -> None:
+    """Plots the median and range over rounds, with a row per layout and a column per model."""
     from matplotlib.figure import Figure
 
-    heights = [len(next(iter(models.values()))) for models in found.values()]
-    figure = Figure(figsize=(10, 0.6 * len(found) + 0.2 * sum(heights)), layout="constrained")
+    heights = [len(next(iter(models.values()))) for models in by_layout.values()]
+    figure = Figure(figsize=(10, 0.6 * len(by_layout) + 0.2 * sum(heights)), layout="constrained")
     rows = figure.subplots(
-        len(found),
-        len(next(iter(found.values()))),
+        len(by_layout),
+        len(next(iter(by_layout.values()))),
         sharey="row",
         squeeze=False,
         height_ratios=heights,
     )
-    for axes, (place, models) in zip(rows, found.items(), strict=True):
-        axes[0].set_ylabel(cpus[place], fontsize="small")
+    for axes, (layout, models) in zip(rows, by_layout.items(), strict=True):
+        axes[0].set_ylabel(cpus[layout], fontsize="small")
         for axis, (model, results) in zip(axes, models.items(), strict=True):
             for side, result in reversed(results.items()):
                 values = throughputs(model, result)
                 color = "tab:blue" if side.startswith("tfdist") else "silver"
                 axis.barh(SIDES[side], statistics.median(values), color=color)
                 axis.hlines(SIDES[side], min(values), max(values), color="black", linewidth=1)
-            axis.set_title(f"{model}, {place}", fontsize="medium")
+            axis.set_title(f"{model}, {layout}", fontsize="medium")
             axis.tick_params(labelsize="small")
             axis.locator_params("x", nbins=5)
             axis.spines[["top", "right"]].set_visible(False)
@@ -226,14 +227,14 @@ def draw(path: pathlib.Path, found: dict[str, dict], cpus: dict[str, str]) -> No
 
 def store(measured: dict[str, dict]) -> None:
     stored = json.loads((common.RESULTS / "fit.json").read_text())
-    found = stored["found"] | measured
+    by_layout = stored["found"] | measured
     cpus = stored["cpus"] | dict.fromkeys(measured, common.cpu_name())
     path = common.write(
         "fit",
-        {"cpus": cpus, "found": found},
+        {"cpus": cpus, "found": by_layout},
         threads="one for each rank; two for a side that is one process",
     )
-    draw(path, found, cpus)
+    draw(path, by_layout, cpus)
 
 
 def main() -> None:
@@ -247,7 +248,7 @@ def main() -> None:
         help="a Python with Keras 2 and Horovod: make .venv-addons/tested",
     )
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--hosts", type=int, nargs="+", choices=PLACES, default=list(PLACES))
+    parser.add_argument("--hosts", type=int, nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument(
         "--models",
         nargs="+",
@@ -265,9 +266,9 @@ def main() -> None:
     }
     pythons = {side: str(python.absolute()) for side, python in pythons.items() if python}
     for count in options.hosts:
-        found = measure(count, pythons, options.models, options.rounds)
+        by_layout = measure(count, pythons, options.models, options.rounds)
         if not options.sides and options.models == list(BATCHES):
-            store(found)
+            store(by_layout)
 
 
 if __name__ == "__main__":

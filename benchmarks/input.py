@@ -59,7 +59,7 @@ def main() -> None:
         epochs = time_epochs(folder, options)
     results = {
         "rows": options.rows,
-        "chains": {chain: summary(found, options.rows) for chain, found in epochs.items()},
+        "chains": {chain: summary(by_size, options.rows) for chain, by_size in epochs.items()},
     }
     results["marks_ms"] = {
         name: time_marks(batch, options.repeats) for name, batch in raw_batches().items()
@@ -69,8 +69,8 @@ def main() -> None:
         "input", results, "one a rank for TensorFlow, and one for tf.data, or 4 that sleep"
     )
     panels = {
-        chain: {f"-np {ranks}": each["rows_per_s"] for ranks, each in found.items()}
-        for chain, found in results["chains"].items()
+        chain: {f"-np {ranks}": result["rows_per_s"] for ranks, result in by_size.items()}
+        for chain, by_size in results["chains"].items()
     }
     common.draw_bars(path, "An epoch that waits for its input", "rows a second", panels)
 
@@ -95,20 +95,20 @@ def time_epochs(
     The first, in which much is traced, is left out.
     """
     jobs = {size: start(size, folder, options) for size in RANKS}
-    found: dict[str, dict[int, list[dict[str, float]]]] = {
+    by_chain: dict[str, dict[int, list[dict[str, float]]]] = {
         chain: {size: [] for size in RANKS} for chain in PIPELINES
     }
     try:
-        for chain, epochs in found.items():
+        for chain, epochs in by_chain.items():
             for repeat in range(options.repeats + 1):
                 for size in sorted(RANKS, reverse=bool(repeat % 2)):
                     epochs[size].append(read(jobs[size]))
-            found[chain] = {size: each[1:] for size, each in epochs.items()}
+            by_chain[chain] = {size: timings[1:] for size, timings in epochs.items()}
     finally:
         for rank in [rank for job in jobs.values() for rank in job]:
             rank.kill()
             rank.wait()
-    return found
+    return by_chain
 
 
 def start(size: int, folder: str, options: argparse.Namespace) -> list[subprocess.Popen]:
@@ -151,7 +151,9 @@ def serve(options: argparse.Namespace) -> None:
             print(json.dumps([time.perf_counter() - start_s, first_s, len(calls)]), flush=True)
 
 
-def make_datasets(folder: pathlib.Path, rows: int, calls: list[int]) -> dict[str, tf.data.Dataset]:
+def make_datasets(
+    folder: pathlib.Path, num_samples: int, calls: list[int]
+) -> dict[str, tf.data.Dataset]:
     def sleep(row):
         calls.append(row)
         time.sleep(SLEEP_S)
@@ -168,14 +170,14 @@ def make_datasets(folder: pathlib.Path, rows: int, calls: list[int]) -> dict[str
             tf.io.decode_jpeg(tf.io.read_file(name), channels=3), (SIZE, SIZE)
         ), 0.0
 
-    numbers = tf.data.Dataset.range(rows)
+    numbers = tf.data.Dataset.range(num_samples)
     names = tf.data.Dataset.from_tensor_slices(
-        [str(folder / f"{number}.jpg") for number in range(rows)]
+        [str(folder / f"{number}.jpg") for number in range(num_samples)]
     )
     return {
-        SLEEP_FIRST: batches(numbers.map(slow, SLEEPERS).shuffle(rows), SLEEPERS),
-        SHUFFLE_FIRST: batches(numbers.shuffle(rows).map(slow, SLEEPERS), SLEEPERS),
-        JPEG: batches(names.shuffle(rows).map(decode), 1),
+        SLEEP_FIRST: batches(numbers.map(slow, SLEEPERS).shuffle(num_samples), SLEEPERS),
+        SHUFFLE_FIRST: batches(numbers.shuffle(num_samples).map(slow, SLEEPERS), SLEEPERS),
+        JPEG: batches(names.shuffle(num_samples).map(decode), 1),
     }
 
 
@@ -202,9 +204,7 @@ def raw_batches() -> dict[str, object]:
 
 
 def time_marks(batch: object, repeats: int) -> float:
-    """The median of what a mark of a batch takes, in ms: reading batches with marks, less reading
-    them without.
-    """
+    """Returns the median milliseconds that the consistency check adds to reading a batch."""
     dataset = tf.data.Dataset.from_tensors(batch).repeat(MARKS)
 
     def mark(before, *batch):
@@ -233,32 +233,34 @@ def time_marks(batch: object, repeats: int) -> float:
 # Results ------------------------------------------------------------------------------------------
 
 
-def summary(found: dict[int, list[dict[str, float]]], rows: int) -> dict[int, dict[str, object]]:
+def summary(
+    by_size: dict[int, list[dict[str, float]]], num_samples: int
+) -> dict[int, dict[str, object]]:
     """Medians by number of ranks, and what they were taken from."""
     rates = {
-        size: rows / statistics.median(epoch["epoch_s"] for epoch in epochs)
-        for size, epochs in found.items()
+        size: num_samples / statistics.median(epoch["epoch_s"] for epoch in epochs)
+        for size, epochs in by_size.items()
     }
     return {
         size: {
             "rows_per_s": rates[size],
             "ratio": rates[size] / rates[1],
             "first_s": statistics.median(epoch["first_s"] for epoch in epochs),
-            "calls_per_row": max(epoch["calls"] for epoch in epochs) / rows,
+            "calls_per_row": max(epoch["calls"] for epoch in epochs) / num_samples,
             "epochs": epochs,
         }
-        for size, epochs in found.items()
+        for size, epochs in by_size.items()
     }
 
 
 def report(results: dict) -> None:
     print(f"{'':16}{'ranks':>6}{'rows/s':>8}{'x 1 rank':>10}{'first batch':>13}{'calls/row':>11}")
-    for chain, found in results["chains"].items():
-        for size, each in found.items():
-            calls = f"{each['calls_per_row']:11.3f}" if chain != JPEG else ""
-            first = f"{1000 * each['first_s']:.0f} ms"
+    for chain, by_size in results["chains"].items():
+        for size, result in by_size.items():
+            calls = f"{result['calls_per_row']:11.3f}" if chain != JPEG else ""
+            first = f"{1000 * result['first_s']:.0f} ms"
             print(
-                f"{chain:16}{size:6}{each['rows_per_s']:8.0f}{each['ratio']:10.2f}{first:>13}{calls}"
+                f"{chain:16}{size:6}{result['rows_per_s']:8.0f}{result['ratio']:10.2f}{first:>13}{calls}"
             )
     print(f"\n{'mark of a batch':16}{'ms':>6}{f'of {STEP_MS} ms':>12}")
     for name, mark_ms in results["marks_ms"].items():

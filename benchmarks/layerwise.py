@@ -1,6 +1,6 @@
 """What does it save to let each rank update a part of the layers?
 
-    mpirun -np 2 python benchmarks/layerwise.py        about 4 minutes; or `tfdist run -np 2`, or horovodrun
+    mpirun -np 2 python benchmarks/layerwise.py    about 4 minutes; other launchers also work
 
 Two ranks with one thread each train a model of square matrices by Keras's Muon, which works on
 whole matrices, and by Adam: with `shard_optimizer=True`, and without, in turns. Told are the
@@ -8,7 +8,7 @@ seconds of a step, the part of them that the update takes, which is a step less 
 nothing, and what a rank holds for the optimizer. And K-FAC, which looks at layers every 10 steps
 and inverts every 100, beside SGD, on a small convolutional network.
 
-Writes benchmarks/results/layerwise.json and .png.
+Writes benchmarks/results/layerwise.json.
 """
 
 import argparse
@@ -110,7 +110,7 @@ def time_kfac(repeats):
 
 def main():
     parser = argparse.ArgumentParser(
-        description="Times steps whose updates are dealt out over ranks."
+        description="Times steps whose updates are sharded across ranks."
     )
     parser.add_argument("--repeats", type=int, default=7)
     options = parser.parse_args()
@@ -141,9 +141,9 @@ def main():
     kfac_s = time_kfac(options.repeats)
     if tfdist.HierarchicalStrategy().rank:
         return
-    for name, found in results.items():
+    for name, result in results.items():
         ratios = {
-            what: found[what]["sharded"] / found[what]["plain"]
+            what: result[what]["sharded"] / result[what]["plain"]
             for what in ("step_s", "update_s", "slots_bytes")
         }
         print(
@@ -152,14 +152,9 @@ def main():
         )
     medians = {name: statistics.median(times) for name, times in kfac_s.items()}
     print(f"a step of a small network: K-FAC / SGD {medians['K-FAC'] / medians['SGD']:.2f}")
-    path = common.write(
+    common.write(
         "layerwise", {**results, "K-FAC": {"step_s": medians, "steps_s": kfac_s}}, "one a rank"
     )
-    panels = {
-        name: {kind: 1000 * found["step_s"][kind] for kind in KINDS}
-        for name, found in results.items()
-    }
-    common.draw_bars(path, f"{LAYERS} matrices of {WIDTH} x {WIDTH}, 2 ranks", "ms a step", panels)
 
 
 if __name__ == "__main__":

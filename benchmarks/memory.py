@@ -1,12 +1,15 @@
 """How much memory does a rank need, as the operating system sees it?
 
-    python benchmarks/memory.py                                                 all cases, about 20 minutes; Linux only
+    python benchmarks/memory.py    all cases, about 20 minutes; Linux only
     python benchmarks/memory.py train --modes replicated shard_optimizer        some of them
-    python benchmarks/memory.py train --layers 10 --width 1280 --optimizer rmsprop --batch-size 2048 --ranks 2 --input repeated
+    python benchmarks/memory.py train --layers 10 --width 1280 --optimizer rmsprop
+        --batch-size 2048 --ranks 2 --input repeated
 
-train     Dense layers in each mode: the peak while building, training, saving within `fit`, and after it, when rank 0 alone saves.
-limit     Which modes train within `--limit-mb`; a job is ended as soon as one of its ranks exceeds that.
-startup   An embedding table with and without `tfdist.distribute()`: the peak, and the time until the first step has ended.
+train     Dense layers in each mode: the peak while building, training, saving within `fit`, and
+          after it, when rank 0 alone saves.
+limit     Which modes train within `--limit-mb`; a job is ended once a rank exceeds that.
+startup   An embedding table with and without `tfdist.distribute()`: the peak, and the time until
+          the first step has ended.
 
 All figures are the peak resident memory (VmHWM) of one phase, in MB above a process that has
 imported TensorFlow and created its strategy. They include the input: with arrays, `x_mb` and a
@@ -78,11 +81,11 @@ def main() -> None:
         alone = run("startup", "plain", 1)
         keep(f"startup, {options.rows} x 64, plain Keras", alone)
         for ranks in options.ranks or [2]:
-            found = run("startup", "replicated", ranks)
-            extra = round((found["highest_mb"] - alone["highest_mb"]) / found["weights_mb"], 3)
+            result = run("startup", "replicated", ranks)
+            extra = round((result["highest_mb"] - alone["highest_mb"]) / result["weights_mb"], 3)
             keep(
                 f"startup, {options.rows} x 64, {ranks} ranks",
-                {**found, "extra_peak_over_weights": extra},
+                {**result, "extra_peak_over_weights": extra},
             )
 
 
@@ -109,7 +112,7 @@ def run(case: str, mode: str, size: int, limit_mb: float = float("inf")) -> dict
         ranks = common.start_ranks(size, __file__, *sys.argv[1:], "--worker", case, mode, folder)
         try:
             starts = [
-                next((common.told(line) for line in rank.stdout if "RESULT " in line), None)
+                next((common.parse_result(line) for line in rank.stdout if "RESULT " in line), None)
                 for rank in ranks
             ]
             while None in (codes := [rank.poll() for rank in ranks]) and not any(codes):
@@ -121,15 +124,18 @@ def run(case: str, mode: str, size: int, limit_mb: float = float("inf")) -> dict
                 time.sleep(0.05)
             if any(codes):
                 sys.exit(f"{case}, {mode}: the ranks' exit codes are {codes}.")
-            found = [common.told(rank.stdout.read()) for rank in ranks]
+            rank_results = [common.parse_result(rank.stdout.read()) for rank in ranks]
         finally:
             for rank in ranks:
                 rank.kill()
                 rank.wait()
-    peaks = {phase: [each["peak_mb"][phase] for each in found] for phase in found[0]["peak_mb"]}
+    peaks = {
+        phase: [rank_result["peak_mb"][phase] for rank_result in rank_results]
+        for phase in rank_results[0]["peak_mb"]
+    }
     highest_mb = max(map(max, peaks.values()))
     return {
-        **found[0],
+        **rank_results[0],
         "peak_mb": peaks,
         "highest_mb": highest_mb,
         "trains": highest_mb <= limit_mb,
@@ -165,7 +171,7 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
     seconds = {}
     ends = [time.perf_counter()]
     steps = []
-    common.tell([pathlib.Path("/proc/self").resolve().name, empty_mb])
+    common.print_result([pathlib.Path("/proc/self").resolve().name, empty_mb])
 
     def end(phase: str) -> None:
         ends.append(time.perf_counter())
@@ -224,7 +230,7 @@ def work(options: argparse.Namespace, case: str, mode: str, folder: str) -> None
         "step": round(float(np.median(np.diff(steps))), 3),
     }
     sizes = {"weights_mb": round(model.count_params() * 4 / 1e6), "x_mb": round(x.nbytes / 1e6)}
-    common.tell({**sizes, "peak_mb": peaks, "seconds": seconds})
+    common.print_result({**sizes, "peak_mb": peaks, "seconds": seconds})
 
 
 if __name__ == "__main__":

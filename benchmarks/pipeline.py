@@ -28,7 +28,7 @@ import tensorflow as tf
 from tfdist.pipeline import PipelineModel
 
 REPEATS = 7
-ROWS = 5120
+SAMPLES = 5120
 STEPS_AT_ONCE = 20
 LAYERS = 8
 WIDTH = 1024
@@ -54,8 +54,8 @@ def main() -> None:
     memory = {schedule: measure_memory(schedule) for schedule in WITHOUT_DRAINING}
     medians, ratios = compare(rates, BATCH)
     large_medians, large_ratios = compare(large, LARGE_BATCH)
-    for schedule, found in memory.items():
-        weights, waiting, peak = (found[name] / 2**20 for name in MEMORY)
+    for schedule, usage in memory.items():
+        weights, waiting, peak = (usage[name] / 2**20 for name in MEMORY)
         above = peak - memory["stale"]["peak_bytes"] / 2**20
         print(
             f"{schedule:12} weights {weights:.0f} MiB, waiting copies {waiting:.0f}, process "
@@ -83,7 +83,7 @@ def main() -> None:
 
 def compare(rates: dict[str, list[float]], batch: int) -> tuple[dict[str, float], dict[str, float]]:
     """The median rate of each side, and what it is of one device's."""
-    medians = {side: statistics.median(found) for side, found in rates.items()}
+    medians = {side: statistics.median(side_rates) for side, side_rates in rates.items()}
     ratios = {side: median / medians[ONE] for side, median in medians.items()}
     for side, median in medians.items():
         print(f"batch {batch}, {side:12} {median:7.0f} rows/s, {ratios[side]:.2f} of one device")
@@ -145,9 +145,9 @@ def serve(side: str, devices: int, batch: int) -> None:
     tf.config.threading.set_inter_op_parallelism_threads(devices)
     logical = [tf.config.LogicalDeviceConfiguration()] * devices
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], logical)
-    model = build_model(side, devices, ROWS // batch)
+    model = build_model(side, devices, SAMPLES // batch)
     watch = Watch()
-    x = np.random.default_rng(0).normal(size=(ROWS, WIDTH)).astype("float32")
+    x = np.random.default_rng(0).normal(size=(SAMPLES, WIDTH)).astype("float32")
     options = tf.data.Options()
     options.autotune.enabled = False
     dataset = tf.data.Dataset.from_tensor_slices((x, x)).batch(batch).with_options(options)
@@ -164,7 +164,7 @@ def serve(side: str, devices: int, batch: int) -> None:
             )
             continue
         model.fit(dataset, epochs=1, shuffle=False, verbose=0, callbacks=[watch])
-        print(ROWS / watch.epoch_s, flush=True)
+        print(SAMPLES / watch.epoch_s, flush=True)
 
 
 class Watch(keras.callbacks.Callback):

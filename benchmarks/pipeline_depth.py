@@ -64,13 +64,13 @@ def main() -> None:
             )
 
 
-def save(section: str, key: str, found: dict) -> None:
-    print(section, key, found, flush=True)
+def save(section: str, key: str, result: dict) -> None:
+    print(section, key, result, flush=True)
     with pathlib.Path(__file__).open() as lock:  # parts may run side by side
         fcntl.flock(lock, fcntl.LOCK_EX)
         path = common.RESULTS / "pipeline_depth.json"
         results = json.loads(path.read_text())["results"] if path.exists() else {}
-        results.setdefault(section, {})[key] = found
+        results.setdefault(section, {})[key] = result
         common.write(
             "pipeline_depth", {"results": results}, f"speed: intra-op 1, inter-op {STAGES}"
         )
@@ -93,10 +93,10 @@ class Sleeping(keras.layers.Dense):
 
     def call(self, x: tf.Tensor) -> tf.Tensor:
         def delayed(tensor: tf.Tensor, seconds: float) -> tf.Tensor:
-            found = tf.numpy_function(
+            output = tf.numpy_function(
                 lambda array: time.sleep(seconds) or array, [tensor], tensor.dtype, stateful=False
             )
-            return tf.ensure_shape(found, tensor.shape)
+            return tf.ensure_shape(output, tensor.shape)
 
         return tf.custom_gradient(
             lambda y: (delayed(y, FORWARD_S), lambda dy: delayed(dy, 2 * FORWARD_S))
@@ -127,14 +127,14 @@ def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bo
             models[schedule].fit(dataset, shuffle=False, verbose=0, callbacks=[watch])
             rates[schedule].append(round(len(x) / watch.epoch_s))
     ratio = statistics.median(rates["spectrain"]) / statistics.median(rates["gpipe"])
-    found = {
+    result = {
         "stages": stages,
         "width": width,
         "batch": batch,
         "samples_per_s": rates,
         "ratio": round(ratio, 3),
     }
-    return found | {
+    return result | {
         "profile": {
             schedule: profile_fit(model, steps, dataset, epochs=4)
             for schedule, model in models.items()

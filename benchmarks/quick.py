@@ -1,116 +1,121 @@
-"""Has something become slower?
+"""Checks whether the working tree is slower than a git revision, on this machine.
 
-    sudo make bench-quick                                  about 5 minutes
-    sudo .venv/bin/python benchmarks/quick.py --record     keeps what was measured as what later runs are compared with
+    sudo make bench-quick REVISION=main
+    python benchmarks/quick.py --revision main --cases step --rounds 9
 
-Each headline says how many times as fast we are as what stands beside it. All are measured in
-turns, two or three times, and shown with half of the spread, and with what was recorded last. One
-that is lower by more than that has fallen, and the exit code is 1. Without root, only the small
-step is measured. Other machines have other ratios: record on yours first.
+step       a `fit` step of a small model on two ranks, over MPI
+host       an all-reduce of ResNet-50's gradients on one host
+network    that all-reduce between two hosts at 1 Gbit/s
+powersgd   that all-reduce with PowerSGD at 100 Mbit/s
+
+All but `step` need root. Both versions run the working tree's benchmark scripts in the same
+environment. The exit code is 1 if a case is more than 5% slower in every round.
 """
 
 import argparse
-import json
 import pathlib
+import shutil
 import statistics
+import subprocess
 import sys
-import time
+import tempfile
 
 import allreduce
-import common
-import compression
 import hosts
 import small_steps
 
-ROUNDS = 3
-BUDGET_S = 280
-RECORD = "quick"
+ROOT = pathlib.Path(__file__).resolve().parents[1]
+PACKAGES = ("tfdist", "callbacks")
+MAX_RATIO = 1.05
+# Each case has a script, a side, a rate in Mbit/s and a number of hosts.
+ALLREDUCE_CASES = {
+    "host": ("allreduce.py", "tfdist-mpi", None, 1),
+    "network": ("allreduce.py", "tfdist-mpi", 1000, 2),
+    "powersgd": ("compression.py", "powersgd", 100, 2),
+}
+CASES = ("step", *ALLREDUCE_CASES)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description="Compares the headlines of the benchmarks with what was recorded last."
-    )
-    parser.add_argument("--record", action="store_true", help="keep the results")
+    parser = argparse.ArgumentParser(description="Times the working tree against a git revision.")
+    parser.add_argument("--revision", default="HEAD")
+    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     options = parser.parse_args()
-    headlines = {"a small step over MPI, beside Keras on one process": small_step}
-    if hosts.why_not():
-        print(f"Nothing else is measured: {hosts.why_not()}.")
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+
+    slower = []
+    with tempfile.TemporaryDirectory(prefix="tfdist-bench-") as folder:
+        current = pathlib.Path(folder, "current")
+        baseline = pathlib.Path(folder, "baseline")
+        export(baseline, options.revision)
+        export(current, None)
+
+        print(f"Time of the working tree / time of {options.revision}: median (range)", flush=True)
+        for case in options.cases:
+            if case in ALLREDUCE_CASES and hosts.why_not():
+                print(f"{case:9} skipped: {hosts.why_not()}")
+                continue
+            ratios = compare(case, current, baseline, options.rounds)
+            if min(ratios) > MAX_RATIO:
+                slower.append(case)
+
+    if slower:
+        sys.exit(f"Slower than {options.revision} in every round: {', '.join(slower)}.")
+
+
+def export(tree: pathlib.Path, revision: str | None) -> None:
+    """Copies the benchmarks, and the package of a revision or the working tree, to a new folder."""
+    ignore = shutil.ignore_patterns("__pycache__")
+    for name in ("benchmarks", "tests"):
+        shutil.copytree(ROOT / name, tree / name, ignore=ignore)
+
+    if revision is None:
+        for name in PACKAGES:
+            shutil.copytree(ROOT / name, tree / name, ignore=ignore)
     else:
-        headlines["a sum on one host, beside Horovod"] = host_sum
-        headlines["a sum between hosts at 1 Gbit/s, beside the wire's bound"] = wire
-        headlines["the same by PowerSGD at 100 Mbit/s, beside the bound without"] = low_rank
-    found: dict[str, list[float]] = {name: [] for name in headlines}
-    begun_s = time.monotonic()
-    for number in range(1, ROUNDS + 1):
-        for name, measure in headlines.items():
-            found[name].append(measure())
-        if number > 1 and (time.monotonic() - begun_s) * (number + 1) / number > BUDGET_S:
-            break
-    fallen = compare(found, recorded())
-    if options.record:
-        medians = {name: statistics.median(ratios) for name, ratios in found.items()}
-        path = common.write(RECORD, {"ratios": found, "medians": medians})
-        common.draw_bars(
-            path, "How many times as fast as what stands beside it", "x", {"headlines": medians}
-        )
-    elif fallen:
-        sys.exit(f"Slower than recorded, by more than the noise: {'; '.join(fallen)}.")
+        command = ["git", "archive", revision, *PACKAGES]
+        archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
+        if archive.returncode:
+            sys.exit(f"Cannot read revision {revision}.")
+        subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
+
+    # Without this, `tfdist.callbacks` would come from the installed package.
+    shutil.copytree(tree / "callbacks", tree / "tfdist" / "callbacks", dirs_exist_ok=True)
 
 
-def recorded() -> dict[str, float]:
-    """What was recorded last, if anything was."""
-    path = common.RESULTS / f"{RECORD}.json"
-    if not path.exists():
-        return {}
-    record = json.loads(path.read_text())
-    print(f"Recorded on {record['date'][:10]}: {record['machine']}")
-    return record["medians"]
+def compare(case: str, current: pathlib.Path, baseline: pathlib.Path, rounds: int) -> list[float]:
+    """Times a case in both trees, prints a summary, and returns each round's time ratio."""
+    order = [baseline, current]
+    times_ms: dict[pathlib.Path, list[float]] = {baseline: [], current: []}
+    ratios = []
+    for _ in range(rounds):
+        for tree in order:
+            times_ms[tree].append(measure_ms(case, tree))
+        ratios.append(times_ms[current][-1] / times_ms[baseline][-1])
+        # Swap the order, so that a drift in the machine's speed favors neither tree.
+        order.reverse()
 
-
-def compare(found: dict[str, list[float]], before: dict[str, float]) -> list[str]:
-    """Prints all headlines; returns those that have fallen."""
-    fallen = []
-    for name, ratios in found.items():
-        now = statistics.median(ratios)
-        noise = (max(ratios) - min(ratios)) / 2
-        then = before.get(name)
-        print(
-            f"{name:62} {now:6.2f} x +- {noise:.2f}",
-            f"(recorded: {then:.2f})" if then else "(not recorded)",
-        )
-        if then is not None and now < then - noise:
-            fallen.append(name)
-    return fallen
-
-
-def small_step() -> float:
-    keras_ms, ours_ms = (
-        small_steps.run(side, pathlib.Path(sys.executable)) for side in ("keras", "tfdist-mpi")
+    print(
+        f"{case:9} {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}),",
+        f"{statistics.median(times_ms[current]):.2f} ms against",
+        f"{statistics.median(times_ms[baseline]):.2f} ms",
+        flush=True,
     )
-    return keras_ms / ours_ms
+    return ratios
 
 
-def host_sum() -> float:
-    found = allreduce.run_sides(
-        allreduce.__file__, ["tfdist-mpi", "horovod"], None, rounds=1, count=1
-    )
-    ours_s, horovod_s = (statistics.median(values["times_s"]) for values in found.values())
-    return horovod_s / ours_s
+def measure_ms(case: str, tree: pathlib.Path) -> float:
+    """Times a case once. Its workers import tfdist from the tree that holds their script."""
+    scripts = tree / "benchmarks"
+    if case == "step":
+        python = pathlib.Path(sys.executable)
+        return small_steps.run("tfdist-mpi", python, str(scripts / "small_steps.py"))
 
-
-def wire() -> float:
-    return between_hosts(allreduce, "tfdist-mpi", 1000)
-
-
-def low_rank() -> float:
-    return between_hosts(compression, "powersgd", 100)
-
-
-def between_hosts(benchmark, side: str, rate_mbit: float) -> float:
-    """How many times as fast as the wire could carry all gradients."""
-    times_s = allreduce.run_sides(benchmark.__file__, [side], rate_mbit, rounds=1)[side]["times_s"]
-    return allreduce.bound_s(rate_mbit) / statistics.median(times_s)
+    script, side, rate_mbit, count = ALLREDUCE_CASES[case]
+    results = allreduce.run_sides(str(scripts / script), [side], rate_mbit, rounds=1, count=count)
+    return 1000 * statistics.median(results[side]["times_s"])
 
 
 if __name__ == "__main__":

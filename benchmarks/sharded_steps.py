@@ -3,7 +3,7 @@
     python benchmarks/sharded_steps.py [gpt2] [table] [pytorch]
 
 gpt2      distilgpt2 with Adam, replicated and with `shard_weights`; needs .venv-hub.
-table     A 2M x 64 embedding table under an MLP with SGD, replicated and with either kind of sharding.
+table     A 2M x 64 embedding table under an MLP with SGD, replicated and with either sharding.
 pytorch   A model of distilgpt2's shapes with DDP and with FSDP, over Gloo; needs .venv-peers.
 
 The sides of a case take their steps in turn, in the same processes. Each ratio is the median over
@@ -35,7 +35,7 @@ def main() -> None:
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
-        common.tell({"gpt2": gpt2, "table": table, "pytorch": pytorch}[options.worker]())
+        common.print_result({"gpt2": gpt2, "table": table, "pytorch": pytorch}[options.worker]())
         return
     path = common.RESULTS / "sharded_steps.json"
     cases = json.loads(path.read_text())["cases"] if path.exists() else {}
@@ -53,7 +53,7 @@ def main() -> None:
         done = subprocess.run(
             [*launcher, __file__, "--worker", case], stdout=subprocess.PIPE, text=True, check=True
         )
-        cases[case] = common.told(done.stdout)
+        cases[case] = common.parse_result(done.stdout)
         print(case, cases[case], flush=True)
         common.write("sharded_steps", {"cases": cases})
 

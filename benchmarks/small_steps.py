@@ -1,14 +1,14 @@
 """What does a step of a small model cost on two processes?
 
-    python benchmarks/small_steps.py                                          about 15 minutes
-    python benchmarks/small_steps.py --keras-2 .venv-addons/bin/python        with Horovod's own optimizer, which needs Keras 2
-    python benchmarks/small_steps.py --torch .venv-peers/bin/python                 with PyTorch's DistributedDataParallel
+    python benchmarks/small_steps.py                                     about 15 minutes
+    python benchmarks/small_steps.py --keras-2 .venv-addons/bin/python   adds Horovod's optimizer
+    python benchmarks/small_steps.py --torch .venv-peers/bin/python      adds PyTorch DDP
 
-A network of 4,800 weights, whose step takes less than a message, on this machine: rows of 64
+A network of 4,800 weights, whose step takes less than a message, on this machine: samples of 64
 numbers, a batch of 32 for all together. Each side is started in turn, and times 1,200 steps of
 `fit`, or of a loop where there is no `fit`, after others that trace it. "keras-twice" are two
 processes that train half a batch each and exchange nothing: what the machine gives to two at once.
-Prints the median of the rounds. Writes benchmarks/results/small_steps.json and .png.
+Prints the median of the rounds. Writes benchmarks/results/small_steps.json.
 """
 
 import argparse
@@ -55,38 +55,36 @@ def main() -> None:
         return
     pythons = {"horovod": options.keras_2, "ddp": options.torch}
     sides = [side for side in options.sides or STARTS if pythons.get(side, sys.executable)]
-    found: dict[str, list[float]] = {side: [] for side in sides}
+    times_ms: dict[str, list[float]] = {side: [] for side in sides}
     for _ in range(options.rounds):
         for side in sides:
-            found[side].append(run(side, pythons.get(side) or pathlib.Path(sys.executable)))
-    medians_ms = {side: statistics.median(times) for side, times in found.items()}
+            times_ms[side].append(run(side, pythons.get(side) or pathlib.Path(sys.executable)))
+    medians_ms = {side: statistics.median(times) for side, times in times_ms.items()}
     for side, median_ms in medians_ms.items():
         print(
             f"{side:18} {median_ms:6.2f} ms, {median_ms / medians_ms[sides[0]]:5.2f} x {sides[0]}"
         )
-    path = common.write("small_steps", {"medians_ms": medians_ms, "times_ms": found})
-    common.draw_bars(
-        path, "A step of 4,800 weights, 2 processes", "ms", {f"{os.cpu_count()} cores": medians_ms}
-    )
+    common.write("small_steps", {"medians_ms": medians_ms, "times_ms": times_ms})
 
 
-def run(side: str, python: pathlib.Path) -> float:
-    """The milliseconds of a step, as a new job has them."""
+def run(side: str, python: pathlib.Path, script: str = __file__) -> float:
+    """Returns the milliseconds per step of a new job, using the tfdist in the script's tree."""
     python = python.absolute()  # not resolved: a link into an environment is what makes it one
     environ = {
         **os.environ,
         "PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": str(pathlib.Path(script).resolve().parents[1]),
         "TF_CPP_MIN_LOG_LEVEL": "3",
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     }
-    command = [*STARTS[side], str(python), __file__, "--worker", side]
+    command = [*STARTS[side], str(python), script, "--worker", side]
     done = subprocess.run(
         command, env=environ, capture_output=True, text=True, timeout=300, check=False
     )
     if "RESULT " not in done.stdout:
         sys.exit(f"{side} has failed:\n{done.stderr[-2000:]}")
-    return common.told(done.stdout)
+    return common.parse_result(done.stdout)
 
 
 # In the processes ---------------------------------------------------------------------------------
@@ -98,11 +96,11 @@ def work(side: str) -> None:
     steps()
     times_ms = []
     for _ in range(PARTIAL):
-        begun_s = time.perf_counter()
+        start_s = time.perf_counter()
         steps()
-        times_ms.append(1000 * (time.perf_counter() - begun_s) / STEPS)
+        times_ms.append(1000 * (time.perf_counter() - start_s) / STEPS)
     if rank == 0:
-        common.tell(statistics.median(times_ms))
+        common.print_result(statistics.median(times_ms))
 
 
 def make_fit(side):
@@ -114,7 +112,6 @@ def make_fit(side):
     rank = 0
     batch = BATCH
     scope = contextlib.nullcontext()
-    wrap = lambda optimizer: optimizer
     if side == "mirrored":
         devices = [tf.config.LogicalDeviceConfiguration()] * 2
         tf.config.set_logical_device_configuration(
@@ -140,16 +137,15 @@ def make_fit(side):
         hvd.init()
         rank = hvd.rank()
         batch = BATCH // hvd.size()
-        wrap = hvd.DistributedOptimizer
     with scope:
         model = keras.Sequential(
             [keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, "relu"), keras.layers.Dense(CLASSES)]
         )
-        model.compile(
-            wrap(keras.optimizers.SGD(0.01)),
-            keras.losses.SparseCategoricalCrossentropy(from_logits=True),
-        )
-    data = tf.data.Dataset.from_tensor_slices(rows()).repeat().batch(batch, drop_remainder=True)
+        optimizer = keras.optimizers.SGD(0.01)
+        if side == "horovod":
+            optimizer = hvd.DistributedOptimizer(optimizer)
+        model.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+    data = tf.data.Dataset.from_tensor_slices(samples()).repeat().batch(batch, drop_remainder=True)
     return lambda: model.fit(data, steps_per_epoch=STEPS, verbose=0), rank
 
 
@@ -166,7 +162,7 @@ def make_multiworker(side):
         ]
         biases = [tf.Variable(tf.zeros([length])) for length in (WIDTH, CLASSES)]
     variables = [*weights, *biases]
-    data = tf.data.Dataset.from_tensor_slices(rows()).repeat().batch(BATCH, drop_remainder=True)
+    data = tf.data.Dataset.from_tensor_slices(samples()).repeat().batch(BATCH, drop_remainder=True)
     batches = iter(strategy.experimental_distribute_dataset(data))
 
     def replica(x, y):
@@ -197,7 +193,7 @@ def make_ddp(side):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     loss_of = torch.nn.CrossEntropyLoss()
-    x, y = (torch.from_numpy(part) for part in rows())
+    x, y = (torch.from_numpy(part) for part in samples())
     parts = [
         (x[at : at + BATCH // 2], y[at : at + BATCH // 2].long())
         for at in range(0, len(x), BATCH // 2)
@@ -226,13 +222,13 @@ def set_cluster() -> int:
     return rank
 
 
-def rows():
+def samples():
     import numpy as np
 
     generator = np.random.default_rng(0)
-    return generator.normal(size=(3200, WIDTH)).astype("float32"), generator.integers(
-        0, CLASSES, 3200
-    ).astype("int32")
+    x = generator.normal(size=(3200, WIDTH)).astype("float32")
+    y = generator.integers(0, CLASSES, 3200).astype("int32")
+    return x, y
 
 
 if __name__ == "__main__":

@@ -87,12 +87,14 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
 
     Python calls keep their names, which tell the barrier from the all-reduce.
     """
-    found = collections.defaultdict(collections.Counter)
+    durations = collections.defaultdict(collections.Counter)
     for plane in trace.planes:
         for line in plane.lines:
-            times = found[re.sub(r"[/_]?-?\d+", "", line.name)]
+            times = durations[re.sub(r"[/_]?-?\d+", "", line.name)]
             callers = []
-            for event in sorted(line.events, key=lambda each: (each.offset_ps, -each.duration_ps)):
+            for event in sorted(
+                line.events, key=lambda event: (event.offset_ps, -event.duration_ps)
+            ):
                 name = plane.event_metadata[event.metadata_id].name
                 name = re.sub(r"[._]\d+", "", name.rpartition("/" if "PyFunc" in name else ":")[2])
                 callers = [
@@ -104,7 +106,7 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
                 if callers:
                     times[callers[-1][1]] -= event.duration_ps / 1e9
                 callers.append((event.offset_ps + event.duration_ps, name))
-    return found
+    return durations
 
 
 def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
@@ -132,13 +134,13 @@ def main() -> None:
     tf.config.threading.set_intra_op_parallelism_threads(1)
     tf.config.threading.set_inter_op_parallelism_threads(1)
     strategy = tfdist.distribute()
-    found = {
+    profiles = {
         name: profile(name, jit_compile=not options.no_xla) for name in options.models or BATCHES
     }
     if strategy.is_chief:
-        pprint.pp(found)
+        pprint.pp(profiles)
         if not options.models and not options.no_xla:
-            common.write("step_profile", {"found": found}, threads="one for each rank")
+            common.write("step_profile", {"found": profiles}, threads="one for each rank")
 
 
 if __name__ == "__main__":

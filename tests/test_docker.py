@@ -1,4 +1,4 @@
-"""What can be said of images and manifests without building them; `make image-test` builds."""
+"""Static checks of images and manifests; `make test-system NAME=image` builds the image."""
 
 import pathlib
 import re
@@ -16,6 +16,7 @@ DOCKER = ROOT / "docker"
 DOCKERFILES = sorted(DOCKER.glob("Dockerfile*"))
 SCRIPTS = [
     *sorted((ROOT / "tools").glob("*.sh")),
+    *sorted((ROOT / "tests" / "system").glob("*.sh")),
     DOCKER / "horovod_wheel.sh",
     DOCKER / "slurm.sbatch",
 ]
@@ -116,7 +117,7 @@ def test_the_pods_of_a_job_follow_kubernetes_schema(file, replicas, kind):
 
 @pytest.mark.parametrize(
     "dockerfile",
-    [*DOCKERFILES, ROOT / "tools" / "cuda_base.Dockerfile"],
+    [*DOCKERFILES, ROOT / "tests" / "system" / "cuda_base.Dockerfile"],
     ids=lambda path: path.name,
 )
 def test_hadolint_is_content(dockerfile):

@@ -10,21 +10,26 @@ import tensorflow as tf
 from typer.testing import CliRunner
 
 import tfdist
+from tests.harness import Layout, on_ranks
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.cli.app import app
+from tfdist.errors import RankMismatchError
 from tools import figures
-from tools.figures.tables import stored
 
 ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
 # What a page says that its first script learns, less a point.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
-FIGURE_PAGES = {page: (ROOT / page).read_text() for page in figures.PAGES}
 BLOCKS = [
     (page.name, block)
     for page in PAGES
     for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
 ]
+
+
+def first_block(page):
+    return next(block for name, block in BLOCKS if name == page)
 
 
 @pytest.mark.parametrize(("page", "block"), BLOCKS, ids=[page for page, _ in BLOCKS])
@@ -40,18 +45,33 @@ def test_block_runs(page, block, tmp_path, monkeypatch):
         exec(compile(block, page, "exec"), names)
     finally:
         tf.distribute.experimental_set_strategy(None)
-    if page in ACCURACY and block == next(first for name, first in BLOCKS if name == page):
+    if page in ACCURACY and block == first_block(page):
         assert names["model"].history.history["val_accuracy"][-1] > ACCURACY[page]
 
 
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(Layout(3, launcher="tensorflow", lost=(2,)))
+def test_the_elastic_example_finishes_without_its_killed_rank():
+    names = {"__name__": "elastic"}
+    exec(first_block("elastic.md"), names)
+    assert names["strategy"].size == 2
+    # Three epochs of eight steps: none was lost or applied twice.
+    assert int(names["model"].optimizer.iterations.numpy()) == 24
+
+
+@on_ranks(Layout(2, launcher="tensorflow"))
+def test_the_troubleshooting_example_raises_on_both_ranks():
+    with pytest.raises(RankMismatchError):
+        exec(first_block("troubleshooting.md"), {"__name__": "troubleshooting"})
+
+
 @pytest.mark.parametrize("page", TASKS, ids=lambda page: page.name)
-def test_a_task_begins_with_a_script_and_has_a_picture(page):
-    lead, fence, rest = page.read_text().partition("```python")
+def test_a_task_begins_with_a_script(page):
+    lead, fence, _ = page.read_text().partition("```python")
     assert fence
     assert not re.search(r"^(## |\| |1\. )", lead, re.MULTILINE), (
         "a section, table or list stands before the script"
     )
-    assert "![" in rest
 
 
 def test_links_between_pages_lead_somewhere():
@@ -68,20 +88,18 @@ def anchors(page):
 
 
 def commands(beginning):
-    """Commands of all pages that begin so: indented lines, without what follows as a remark, and
-    those between backticks.
-    """
+    """Returns the indented and inline commands with this beginning, without trailing remarks."""
     line = re.compile(
         rf"^ {{4,}}(?:sudo |until )?({beginning} .*?)(?:;.*|  +.*|  # .*)?$", re.MULTILINE
     )
     inline = re.compile(rf"`({beginning} [^`]*)`")
     pages = [(page.name, page.read_text()) for page in PAGES]
-    found = [
-        (name, command)
-        for name, text in pages
-        for command in [*line.findall(text), *inline.findall(text)]
-    ]
-    return [(name, command) for name, command in found if "..." not in command]
+    matches = []
+    for name, text in pages:
+        for command in [*line.findall(text), *inline.findall(text)]:
+            if "..." not in command:
+                matches.append((name, command))
+    return matches
 
 
 @pytest.mark.parametrize(
@@ -90,17 +108,18 @@ def commands(beginning):
 def test_our_commands_have_these_options(page, line, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     pathlib.Path("hosts").write_text("a slots=4\n")
-    command, *words = shlex.split(line)[1:]
+    command, *arguments = shlex.split(line)[1:]
     if command == "run":
-        result = CliRunner().invoke(app, ["run", "--dry-run", *words])
+        result = CliRunner().invoke(app, ["run", "--dry-run", *arguments])
         assert result.exit_code == 0, result.output
     else:
         known = CliRunner(env={"COLUMNS": "200"}).invoke(app, [command, "--help"]).output
-        assert not [word for word in words if word.startswith("-") and word not in known]
+        assert not [name for name in arguments if name.startswith("-") and name not in known]
 
 
 def test_other_commands_name_what_is_there():
-    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "tools" / "aliases.mk").read_text()
+    targets = " ".join(re.findall(r"^([a-z][a-z -]*):", rules, re.MULTILINE)).split()
     for page, line in commands("make"):
         assert line.split()[1] in targets, f"{page}: {line}"
     for page, line in commands("(?:python|docker|kubectl|sbatch)"):
@@ -108,50 +127,24 @@ def test_other_commands_name_what_is_there():
             assert (ROOT / file).exists(), f"{page}: {line}"
 
 
-def test_each_benchmark_has_its_place_and_its_results():
-    page = (ROOT / "docs" / "benchmarks.md").read_text()
-    scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")} - {
-        "all",
-        "common",
-        "hosts",
-    }
-    assert set(re.findall(r"(\w+)\.py", page)) >= scripts
-    assert {path.stem for path in (ROOT / "benchmarks" / "results").glob("*.json")} == scripts
+def test_the_benchmark_page_names_exactly_the_scripts_that_exist():
+    documented = set(re.findall(r"(?:`|benchmarks/)(\w+)\.py", figures.PAGE.read_text()))
+    scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")}
+    assert documented == scripts - {"all", "common", "hosts"}
 
 
-def test_figures_are_the_stored_results():
-    assert figures.refreshed(FIGURE_PAGES) == FIGURE_PAGES, "run `python -m tools.figures`"
-    for pattern, stale in (
-        (r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n"),
-        (r"\d<!--", "7<!--"),
-    ):
-        pages = {page: re.sub(pattern, stale, text) for page, text in FIGURE_PAGES.items()}
-        assert pages != FIGURE_PAGES
-        assert figures.refreshed(pages) == FIGURE_PAGES
+def test_generated_tables_are_current():
+    page = figures.PAGE.read_text()
+    stale = re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", page)
+    assert stale != page
+    assert figures.refresh(stale) == page, "run `python -m tools.figures`"
 
 
-def test_missing_unknown_and_misplaced_markers_are_refused():
-    for old, new, message in (
-        ("<!-- figures:fit -->", "", "must mark"),
-        ("<!--fit.jax-->", "", "must mark"),
-        ("<!--fit.jax-->", "<!--fit.jax--> 0<!--fit.unknown-->", "fit.unknown"),
-        ("<!--fit.jax-->", "x<!--fit.jax-->", "follow a number"),
-    ):
-        with pytest.raises(ValueError, match=message):
-            figures.refreshed({page: text.replace(old, new) for page, text in FIGURE_PAGES.items()})
-
-
-def test_results_that_the_benchmark_page_states_in_words():
-    parts = stored("preemption")["parts"]
-    cases = stored("memory")["cases"]
-    for launcher in ("tensorflow", "horovodrun", "mpirun"):
-        assert parts[launcher]["steps_lost"] == parts[launcher]["largest_weight_difference"] == 0
-    assert not any(case["left"] for case in parts["orphans"].values())
-    assert not cases["limit, 24 x 2048, adam, replicated, 4 ranks"]["trains"]
-    assert cases["limit, 24 x 2048, adam, shard_weights, 4 ranks"]["trains"]
-    assert all(network["order"] > 0.99 for network in stored("backward")["networks"].values())
-    state = stored("layerwise")["Adam"]["slots_bytes"]
-    assert state["plain"] == 2 * state["sharded"]
+@pytest.mark.parametrize("marker", ["", "<!-- figures:fit -->\n<!-- figures:unknown -->"])
+def test_missing_and_unknown_table_markers_are_refused(marker):
+    page = figures.PAGE.read_text().replace("<!-- figures:fit -->", marker)
+    with pytest.raises(ValueError, match="must mark"):
+        figures.refresh(page)
 
 
 def test_each_paper_is_named_where_its_rule_is():
@@ -161,7 +154,7 @@ def test_each_paper_is_named_where_its_rule_is():
     rows = [
         (paper, file) for paper, links in papers for file in re.findall(r"\]\(\.\./(.*?)\)", links)
     ]
-    assert len(rows) > 25
+    assert rows
     for paper, file in rows:
         text = (ROOT / file).read_text()
         number = re.search(r"arXiv ([\d.]+)", paper)

@@ -94,14 +94,14 @@ def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
         with tf.GradientTape() as tape:
             loss = loss_of(y, model(x, training=True)) / comm.size
         return tf.concat(
-            [tf.reshape(each, [-1]) for each in (loss, *tape.gradient(loss, variables))], 0
+            [tf.reshape(tensor, [-1]) for tensor in (loss, *tape.gradient(loss, variables))], 0
         )
 
     @tf.function(jit_compile=jit_compile)
     def apply(total):
         loss, *parts = tf.split(total, sizes)
         optimizer.apply(
-            [tf.reshape(part, each.shape) for part, each in zip(parts, variables, strict=True)],
+            [tf.reshape(part, tensor.shape) for part, tensor in zip(parts, variables, strict=True)],
             variables,
         )
         return loss[0]
@@ -119,7 +119,7 @@ def by_hand(name: str, turns: Turns, *, jit_compile: bool) -> None:
         step,
         list(
             zip(
-                *(np.split(each, STEPS[name]) for each in samples(name, comm.rank, comm.size)),
+                *(np.split(tensor, STEPS[name]) for tensor in samples(name, comm.rank, comm.size)),
                 strict=True,
             )
         ),

@@ -1,6 +1,4 @@
-"""The same models under PyTorch's DistributedDataParallel:
-`torch_side.py ddp FOLDER EPOCHS MODEL...`.
-"""
+"""Trains the models of fit.py with PyTorch DDP: `torch_side.py ddp FOLDER EPOCHS MODEL...`."""
 
 import os
 import sys

@@ -25,15 +25,15 @@ def samples(model: str, rank: int = 0, size: int = 1) -> tuple[np.ndarray, np.nd
         x = rng.standard_normal((count, 128) if model == "mlp" else (count, 32, 32, 3), np.float32)
         y = rng.integers(0, 32 if model == "mlp" else 10, count, np.int32)
     return tuple(
-        each.reshape(STEPS[model], size, -1, *each.shape[1:])[:, rank].reshape(-1, *each.shape[1:])
-        for each in (x, y)
+        array.reshape(STEPS[model], size, -1, *array.shape[1:])[:, rank].reshape(
+            -1, *array.shape[1:]
+        )
+        for array in (x, y)
     )
 
 
 class Turns:
-    """Stops this process between its epochs, so that it takes no time from the side that is
-    running.
-    """
+    """Suspends this process between epochs, so that it takes no CPU time from the running side."""
 
     def __init__(self, folder: str, epochs: int) -> None:
         self.rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
@@ -54,9 +54,7 @@ class Turns:
                 file.write(json.dumps([time.perf_counter() - self._start_s, float(loss)]) + "\n")
 
     def run(self, step, batches) -> None:
-        """A training loop that begins in a turn: reports its first step, and each epoch after the
-        first.
-        """
+        """Trains from within a turn, reporting the first step and each epoch after the first."""
         self.report(step(*batches[0]))
         for batch in batches[1:]:
             step(*batch)

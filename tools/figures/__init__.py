@@ -1,57 +1,37 @@
-"""Rewrites the figures in the manual and the README from benchmarks/results:
-`python -m tools.figures`.
+"""Generates the tables of docs/benchmarks.md from benchmarks/results: `python -m tools.figures`.
 
-Markers are HTML comments, which readers do not see. A table stands directly below
-`<!-- figures:NAME -->` (see tables.py). In prose, a number or a range "1 to 2" stands directly
-before `<!--NAME.KEY-->` (see prose.py). The marker comes last because Markdown takes a line that
-starts with a comment for raw HTML.
+Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py.
 """
 
 import re
 
-from tools.figures import prose, tables
+from tools.figures import tables
 
-PAGES = ("README.md", "docs/benchmarks.md")
-NUMBER = r"[-+]?\d+(?:,\d{3})*(?:\.\d+)?(?:e[-+]\d+)?"
-FIGURE = re.compile(rf"({NUMBER}(?:\sto\s{NUMBER})?)?<!--(\w+\.\w+)-->")
+PAGE = tables.ROOT / "docs" / "benchmarks.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 
 
-def refreshed(pages: dict[str, str]) -> dict[str, str]:
-    """Returns the text of each page with its tables and figures generated again."""
-    rows = {table.__name__: list(table(tables.stored(table.__name__))) for table in tables.TABLES}
-    rows |= {
-        table.__name__: list(table()) for table in (tables.environments, tables.time_to_accuracy)
-    }
-    figures = {key: text for section in prose.SECTIONS for key, text in section()}
-    everything = "".join(pages.values())
-    marked = {*TABLE.findall(everything), *(key for _, key in FIGURE.findall(everything))}
-    if unmatched := marked ^ {*rows, *figures}:
+def refresh(text: str) -> str:
+    """Returns the page's text with its tables regenerated."""
+    rows = {"environments": tables.environments(), "time_to_accuracy": tables.time_to_accuracy()}
+    for table in tables.TABLES:
+        rows[table.__name__] = table(tables.stored(table.__name__))
+
+    unmatched = set(TABLE.findall(text)) ^ set(rows)
+    if unmatched:
         raise ValueError(
-            "The pages must mark exactly what tools/figures generates. Add or remove "
+            "The page must mark exactly what tools/figures generates. Add or remove "
             f"{sorted(unmatched)}."
         )
+    return TABLE.sub(lambda match: _format_table(match[1], rows[match[1]]), text)
 
-    def table(match: re.Match) -> str:
-        header, *body = (
-            "".join(f"| {cell} " if cell else "| " for cell in row) + "|\n"
-            for row in rows[match[1]]
-        )
-        return "".join(
-            [
-                f"<!-- figures:{match[1]} -->\n",
-                header,
-                "|---" * len(rows[match[1]][0]) + "|\n",
-                *body,
-            ]
-        )
 
-    def figure(match: re.Match) -> str:
-        if not match[1]:
-            raise ValueError(
-                f"{match[0]} must directly follow a number. Write 0 for a new figure, and the "
-                "unit after the marker."
-            )
-        return f"{figures[match[2]]}<!--{match[2]}-->"
+def _format_table(name: str, rows: tables.Rows) -> str:
+    header, *body = rows
+    lines = [f"<!-- figures:{name} -->", _format_row(header), "|---" * len(header) + "|"]
+    lines.extend(_format_row(row) for row in body)
+    return "\n".join(lines) + "\n"
 
-    return {page: FIGURE.sub(figure, TABLE.sub(table, text)) for page, text in pages.items()}
+
+def _format_row(cells: list[str]) -> str:
+    return "".join(f"| {cell} " if cell else "| " for cell in cells) + "|"

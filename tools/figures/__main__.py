@@ -1,7 +1,5 @@
-"""Rewrites the pages in place."""
+"""Rewrites the benchmark page in place."""
 
-from tools.figures import PAGES, refreshed
-from tools.figures.tables import ROOT
+from tools.figures import PAGE, refresh
 
-for page, text in refreshed({page: (ROOT / page).read_text() for page in PAGES}).items():
-    (ROOT / page).write_text(text)
+PAGE.write_text(refresh(PAGE.read_text()))

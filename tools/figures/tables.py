@@ -48,19 +48,19 @@ def milliseconds(ms: float, below_100: str) -> str:
 
 def fit(results: dict) -> Rows:
     yield ["", *MODELS.values()]
-    found = {
+    by_layout = {
         layout: [models[name] for name in MODELS] for layout, models in results["found"].items()
     }
     for title, (layout, above, below) in FIT_ROWS.items():
         rounds = [
             zip(sides[above]["epochs_s"], sides[below]["epochs_s"], strict=True)
-            for sides in found[layout]
+            for sides in by_layout[layout]
         ]
         yield [title, *(with_range([one / other for one, other in pairs]) for pairs in rounds)]
     for title, suffix in (("with XLA", ""), ("without XLA", "-graph")):
         ratios = [
             sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"]
-            for sides in found[ONE]
+            for sides in by_layout[ONE]
         ]
         yield [
             f"Time to the first step vs. one process, {title} (one run)",
@@ -168,11 +168,11 @@ def sharded_steps(results: dict) -> Rows:
 
 def dgc(results: dict) -> Rows:
     def cell(cases: dict, name: str) -> str:
-        found = [run["accuracy"][-1] for run in cases[name].values()]
+        accuracies = [run["accuracy"][-1] for run in cases[name].values()]
         return (
-            f"{mean(found):.2f}±{pstdev(found):.2f} ({len(found)})"
-            if len(found) > 1
-            else f"{found[0]:.2f} (1)"
+            f"{mean(accuracies):.2f}±{pstdev(accuracies):.2f} ({len(accuracies)})"
+            if len(accuracies) > 1
+            else f"{accuracies[0]:.2f} (1)"
         )
 
     yield ["", "Characters", "Text"]
@@ -252,7 +252,10 @@ def pipeline_depth(results: dict) -> Rows:
             [run[side] for run in results["results"][task].values()]
             for side in ("synchronous", "spectrain")
         ]
-        yield [f"{title}, 8 stages", *(f"{mean(found):.2f}±{pstdev(found):.2f}" for found in sides)]
+        yield [
+            f"{title}, 8 stages",
+            *(f"{mean(scores):.2f}±{pstdev(scores):.2f}" for scores in sides),
+        ]
     for name, case in results["results"]["speed"].items():
         rates = case["samples_per_s"]
         where = "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
@@ -267,12 +270,6 @@ def device_backend(results: dict) -> Rows:
     sides = ("MultiWorkerMirroredStrategy", "the same with packs of 1 MiB")
     for size in (key for key in results if key.endswith(" MB")):
         yield [size, *(with_range(results[size]["speedups"][side]) for side in sides)]
-
-
-def published_scaling(results: dict) -> Rows:
-    yield ["Scaling efficiency", *results["models"]]
-    for title, key in (("Published", "published"), ("Predicted", "efficiency")):
-        yield [title, *(f"{model[key]:.2f}" for model in results["models"].values())]
 
 
 def environments() -> Rows:
@@ -307,5 +304,4 @@ TABLES = (
     dgc,
     pipeline,
     pipeline_depth,
-    published_scaling,
 )
