@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
@@ -21,9 +23,7 @@ from tfdist.step.step import Step
 def shard_batch(
     batch: Batch, group: ProcessGroup, sync: SyncPolicy, inputs: InputTracker, *, checks_input: bool
 ) -> Batch:
-    """Gives each replica its shard, where the input has not: Keras hands over some batches
-    whole.
-    """
+    """Gives each replica its shard of a batch, unless the input pipeline has already done so."""
     if batch and isinstance(batch[0], LocalShards):
         return (batch[0].distributed(), *batch[1:])
     call = current_call()
@@ -31,23 +31,30 @@ def shard_batch(
     if not (batch and (passes_whole_batch(call) or is_client or inputs.reads_global_batches(call))):
         return batch
     batch = tf.nest.map_structure(
-        lambda each: tf.convert_to_tensor(each) if isinstance(each, np.ndarray) else each, batch
+        lambda value: tf.convert_to_tensor(value) if isinstance(value, np.ndarray) else value, batch
     )
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
             group.record_fingerprint(numbered(fingerprint_of(batch), 1))
         # A client's batch is this rank's alone, also where ranks may change.
         world = group.active_world
-        shards, num_replicas = (
-            (world.parts, world.num_replicas) if is_client else group.local_shards()
-        )
+        shards: Sequence[int | tf.Tensor]
+        num_replicas: int | tf.Tensor
+        if is_client:
+            shards = world.parts
+            num_replicas = world.num_replicas
+        else:
+            shards, num_replicas = group.local_shards()
         return distribute_utils.regroup(
             tuple(take_shard(batch, shard, num_replicas) for shard in shards)
         )
 
 
 def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncPolicy) -> None:
-    """Learns each local replica's share of the global batch."""
+    """Stores each local replica's share of the global batch in `step`.
+
+    This is a collective: every rank of the active world must call it.
+    """
     world = group.active_world
     counts = list(map(count_samples, of_replicas(arguments, group)))
     is_known = None not in counts
@@ -57,10 +64,12 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
             # `predict` reads all batches of an execution first.
             is_last_read = is_running() and not step.is_prediction
             total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
-        # A pipeline records its own.
+        # A pipeline records its samples itself.
         if group.is_isolated and not hasattr(step.model, "tfdist_features"):
             sync.record_samples(total if is_known else 1)
-        step.samples, step.counts = (total, counts) if is_known else (None, None)
+
+        step.samples = total if is_known else None
+        step.counts = counts if is_known else None
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
             pairs = zip(counts, step.are_nonempty, strict=True)
             step.shards = [
@@ -70,7 +79,7 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
 
 
 def of_replicas(values: object, group: ProcessGroup) -> list[object]:
-    """What each local replica has of distributed values."""
+    """Splits distributed values into one structure per local replica."""
     return [
         distribute_utils.select_replica(index, values)
         for index in range(group.active_world.num_local)

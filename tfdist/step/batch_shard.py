@@ -45,7 +45,8 @@ class BatchShard(int):
             tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)),
         )
         label(shard.share, Dependence(degree=1))
-        shard.has_samples = is_nonempty or shard.has_samples
+        if is_nonempty:
+            shard.has_samples = True
         return shard
 
     @classmethod
@@ -67,18 +68,14 @@ class BatchShard(int):
         return self._max_rows is not None
 
     def drop_dummy(self, samples: tf.Tensor) -> tf.Tensor:
-        """A dense, ragged or sparse tensor with a batch axis, without the rows of a dummy
-        sample.
-        """
+        """Removes the dummy sample, if any, from a batched dense, ragged or sparse tensor."""
         if self._max_rows is None or not is_batched(samples):
             return samples
         with outside_xla():
             return first_rows(samples, self._max_rows)
 
     def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
-        """A term of a reduction over replicas, or its neutral element if the term comes from a
-        dummy sample.
-        """
+        """Replaces a term of a reduction by `neutral` if it comes from a dummy sample."""
         if not self.may_have_dummy:
             return value
         if isinstance(value, tf.IndexedSlices):
@@ -97,8 +94,9 @@ class BatchShard(int):
 
 
 def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = True) -> Gradient:
-    """Zeroes the gradient of a replica without samples: it comes from a dummy sample, or is NaN
-    after a mean over none.
+    """Zeroes the gradient of a replica without samples.
+
+    That gradient comes from a dummy sample, or is NaN after a mean over an empty batch.
     """
     if shard.has_samples is True:
         return gradient

@@ -25,8 +25,9 @@ _thread = threading.local()  # each replica traces in its own thread
 
 @dataclasses.dataclass(eq=False)
 class _Condition:
-    """A `tf.cond` whose branches are being traced; `predicate` is an identity, whose input can
-    still be replaced.
+    """A `tf.cond` whose branches are being traced.
+
+    `predicate` is an identity operation, so its input can still be replaced.
     """
 
     predicate: tf.Tensor
@@ -61,8 +62,9 @@ def patch_cond(patch: Patch) -> None:
 
 
 def agree_on_branches(step_graph: tf.Graph) -> bool:
-    """Makes all ranks take the branches that are being traced alike; False if the current graph is
-    not such a branch.
+    """Makes all ranks agree on the predicates of the branches that are being traced.
+
+    Returns False if the current graph is not nested in `step_graph` by recorded conditions alone.
     """
     graph = tf.compat.v1.get_default_graph()
     conditions = _open()
@@ -78,9 +80,8 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
             _thread.conditions = conditions[:depth]
             try:
                 with condition.predicate.graph.as_default():
-                    condition.predicate.op._update_input(
-                        0, _agreed(condition.predicate.op.inputs[0], condition.corrector)
-                    )
+                    identity = condition.predicate.op
+                    identity._update_input(0, _agreed(identity.inputs[0], condition.corrector))
                 label(condition.predicate, Dependence())
             finally:
                 _thread.conditions = conditions
@@ -88,12 +89,12 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
 
 
 def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
-    """The predicate as one process computes it; a step in which ranks still differ fails."""
+    """Returns the predicate as one process computes it, and asserts that all ranks agree."""
     if current is not None:
         value = current.exact(predicate)
-        predicate = (
-            current.conversions.first(value.tensor) if value.dependence.is_random else value.tensor
-        )
+        predicate = value.tensor
+        if value.dependence.is_random:
+            predicate = current.conversions.first(predicate)
 
     def count(strategy: tf.distribute.Strategy, votes: tf.Tensor) -> tf.Tensor:
         return strategy.extended.runner.all_reduce([[votes]])[0]
@@ -107,10 +108,8 @@ def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
         "communicates: compute its predicate from values that they share, such as a step counter "
         "or the result of all_reduce. Received: ranks for and against:"
     )
-    with (
-        outside_xla(),
-        tf.control_dependencies(
-            [tf.raw_ops.Assert(condition=tf.reduce_min(votes) == 0, data=[message, votes])]
-        ),
-    ):
-        return tf.identity(predicate)
+    with outside_xla():
+        is_unanimous = tf.reduce_min(votes) == 0
+        assertion = tf.raw_ops.Assert(condition=is_unanimous, data=[message, votes])
+        with tf.control_dependencies([assertion]):
+            return tf.identity(predicate)

@@ -1,6 +1,4 @@
-"""The step context: how much of the global batch each replica has, for the code that runs inside a
-step.
-"""
+"""Each replica's share of the global batch, for the code that runs inside a step."""
 
 import contextlib
 import functools
@@ -40,15 +38,15 @@ class StepContext:
 
     @property
     def replica(self) -> int:
-        """Which of this rank's replicas is asking."""
+        """The index of the calling replica within this rank."""
         return int(values_util.get_current_replica_id_as_int())
 
     def batch_share(self) -> tf.Tensor:
-        """This replica's share of the samples of the global batch."""
+        """Returns this replica's share of the samples of the global batch."""
         return self.shares()[self.replica]
 
     def sample_count(self) -> tf.Tensor:
-        """How many samples this replica has; -1 if that is not known."""
+        """Returns how many samples this replica has; -1 if that is not known."""
         counts = None if self.step is None else self.step.counts
         return counts[self.replica] if counts else tf.constant(-1, tf.int64)
 
@@ -60,35 +58,33 @@ class StepContext:
         return self.step.shards[self.replica]
 
     def drop_dummy(self, samples: tf.Tensor) -> tf.Tensor:
-        """This replica's samples without the rows of a dummy sample."""
+        """Returns this replica's samples without the rows of a dummy sample."""
         return samples if self.shard is None else self.shard.drop_dummy(samples)
 
     def mask_dummy(self, value: Gradient, neutral: float = 0) -> Gradient:
-        """This replica's term of a reduction, or the neutral element if it has computed on a dummy
-        sample.
-        """
+        """Replaces this replica's term of a reduction by `neutral` if it ran on a dummy sample."""
         return value if self.shard is None else self.shard.mask_dummy(value, neutral)
 
     def mask_dummies(self, copies: Copies) -> Copies:
-        """The local replicas' terms of a sum, with zeros for those of dummy samples."""
+        """Returns the local replicas' terms of a sum, with zeros for those of dummy samples."""
         if self.step is None or self.step.shards is None:
             return copies
         return _on_own_devices(lambda copy, shard: shard.mask_dummy(copy), copies, self.step.shards)
 
     def may_count_dummies(self, copies: Copies) -> bool:
-        """Whether the local replicas' values may come from a dummy sample, unlike a constant or a
-        step counter.
-        """
+        """Returns whether values may depend on a dummy sample, unlike constants or counters."""
         step = self.step
         if step is None or not any(shard.may_have_dummy for shard in step.shards or ()):
             return False
         return step.has_static_sizes or not step.is_analyzed or depends_on_samples(copies)
 
     def can_communicate(self) -> bool:
-        """Whether a replica may run a collective in the graph that is being traced."""
-        return self.step is not None and self.step.reaches(
-            ("CondBranchFuncGraph",) if self._num_local == 1 else ()
-        )
+        """Returns whether a replica may run a collective in the graph that is being traced."""
+        if self.step is None:
+            return False
+        # Several local replicas cannot synchronize inside their own branches.
+        allowed_graphs = ("CondBranchFuncGraph",) if self._num_local == 1 else ()
+        return self.step.reaches(allowed_graphs)
 
     def warn(self, reason: str) -> None:
         """Warns once for each model that its step may differ from that of one process."""
@@ -96,7 +92,7 @@ class StepContext:
             self._notices.warn(self.step.model, reason)
 
     def warn_of_slices(self, reason: str) -> None:
-        """The same about the slices of a sparse gradient, unless the update is linear in them."""
+        """Warns about the slices of a sparse gradient, unless the update is linear in them."""
         if self.step is not None and self.step.is_keras_step and not self.step.merges_slices:
             self.warn(reason)
 
@@ -115,7 +111,7 @@ class StepContext:
         return self.group.active_world.num_local
 
     def shares(self) -> list[tf.Tensor]:
-        """Each local replica's share of the samples."""
+        """Returns each local replica's share of the samples."""
         if self.step is not None and self.step.shards:
             return [shard.share for shard in self.step.shards]
         share = tf.constant(1 / self.group.world.num_replicas)
@@ -123,18 +119,15 @@ class StepContext:
         return [share] * self._num_local
 
     def gradient_weights(self) -> list[tf.Tensor] | list[float]:
-        """What each local replica's gradient is multiplied by before the sum."""
+        """Returns what each local replica's gradient is multiplied by before the sum."""
         return self.shares() if self.averages else [1.0] * self._num_local
 
     def copies(self, value: object) -> Copies:
-        """What each local replica has of a value; one that is not distributed is the same on
-        all.
-        """
-        copies = (
-            value.values
-            if isinstance(value, tf.distribute.DistributedValues)
-            else (value,) * self._num_local
-        )
+        """Returns each local replica's copy of a value, repeating one that is not distributed."""
+        if isinstance(value, tf.distribute.DistributedValues):
+            copies = value.values
+        else:
+            copies = (value,) * self._num_local
         return [
             copy if isinstance(copy, tf.IndexedSlices) else tf.convert_to_tensor(copy)
             for copy in copies
@@ -143,8 +136,10 @@ class StepContext:
     def weighted(
         self, value: object, *, is_gradient: bool = True, may_branch: bool = True
     ) -> Copies:
-        """The same, ready to be summed: zero for a replica without samples, and times its share
-        where gradients are averaged.
+        """Returns each local replica's copy of a value, ready to be summed.
+
+        The copy of a replica without samples is zero. If the step averages gradients, each gradient
+        is multiplied by its replica's share.
         """
         copies = self.copies(value)
         step = self.step
@@ -161,41 +156,37 @@ class StepContext:
         return copies
 
     def for_accumulation(self, gradients: list[Gradient]) -> list[Gradient]:
-        """Weighted gradients, still one for each replica, to be added up over steps."""
-        return (
-            gradients
-            if self.step is None
-            else [distribute_utils.regroup(tuple(self.weighted(each))) for each in gradients]
-        )
+        """Weights each replica's gradients without reducing them, to accumulate over steps."""
+        if self.step is None:
+            return gradients
+        return [distribute_utils.regroup(tuple(self.weighted(gradient))) for gradient in gradients]
 
     def accumulated(self) -> contextlib.AbstractContextManager[None]:
-        """In here gradients are those of `for_accumulation`, added up: the current batch does not
-        weight them again.
-        """
-        return (
-            contextlib.nullcontext() if self.step is None else self.step.having(is_accumulated=True)
-        )
+        """Returns a context in which sums of `for_accumulation` results are not weighted again."""
+        if self.step is None:
+            return contextlib.nullcontext()
+        return self.step.having(is_accumulated=True)
 
     def sum_on_devices(self, gradients: list[Gradient]) -> list[tf.Tensor]:
-        """The dense sum of each weighted gradient over this rank's replicas."""
+        """Returns the dense sum of each weighted gradient over this rank's replicas."""
         return self.group.sum_locally(
-            [_on_own_devices(tf.convert_to_tensor, self.weighted(each)) for each in gradients]
+            [
+                _on_own_devices(tf.convert_to_tensor, self.weighted(gradient))
+                for gradient in gradients
+            ]
         )
 
     def tracing_stages(self) -> contextlib.AbstractContextManager[None]:
-        """In here a pipeline's stages are traced for all steps: this one's shard does not apply,
-        and nothing counts as written.
+        """Returns the context for tracing a pipeline's stages.
+
+        The traces serve all steps, so this step's shards do not apply and writes are not recorded.
         """
-        return (
-            contextlib.nullcontext()
-            if self.step is None
-            else self.step.having(shards=None, written={}, is_in_stage=True)
-        )
+        if self.step is None:
+            return contextlib.nullcontext()
+        return self.step.having(shards=None, written={}, is_in_stage=True)
 
     def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
-        """In here this rank's only replica has this share of the batch; for a step that shards the
-        batch itself.
-        """
+        """Overrides the share of this rank's only replica, for a step that shards its own batch."""
         if self.step is None:
             return contextlib.nullcontext()
         return self.step.having(shards=[BatchShard.of_share(self.group.world.num_replicas, share)])

@@ -31,8 +31,9 @@ class DataParallelGroup:
         return groups
 
     def held(self, variable: tf.Variable) -> tf.Variable:
-        """The variable if this group holds it, else an empty placeholder, so that indices are equal
-        on all ranks.
+        """Returns the variable if this group holds it, or else an empty placeholder.
+
+        Placeholders keep the indices of variables equal on all ranks.
         """
         return variable
 
@@ -43,16 +44,18 @@ class DataParallelGroup:
         return self._group.all_reduce([[tensor] for tensor in tensors], state)
 
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
-        """The arrays of the group's ranks, stacked."""
+        """Returns the arrays of the group's ranks, stacked."""
         return self._group.all_gather_stacked(array, purpose)
 
     def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Gives all groups that hold a variable the same update of it: each has rounded or
-        compressed its own.
+        """Gives all groups that hold a variable the same update of it.
+
+        Updates would otherwise differ, since each group rounds or compresses its own.
         """
         return updates
 
     def publish_metrics(self, written: Sequence[tf.Variable], *, ends_round: bool = False) -> None:
-        """Sums metrics over the ranks of one copy of the model: their own values, or after a round
-        their groups' totals.
+        """Sums metrics over the ranks of one copy of the model.
+
+        Each rank contributes its own values or, with `ends_round`, its group's totals.
         """

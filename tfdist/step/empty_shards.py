@@ -29,7 +29,7 @@ from tfdist.xla.scopes import outside_xla
 
 
 def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
-    """Whether this rank may have to give or take a dummy sample, as far as static shapes tell."""
+    """Returns whether static shapes allow that this rank sends or needs a dummy sample."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
     # No other rank can send a sample in a local step, and an invented one may be invalid.
@@ -77,9 +77,7 @@ def fill_empty_shards(
 def without_dummy_outputs(
     fn: Callable[..., object], step: Step, context: StepContext
 ) -> Callable[..., object]:
-    """Wraps a replica's function to return no prediction, and no loss to be summed, for a dummy
-    sample.
-    """
+    """Wraps a replica's function to discard the prediction and summed loss of a dummy sample."""
 
     def run(*args: object, **kwargs: object) -> object:
         outputs = fn(*args, **kwargs)

@@ -1,5 +1,4 @@
-"""The interface between K-FAC and a pipeline, which never has the layer inputs of a whole batch at
-once.
+"""The interface between K-FAC and a pipeline, which sees one micro-batch at a time.
 
 Layers are identified by the index of their kernel among the optimizer's variables.
 """
@@ -20,9 +19,9 @@ class FactorSums(NamedTuple):
     sums: Mapping[int, Sequence[tf.Tensor]]
     samples: tf.Tensor
     stepped: Collection[int]  # the layers whose step counts advance
-    # From this rank's inner product to the one that `kl_clip` bounds.
+    # Maps this rank's inner product to the one that `kl_clip` bounds.
     sum_products: Callable[[tf.Tensor], tf.Tensor]
-    # Over ranks, where sums are already reduced: the layers that this rank updates.
+    # The layers that this rank updates in a pipeline over ranks, whose sums are already reduced.
     owned: Collection[int] | None = None
     uncounted: Collection[int] = ()  # tied layers whose inner product another rank adds
 
@@ -33,17 +32,18 @@ class Factors(Protocol):
     kernels: dict[int, tf.Variable]
 
     def take_calls(self, variables: Sequence[tf.Variable]) -> LayerCalls:
-        """The calls of these variables' layers in the backward pass that was just traced."""
+        """Returns the calls of these variables' layers in the last traced backward pass."""
 
     def is_due(self, layers: Collection[int]) -> tf.Tensor:
-        """Whether the next update of these layers needs sums."""
+        """Returns whether the next update of these layers needs sums."""
 
     def sums(
         self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor
     ) -> list[tf.Tensor]:
-        """The terms of a layer's factors, which add up over micro-batches and ranks; zeros without
-        calls.
+        """Returns the terms of a layer's factors, or zeros if there are no calls.
+
+        The terms add up over micro-batches and ranks.
         """
 
     def using(self, sums: FactorSums) -> AbstractContextManager[None]:
-        """The context of an update."""
+        """Returns the context of an update."""

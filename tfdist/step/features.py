@@ -12,35 +12,33 @@ from tfdist.step.runner import runner_of
 
 
 def optimizer_features(optimizer: keras.optimizers.Optimizer | None) -> Features:
-    """Those of an optimizer and of the ones inside it."""
+    """Returns the features of an optimizer and of those that it wraps."""
     if optimizer is None:
         return {}
-    all_nested = list(nested(optimizer))
+    global_clipnorm = getattr(innermost(optimizer), "global_clipnorm", None)
     in_use = {
         Feature.DGC: sparsifies(optimizer),
-        Feature.GLOBAL_CLIPPING: getattr(innermost(optimizer), "global_clipnorm", None)
-        or needs_all_gradients(optimizer),
-        Feature.KFAC: any(getattr(each, "sees_layers", False) for each in all_nested),
+        Feature.GLOBAL_CLIPPING: global_clipnorm or needs_all_gradients(optimizer),
+        Feature.KFAC: any(getattr(inner, "sees_layers", False) for inner in nested(optimizer)),
         Feature.LOSS_SCALING: scales_loss(optimizer),
     }
     return {feature: type(optimizer).__name__ for feature, is_used in in_use.items() if is_used}
 
 
 def callback_features(callbacks: object) -> Features:
-    """Those of what `fit` was given as callbacks."""
+    """Returns the features of the `callbacks` argument of `fit`."""
     for callback in tf.nest.flatten(getattr(callbacks, "callbacks", callbacks)):
-        if getattr(callback, "needs_all_ranks", False) or isinstance(
-            callback, keras.callbacks.TerminateOnNaN
-        ):
+        needs_all_ranks = getattr(callback, "needs_all_ranks", False)
+        if needs_all_ranks or isinstance(callback, keras.callbacks.TerminateOnNaN):
             return {Feature.PER_STEP_CALLBACK: type(callback).__name__}
     return {}
 
 
 def pipeline_features(model: keras.Model) -> Features:
-    """Those of a `PipelineModel`; none for any other."""
+    """Returns the features of a `PipelineModel`; other models have none."""
     return model.tfdist_features() if hasattr(model, "tfdist_features") else {}
 
 
 def model_features(model: keras.Model) -> Features:
-    """Those of a model and its strategy, without the optimizer's."""
+    """Returns the features of a model and its strategy, without the optimizer's."""
     return {Feature.KERAS_2: not KERAS_3, **runner_of(model.distribute_strategy).features}

@@ -11,7 +11,8 @@ class NoiseScaleMeter:
     """Measures how much the gradients of the replicas differ, while they are all-reduced.
 
     ```
-    g_r: the mean gradient of replica r, which has b_r of the B samples    R: the replicas that have samples
+    g_r: the mean gradient of replica r, which has b_r of the B samples
+    R: the number of replicas that have samples
     small = sum of b_r / B * |g_r|^2        big = |sum of b_r / B * g_r|^2
     S = B * (small - big) / (R - 1)         G = (R * big - small) / (R - 1)
     ```
@@ -29,19 +30,18 @@ class NoiseScaleMeter:
     def __init__(self, elements: int, smoothing: float) -> None:
         self._elements = elements
         self._smoothing = smoothing
-        self.noise, self.signal = (host_variable(0.0, tf.float32) for _ in range(2))
+        self.noise = host_variable(0.0, tf.float32)
+        self.signal = host_variable(0.0, tf.float32)
         self.updates = host_variable(0, tf.int64)
         self.batches = host_variable(1.0, tf.float32)  # accumulated before each all-reduce
 
     def is_for(self, values: Sequence[Copies]) -> bool:
-        return (
-            2 * sum(int(copies[0].shape.num_elements() or 0) for copies in values) >= self._elements
-        )
+        """Returns whether a reduction is large enough to be that of the gradients."""
+        elements = sum(int(copies[0].shape.num_elements() or 0) for copies in values)
+        return 2 * elements >= self._elements
 
     def measure(self, values: Sequence[Copies], shares: list[tf.Tensor]) -> list[tf.Tensor]:
-        """The values to all-reduce for each device: its term of `small`, and whether it has
-        samples.
-        """
+        """Returns what each device all-reduces: its term of `small`, and 1 if it has samples."""
         norms = [
             _squared_norm([copies[device] for copies in values]) for device in range(len(shares))
         ]
@@ -52,8 +52,10 @@ class NoiseScaleMeter:
         ]
 
     def update(self, totals: Sequence[Gradient], measured: tf.Tensor, samples: tf.Tensor) -> None:
-        """Updates the averages from the reduced gradients, the reduced result of `measure`, and the
-        global batch size.
+        """Updates the moving averages.
+
+        `totals` are the reduced gradients, `measured` is the reduced result of `measure`, and
+        `samples` is the global batch size.
         """
         small = measured[0]
         replicas = measured[1]

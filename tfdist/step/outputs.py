@@ -18,103 +18,96 @@ _SUM = tf.VariableAggregation.SUM
 def mean_outputs(
     outputs: object, context: StepContext, all_reduce: AllReduce
 ) -> dict[str, tf.Tensor]:
-    """The means over the global batch of the scalars that a custom step returned on each replica,
-    by name.
+    """Averages the scalars that a custom step has returned over the global batch, by name.
 
     Keras 2 would add them up, and Keras 3 would weight all replicas equally.
     """
     if not isinstance(outputs, Mapping):
         return {}
-    # A value that is not distributed is the same on all.
-    num_local = context.group.active_world.num_local
-    plain = {name: value for name, value in outputs.items() if not isinstance(value, Mapping)}
-    copies = {
-        name: list(map(_number, getattr(value, "values", [value] * num_local)))
-        for name, value in plain.items()
-    }
-    scalars = {
-        name: each
-        for name, each in copies.items()
-        if all(tf.is_tensor(v) and v.shape.rank == 0 for v in each)
-    }
-    numbers = {
-        name: each
-        for name, each in scalars.items()
-        if each[0].dtype.is_floating or each[0].dtype.is_integer
-    }
+
+    numbers = _numeric_scalars(outputs, context.group.active_world.num_local)
     if not numbers:
         return {}
+
     # Where gradients are summed, the replicas' losses add up to that of the batch.
-    summed = (
-        set() if context.averages else set(map(id, context.step.losses if context.step else ()))
-    )
+    summed_ids: set[int] = set()
+    if context.step is not None and not context.averages:
+        summed_ids = {id(loss) for loss in context.step.losses}
 
-    def part(copy: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
-        return (
-            copy
-            if id(copy) in summed
-            else scale(copy if copy.dtype.is_floating else tf.cast(copy, tf.float32), share)
-        )
+    def weighted(copy: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
+        if id(copy) in summed_ids:
+            return copy
+        if not copy.dtype.is_floating:
+            copy = tf.cast(copy, tf.float32)
+        return scale(copy, share)
 
-    parts = [
-        [part(*pair) for pair in zip(each, context.shares(), strict=True)]
-        for each in numbers.values()
-    ]
-    totals = zip(numbers.items(), all_reduce(parts), strict=True)
-    return {
-        name: total if each[0].dtype.is_floating else tf.cast(tf.round(total), each[0].dtype)
-        for (name, each), total in totals
-    }
+    terms: list[Copies] = []
+    for copies in numbers.values():
+        pairs = zip(copies, context.shares(), strict=True)
+        terms.append([weighted(copy, share) for copy, share in pairs])
+
+    means = {}
+    for name, total in zip(numbers, all_reduce(terms), strict=True):
+        dtype = numbers[name][0].dtype
+        if dtype.is_floating:
+            means[name] = total
+        else:
+            means[name] = tf.cast(tf.round(total), dtype)
+    return means
+
+
+def _numeric_scalars(outputs: Mapping[str, object], num_local: int) -> dict[str, list[tf.Tensor]]:
+    """Returns the local replicas' copies of each output that is a float or integer scalar."""
+    scalars = {}
+    for name, value in outputs.items():
+        if isinstance(value, Mapping):
+            continue
+        # A value that is not distributed is the same on all replicas.
+        copies = [_number(copy) for copy in getattr(value, "values", [value] * num_local)]
+        is_scalar = all(tf.is_tensor(copy) and copy.shape.rank == 0 for copy in copies)
+        if is_scalar and (copies[0].dtype.is_floating or copies[0].dtype.is_integer):
+            scalars[name] = copies
+    return scalars
 
 
 def _number(value: tf.Tensor | tf.Variable) -> tf.Tensor:
-    """Keras 3 returns a vector as the loss of a statically empty batch, and its variables are not
-    tensors.
-    """
-    value = (
-        tf.convert_to_tensor(unwrap(value))
-        if isinstance(getattr(value, "dtype", None), str)
-        else value
-    )
-    return (
-        tf.zeros([], value.dtype)
-        if tf.is_tensor(value) and value.shape.num_elements() == 0
-        else value
-    )
+    """Converts a Keras 3 variable to a tensor, and an empty tensor to a scalar zero."""
+    if isinstance(getattr(value, "dtype", None), str):
+        value = tf.convert_to_tensor(unwrap(value))
+    # Keras 3 returns a vector as the loss of a statically empty batch.
+    if tf.is_tensor(value) and value.shape.num_elements() == 0:
+        return tf.zeros([], value.dtype)
+    return value
 
 
 def pending_metrics(step: Step, context: StepContext) -> tuple[list[tf.Variable], list[Copies]]:
-    """The variables of metrics that replicas have updated so far and that may be reduced now, with
-    this rank's values.
-    """
+    """Returns the updated metric variables that can be reduced now, and this rank's values."""
     # A branch may not be taken.
     if context.group.is_isolated or step.graph is not tf.compat.v1.get_default_graph():
         return [], []
     variables = [variable for variable in step.written.values() if variable.aggregation == _SUM]
-    # As many copies as gradients.
+    # Like gradients, they have one copy per local replica.
     return variables, [[copy.read_value() for copy in variable.values] for variable in variables]
 
 
 def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
-    """Takes their sums over all ranks, so that `publish_variables` need not reduce them."""
+    """Stores the metrics' sums over all ranks, so that `publish_variables` skips them."""
     for variable, total in zip(variables, totals, strict=True):
         variable.tfdist_total.assign(total)
         del step.written[id(variable)]
 
 
 def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -> None:
-    """Reduces the variables that replicas wrote separately: metrics are summed, statistics
-    averaged.
-    """
+    """Reduces the variables that replicas wrote separately: sums metrics, averages statistics."""
     # A variable that an optimizer also updates was only perturbed temporarily, as in
     # sharpness-aware minimization.
     step.written |= {
         key: variable for key, variable in step.assigned_weights.items() if key not in step.reduced
     }
     written = [
-        v
-        for v in step.written.values()
-        if context.group.active_world.has_peers or v.aggregation != _SUM
+        variable
+        for variable in step.written.values()
+        if context.group.active_world.has_peers or variable.aggregation != _SUM
     ]
     if not written:
         return
@@ -123,9 +116,8 @@ def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -
         if variable.aggregation == _SUM:
             variable.tfdist_total.assign(value)
             continue
-        for copy, own in zip(
-            variable.values, copies_of(value) or itertools.repeat(value), strict=False
-        ):
+        per_device = copies_of(value) or itertools.repeat(value)
+        for copy, own in zip(variable.values, per_device, strict=False):
             with tf.device(copy.device):
                 copy.assign(own)
 

@@ -1,6 +1,4 @@
-"""The base of updaters under which each variable has an owner: optimizer sharding, and pipelines
-over ranks.
-"""
+"""The base of optimizer sharding and of pipelines over ranks, where each variable has an owner."""
 
 from __future__ import annotations
 
@@ -32,11 +30,12 @@ _MIN_SHARED = 2**14  # elements; a smaller slot is not worth comparing
 
 
 class PartitionedUpdater(Updater):
-    """Keeps each variable's optimizer state on its owner during `fit`, and gathers it for saving
-    and when `fit` ends.
+    """An updater that keeps each variable's optimizer state on its owner during `fit`.
+
+    The state is gathered for saving, and when `fit` ends.
 
     Args:
-        runner: The strategy's.
+        runner: The strategy's step runner.
         groups: Disjoint groups of ranks, each of which holds the whole state, partitioned in the
             same way.
     """
@@ -94,24 +93,23 @@ class PartitionedUpdater(Updater):
         for variable, owner in zip(variables, self.owners(variables), strict=True):
             # Of what other ranks send, only the shape is used.
             like = first_copy(variable).read_value()
-            parts.append(
-                dict(enumerate(like[rows] for rows in self._rows(variable)))
-                if owner == SPLIT_BY_ROWS
-                else {owner: like}
-            )
-            if self.place in parts[-1]:
-                own = (
-                    hide_batch_size(compute(variable))
-                    if owner == SPLIT_BY_ROWS
-                    else compute(variable)
-                )
-                parts[-1][self.place] = tf.ensure_shape(
-                    tf.cast(own, like.dtype), parts[-1][self.place].shape
-                )
+            if owner == SPLIT_BY_ROWS:
+                by_rank = {rank: like[rows] for rank, rows in enumerate(self._rows(variable))}
+            else:
+                by_rank = {owner: like}
+
+            if self.place in by_rank:
+                local = compute(variable)
+                if owner == SPLIT_BY_ROWS:
+                    local = hide_batch_size(local)
+                local = tf.cast(local, like.dtype)
+                by_rank[self.place] = tf.ensure_shape(local, by_rank[self.place].shape)
+            parts.append(by_rank)
+
         values = [value for part in parts for value in part.values()]
-        places = [place for part in parts for place in part]
-        found = iter(self._group.broadcast_from(values, places))
-        return [tf.concat([next(found) for _ in part], 0) for part in parts]
+        group_ranks = [rank for part in parts for rank in part]
+        received = iter(self._group.broadcast_from(values, group_ranks))
+        return [tf.concat([next(received) for _ in part], 0) for part in parts]
 
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
         if self._group.is_isolated:
@@ -144,51 +142,47 @@ class PartitionedUpdater(Updater):
                 self.release(optimizer)
 
     def _rows(self, variable: tf.Variable) -> list[slice]:
-        """The rows that each rank updates of a variable that is split by rows."""
+        """Returns the rows that each rank updates of a variable that is split by rows."""
         return split_rows(variable.shape[0], len(self._first))
 
     def _held(
         self, optimizer: keras.optimizers.Optimizer | None
     ) -> list[tuple[tf.Variable, tf.Variable]]:
-        """The variables that are partitioned in `fit`, each with the weight whose owner holds
-        it.
-        """
-        found = [
-            (slot, variable) for each in nested(optimizer) for slot, variable in slots_of(each)
-        ]
-        return list(
-            {
-                id(slot): (slot, variable)
-                for slot, variable in found
-                if not placement_of(slot).is_sharded
-            }.values()
-        )
+        """Returns each variable that `fit` partitions, with the weight whose owner holds it."""
+        by_id = {}
+        for inner in nested(optimizer):
+            for slot, variable in slots_of(inner):
+                if not placement_of(slot).is_sharded:
+                    by_id[id(slot)] = (slot, variable)
+        return list(by_id.values())
 
     def _release(self, held: tf.Variable, variable: tf.Variable) -> None:
         if isinstance(placement_of(held), Owned) or placement_of(variable).is_sharded:
             return
         (owner,) = self.owners([variable])
         is_mine = owner == self.place
-        rows = (
-            self._rows(held)[self.place]
-            if owner == SPLIT_BY_ROWS
-            else slice(None if is_mine else 0)
-        )
-        for copy in copies(held) if rows != slice(None) and held.shape.rank else ():
-            # A slice, even an empty one, would keep the whole buffer alive.
-            with tf.device(copy.device):
-                fill(copy, tf.raw_ops.DeepCopy(x=view_of(copy)[rows]))
-        set_placement(
-            [held],
-            OwnRows(rows, self._first)
-            if owner == SPLIT_BY_ROWS
-            else Owned(self._first[owner], is_mine=is_mine),
-        )
+        if owner == SPLIT_BY_ROWS:
+            rows = self._rows(held)[self.place]
+        elif is_mine:
+            rows = slice(None)
+        else:
+            rows = slice(0)
+
+        if rows != slice(None) and held.shape.rank:
+            for copy in copies(held):
+                # A slice, even an empty one, would keep the whole buffer alive.
+                with tf.device(copy.device):
+                    fill(copy, tf.raw_ops.DeepCopy(x=view_of(copy)[rows]))
+
+        if owner == SPLIT_BY_ROWS:
+            set_placement([held], OwnRows(rows, self._first))
+        else:
+            set_placement([held], Owned(self._first[owner], is_mine=is_mine))
 
     def _gather(self, variables: Iterable[tf.Variable]) -> None:
         for variable in variables:
-            if isinstance(placement := placement_of(variable), Owned):
-                placement.gather_into(
-                    variable, self._group, [] if placement.is_whole else copies(variable)
-                )
+            placement = placement_of(variable)
+            if isinstance(placement, Owned):
+                targets = [] if placement.is_whole else copies(variable)
+                placement.gather_into(variable, self._group, targets)
                 set_placement([variable], REPLICATED)

@@ -27,7 +27,7 @@ _reasons: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
 
 
 def in_replica() -> bool:
-    """Whether this is one of several replicas of our strategy, whose losses are summed."""
+    """Returns whether this is one of several replicas of our strategy, whose losses are summed."""
     strategy = tf.distribute.get_strategy()
     if is_alone() or not is_ours(strategy) or tf.distribute.in_cross_replica_context():
         return False
@@ -35,12 +35,12 @@ def in_replica() -> bool:
 
 
 def step_context() -> StepContext:
-    """The context of the step that runs; under our strategy only."""
+    """Returns the context of the step that runs; under our strategy only."""
     return tf.distribute.get_strategy().extended.runner.context
 
 
 def current_step() -> Step:
-    """The step that runs; called in one of its replicas."""
+    """Returns the step that runs; called in one of its replicas."""
     step = step_context().step
     if step is None:
         raise UsageError("This works only inside `Strategy.run`, or a method of a model.")
@@ -48,7 +48,7 @@ def current_step() -> Step:
 
 
 def in_stage() -> bool:
-    """Whether this is a layer of a pipeline among several replicas.
+    """Returns whether this is a layer of a pipeline among several replicas.
 
     The pipeline itself weights its losses by their share.
     """
@@ -57,9 +57,7 @@ def in_stage() -> bool:
 
 
 def as_stage() -> contextlib.AbstractContextManager[None]:
-    """Makes `in_stage` true for the layers that a pipeline calls in Keras's own step, which weights
-    their losses.
-    """
+    """Makes `in_stage` true for a pipeline's layers in Keras's step, which weights their losses."""
     step = step_context().step if in_replica() else None
     if step is None or not step.is_keras_step or step.is_analyzed or has_custom_step(step.model):
         return contextlib.nullcontext()
@@ -67,15 +65,16 @@ def as_stage() -> contextlib.AbstractContextManager[None]:
 
 
 def corrector() -> Corrector | None:
-    """What corrects this replica's step; None if the step is not analyzed, and in code that handles
-    replicas itself.
+    """Returns the corrector of this replica's step.
+
+    There is none if the step is not analyzed, or in code that handles replicas itself.
     """
     current = current_corrector()
     return current if current is not None and in_replica() else None
 
 
 def is_alone() -> bool:
-    """Whether this code has the global batch, and computes as one process does."""
+    """Returns whether this code has the global batch, and computes as one process does."""
     return getattr(_thread, "is_alone", False)
 
 
@@ -91,8 +90,9 @@ def as_one_process() -> Iterator[None]:
 
 
 def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
-    """Why a loss needs the global batch; "" if it returns one value per sample that depends on that
-    sample only.
+    """Returns why a loss needs the global batch.
+
+    The result is "" if the loss has one value per sample that depends on that sample only.
 
     It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only
     its output shape.
@@ -117,17 +117,21 @@ def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
     )
     if not all(is_keras_module(module) for module in modules):
         return why_not_per_sample(function.graph)
-    return (
-        "compares samples" if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank) else ""
-    )
+    if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank):
+        return "compares samples"
+    return ""
 
 
 def compares_samples(loss: keras.losses.Loss, rank: int | None) -> bool:
-    """Whether a built-in loss compares samples, or sums over them before it divides, as
-    `Dice(axis=(0, 1, 2))`.
+    """Returns whether a built-in loss mixes samples.
+
+    It may compare them, or sum over them before it divides, as `Dice(axis=(0, 1, 2))` does.
     """
     axes = getattr(loss, "_fn_kwargs", {}).get("axis")
-    axes = axes if isinstance(axes, list | tuple) else () if axes is None else (axes,)
+    if axes is None:
+        axes = ()
+    elif not isinstance(axes, list | tuple):
+        axes = (axes,)
     is_circle = getattr(getattr(loss, "fn", None), "__name__", "") == "circle"
     return is_circle or any(axis in (0, -(rank or math.inf)) for axis in axes)
 
@@ -135,13 +139,16 @@ def compares_samples(loss: keras.losses.Loss, rank: int | None) -> bool:
 def loss_of_global_batch(
     function: Callable[..., tf.Tensor], y_true: object, y_pred: tf.Tensor, sample_weight: object
 ) -> tf.Tensor:
-    """Calls a loss in each replica, as one process does, with the samples of all in the order of
-    the batch.
+    """Calls a loss on the samples of all replicas, in batch order, as one process does.
+
+    This is a collective: every replica must call it.
 
     ```
-    L = loss(samples of all replicas)                           the same number on each replica
-    gradient of its own samples = dL / d(own samples) / share   since L is multiplied by the share, and gradients are summed
+    L = loss(samples of all replicas)        the same number on each replica
+    gradient of a replica's samples = dL / d(its samples) / share
     ```
+
+    The division is needed because L is multiplied by the share, and gradients are summed.
 
     The Keras mask of the predictions is gathered with them.
     """
@@ -150,9 +157,8 @@ def loss_of_global_batch(
     batched = [
         index for index, part in enumerate(parts) if tf.is_tensor(part) and part.shape.rank != 0
     ]
-    for index, samples in zip(
-        batched, _all_gather([parts[index] for index in batched]), strict=True
-    ):
+    gathered = _all_gather([parts[index] for index in batched])
+    for index, samples in zip(batched, gathered, strict=True):
         parts[index] = samples
     y_true, y_pred, sample_weight, mask = tf.nest.pack_sequence_as(
         (y_true, y_pred, sample_weight, mask), parts
@@ -167,9 +173,7 @@ def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
     def join(
         distribution: tf.distribute.Strategy, *values: tf.Tensor
     ) -> tuple[list[tf.Tensor], tf.Tensor]:
-        """The samples of all replicas in the order of the batch, and where those of each local
-        replica begin.
-        """
+        """Returns all samples in batch order, and the offset of each local replica's."""
         group = group_of(distribution)
         local = [list(getattr(value, "values", [value])) for value in values]
         counts = group.all_gather(tf.stack([tf.shape(copy, tf.int64)[0] for copy in local[0]]))
@@ -181,22 +185,22 @@ def _all_gather(own: list[tf.Tensor]) -> list[tf.Tensor]:
     own = [step_context().drop_dummy(part) for part in own]
     sent = [tf.cast(part, tf.uint8) if part.dtype == tf.bool else part for part in own]
     joined, start = tf.distribute.get_replica_context().merge_call(join, args=tuple(sent))
-    whole = [tf.cast(part, mine.dtype) for part, mine in zip(joined, own, strict=True)]
-    return [
-        _with_gradient(*pair, start, share) if pair[0].dtype.is_floating else pair[1]
-        for pair in zip(own, whole, strict=True)
-    ]
+    gathered = [tf.cast(part, local.dtype) for part, local in zip(joined, own, strict=True)]
+    for index, local in enumerate(own):
+        if local.dtype.is_floating:
+            gathered[index] = _with_gradient(local, gathered[index], start, share)
+    return gathered
 
 
 def _with_gradient(
-    own: tf.Tensor, whole: tf.Tensor, start: tf.Tensor, share: tf.Tensor
+    own: tf.Tensor, gathered: tf.Tensor, start: tf.Tensor, share: tf.Tensor
 ) -> tf.Tensor:
     @tf.custom_gradient
     def joined(own: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
-        def gradient(of_whole: tf.Tensor) -> tf.Tensor:
-            samples = of_whole[start : start + tf.shape(own, tf.int64)[0]]
+        def gradient(upstream: tf.Tensor) -> tf.Tensor:
+            samples = upstream[start : start + tf.shape(own, tf.int64)[0]]
             return tf.math.divide_no_nan(samples, tf.cast(share, samples.dtype))
 
-        return tf.identity(whole), gradient
+        return tf.identity(gathered), gradient
 
     return joined(own)

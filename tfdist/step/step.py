@@ -47,9 +47,11 @@ class Step:
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
-        self.is_accumulated = self.is_analyzed = self.is_in_stage = self.has_static_sizes = (
-            self.has_read_sizes
-        ) = False
+        self.is_accumulated = False
+        self.is_analyzed = False
+        self.is_in_stage = False
+        self.has_static_sizes = False
+        self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
         self.static_counts: list[int | None] = []
@@ -84,9 +86,7 @@ class Step:
             vars(self).update(before)
 
     def reaches(self, kinds: tuple[str, ...]) -> bool:
-        """Whether the current graph is that of the step, or nested in it by graphs of some
-        classes.
-        """
+        """Returns whether the current graph is the step's, or nested in it by `kinds` of graphs."""
         graph = tf.compat.v1.get_default_graph()
         while graph is not self.graph and type(graph).__name__ in kinds:
             graph = graph.outer_graph

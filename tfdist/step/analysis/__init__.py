@@ -1,1 +1,5 @@
-"""Connects a custom step to the analysis of `tfdist.dataflow`."""
+"""Connects a custom step to the analysis of `tfdist.dataflow`.
+
+Start with `tracing.py`, which runs the step with its batch size hidden. `replica.py` gives the
+analysis its collectives, and the two `*_reads.py` modules record values that escape into Python.
+"""

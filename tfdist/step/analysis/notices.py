@@ -10,8 +10,9 @@ _log = logging.getLogger(__name__)
 
 
 class Notices:
-    """Logs each line once for each model, though steps are traced for each replica, and run eagerly
-    again and again.
+    """A logger that emits each message once per model.
+
+    Steps are traced once per replica, or run eagerly many times, so messages would repeat.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,4 @@
-"""Records what the user's Python code takes out of a step's tensors, where the analysis cannot
-follow it.
-"""
+"""Records what user code reads from a step's tensors, where the analysis cannot follow it."""
 
 import contextlib
 import sys
@@ -23,7 +21,7 @@ _READS = ("shape", "numpy", "__len__", "__float__", "__int__")
 
 @contextlib.contextmanager
 def _patched(*replacements: tuple[object, str, object]) -> Iterator[None]:
-    """A patch that lasts for one step, since it slows down every tensor."""
+    """Replaces attributes for one step only, since the replacements slow down every tensor."""
 
     def install(patch: Patch) -> None:
         for replacement in replacements:
@@ -38,9 +36,7 @@ def _patched(*replacements: tuple[object, str, object]) -> Iterator[None]:
 
 
 def _is_called_by_user() -> bool:
-    """Whether the caller's caller is the user's code, possibly through `keras.ops.shape` or its
-    like.
-    """
+    """Returns whether the caller's caller is user code, skipping helpers like `keras.ops.shape`."""
     frame = sys._getframe(2)
     while (
         frame.f_back is not None
@@ -52,14 +48,14 @@ def _is_called_by_user() -> bool:
 
 
 def recording_batch_size_reads(step: Step) -> contextlib.AbstractContextManager[None]:
-    """In a graph whose batch size is hidden: records `x.shape[0]`."""
+    """Records reads of `x.shape[0]` in a graph whose batch size is hidden."""
     original = tf.TensorShape.__getitem__
 
     def length(shape: tf.TensorShape, key: int | slice) -> object:
-        found = original(shape, key)
-        if found is None and key == 0 and _is_called_by_user():
+        dimension = original(shape, key)
+        if dimension is None and key == 0 and _is_called_by_user():
             step.has_read_sizes = True
-        return found
+        return dimension
 
     return _patched((tf.TensorShape, "__getitem__", length))
 
@@ -78,11 +74,8 @@ def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]
         return wrapper
 
     def branching(tensor: tf.Tensor) -> bool:
-        if (
-            (current := current_corrector()) is not None
-            and _is_called_by_user()
-            and not current.peek(tensor).is_invariant
-        ):
+        current = current_corrector()
+        if current is not None and _is_called_by_user() and not current.peek(tensor).is_invariant:
             step.branched.add(values_util.get_current_replica_id_as_int())
             current.replica.warn(
                 "Python chooses a path by the replica's samples, after which nothing is all-reduced"
@@ -93,12 +86,9 @@ def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]
     def size_by_op(
         value: object, name: str | None = None, optimize: bool = True, out_type: tf.DType = tf.int32
     ) -> tf.Tensor:
-        is_eager = isinstance(value, cls) and tf.executing_eagerly()
-        return (
-            tf.raw_ops.Size(input=value, out_type=out_type)
-            if is_eager
-            else size(value, name, optimize, out_type)
-        )
+        if isinstance(value, cls) and tf.executing_eagerly():
+            return tf.raw_ops.Size(input=value, out_type=out_type)
+        return size(value, name, optimize, out_type)
 
     # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of
     # replicas is not recognized.
@@ -107,13 +97,18 @@ def recording_eager_reads(step: Step) -> contextlib.AbstractContextManager[None]
     ) -> Callable[[tf.Tensor, object], tf.Tensor]:
         return lambda tensor, other: multiply(tensor, as_tensor(other, tensor.dtype))
 
-    reads = {name: vars(cls)[name] for name in _READS}
+    replacements: list[tuple[object, str, object]] = [
+        (tf.Tensor, name, converting(vars(tf.Tensor)[name])) for name in ("__mul__", "__rmul__")
+    ]
+    for name in _READS:
+        original = vars(cls)[name]
+        if isinstance(original, property):
+            replacements.append((cls, name, property(recording(original.__get__))))
+        else:
+            replacements.append((cls, name, recording(original)))
+
     return _patched(
-        *((tf.Tensor, name, converting(vars(tf.Tensor)[name])) for name in ("__mul__", "__rmul__")),
-        *(
-            (cls, name, property(recording(f.__get__)) if isinstance(f, property) else recording(f))
-            for name, f in reads.items()
-        ),
+        *replacements,
         (cls, "__bool__", branching),
         (array_ops, "size_internal", size_by_op),
         # Operations that miss the fast path must reach the `Recorder` too.

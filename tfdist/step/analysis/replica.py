@@ -41,11 +41,10 @@ class StepReplica:
     @property
     def index(self) -> int | tf.Tensor:
         group = self._context.group
-        return (
-            self._context.replica
-            if group.is_isolated
-            else group.local_shards()[0][self._context.replica]
-        )
+        if group.is_isolated:
+            return self._context.replica
+        shard_indices, _ = group.local_shards()
+        return shard_indices[self._context.replica]
 
     @property
     def static_count(self) -> int | None:

@@ -12,21 +12,19 @@ _LIMIT = 64  # a callback may read it in every step
 
 
 def user_frame() -> FrameType | None:
-    """The frame that is reading `num_replicas_in_sync`, unless it is that of a library."""
+    """Returns the frame that is reading `num_replicas_in_sync`, unless it is that of a library."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name.endswith("num_replicas_in_sync"):
         frame = frame.f_back
     if frame is not None and frame.f_code.co_name == "scale_regularization_loss":
         return frame  # TensorFlow's function, which divides on the user's behalf
-    return (
-        None if frame is None or is_library_module(frame.f_globals.get("__name__", "")) else frame
-    )
+    if frame is None or is_library_module(frame.f_globals.get("__name__", "")):
+        return None
+    return frame
 
 
 class ReplicaCountReads:
-    """Hands the number of replicas to the user's code, and remembers the readings that may hide in
-    a constant.
-    """
+    """The reads of the replica count by user code, which may end up hidden in a constant."""
 
     def __init__(self) -> None:
         self._of_program: list[Reading] = []
@@ -35,23 +33,22 @@ class ReplicaCountReads:
         )
 
     def read(self, replicas: int, frame: FrameType, model: object | None) -> int:
-        """The number, for a frame that runs in a step of `model`, or outside of any if that is
-        None.
+        """Records a read by `frame`, and returns the replica count as a tracked integer.
+
+        `model` is the model whose step is running, or None outside of a step.
         """
         owner = frame.f_locals.get("self") if model is None else model
-        readings = (
-            self._of_models.setdefault(owner, [])
-            if hasattr(type(owner), "train_step")
-            else self._of_program
-        )
-        readings[:] = [
-            *[each for each in readings if not each.is_explained][:_LIMIT],
-            Reading(replicas),
-        ]
+        if hasattr(type(owner), "train_step"):
+            readings = self._of_models.setdefault(owner, [])
+        else:
+            readings = self._of_program
+
+        unexplained = [reading for reading in readings if not reading.is_explained]
+        readings[:] = [*unexplained[:_LIMIT], Reading(replicas)]
         return replica_count(readings[-1])
 
     def unexplained(self, model: object) -> Literal["", "program", "model"]:
-        """Whose reading was not seen to be used."""
-        if not all(each.is_explained for each in self._of_models.get(model, ())):
+        """Returns who has read the count without a visible use of it, or "" if nobody has."""
+        if not all(reading.is_explained for reading in self._of_models.get(model, ())):
             return "model"
-        return "" if all(each.is_explained for each in self._of_program) else "program"
+        return "" if all(reading.is_explained for reading in self._of_program) else "program"

@@ -41,8 +41,8 @@ def run_analyzed(
             return run(batch)
     first = tf.nest.flatten(distribute_utils.select_replica(0, batch))
     is_static = any(
-        isinstance(each, tf.Tensor) and each.shape.rank and each.shape[0] is not None
-        for each in first
+        isinstance(value, tf.Tensor) and value.shape.rank and value.shape[0] is not None
+        for value in first
     )
     try:
         # A layer keeps the shape that it is built for, so that must be the real one.
@@ -53,7 +53,8 @@ def run_analyzed(
     except Exception:  # if the cause is another, the second attempt raises it again
         _log.debug("The step needs a static batch size.", exc_info=True)
     step.restart()
-    step.has_static_sizes = step.has_read_sizes = True
+    step.has_static_sizes = True
+    step.has_read_sizes = True
     return run(batch)
 
 
@@ -63,7 +64,9 @@ def _with_hidden_batch_size(
     local = tuple(distribute_utils.select_replica(replica, batch) for replica in range(num_local))
     flat = tf.nest.flatten(local)
     indices = [
-        index for index, each in enumerate(flat) if isinstance(each, tf.Tensor) and each.shape.rank
+        index
+        for index, value in enumerate(flat)
+        if isinstance(value, tf.Tensor) and value.shape.rank
     ]
     notes = graph_state()
     before = dict(notes)
@@ -75,9 +78,9 @@ def _with_hidden_batch_size(
     def analyzed_step(*tensors: tf.Tensor) -> tuple[_Result, tf.Tensor | None]:
         step.restart()  # a function that creates variables is traced twice
         reset_notes()
-        given = dict(zip(indices, tensors, strict=True))
+        replacements = dict(zip(indices, tensors, strict=True))
         hidden = tf.nest.pack_sequence_as(
-            local, [given.get(index, each) for index, each in enumerate(flat)]
+            local, [replacements.get(index, value) for index, value in enumerate(flat)]
         )
         with recording_batch_size_reads(step):
             result = run(distribute_utils.regroup(hidden))
@@ -98,24 +101,21 @@ def _with_hidden_batch_size(
 
 
 def corrected(fn: Callable[..., object], step: Step, replica: Replica) -> Callable[..., object]:
-    """What each replica runs in place of the step's function."""
+    """Wraps a step function so that a replica runs it under a `Corrector`."""
 
     def run(*args: object, **kwargs: object) -> object:
         label_samples((args, kwargs))
         corrector = Corrector(replica)
-        with (
-            using(corrector),
-            corrector.sources.recorder.recording()
-            if tf.executing_eagerly()
-            else contextlib.nullcontext(),
-        ):
+        with using(corrector), contextlib.ExitStack() as stack:
+            if tf.executing_eagerly():
+                stack.enter_context(corrector.sources.recorder.recording())
             try:
                 return _correct_outputs(corrector, step, fn(*args, **kwargs))
             except ValueError as error:
-                # Keras puts what a loss raises into an error of its own, about shapes.
-                raise (
-                    error.__cause__ if isinstance(error.__cause__, UnsupportedStepError) else error
-                )  # noqa: B904
+                # Keras wraps what a loss raises in an error of its own, about shapes.
+                if isinstance(error.__cause__, UnsupportedStepError):
+                    raise error.__cause__  # noqa: B904
+                raise
 
     return run
 
@@ -135,19 +135,18 @@ def _label_component(value: object) -> None:
     elif isinstance(value, tf.SparseTensor):
         for component in (value.indices, value.values):
             label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
-        label(
-            value.dense_shape,
-            Dependence(Form.SIZE, degrees=(1.0, *[0.0] * ((value.shape.rank or 1) - 1))),
-        )
+        other_degrees = [0.0] * ((value.shape.rank or 1) - 1)
+        label(value.dense_shape, Dependence(Form.SIZE, degrees=(1.0, *other_degrees)))
 
 
 def _correct_outputs(corrector: Corrector, step: Step, outputs: object) -> object:
-    """Predictions become those of one process, and the logs of a custom step values whose weighted
-    average is.
+    """Corrects a replica's outputs to match those of one process.
+
+    Predictions match directly. The logs of a custom step match after their weighted average.
     """
     if step.is_prediction:
         return tf.nest.map_structure(
-            lambda each: corrector.exact(each).tensor if isinstance(each, tf.Tensor) else each,
+            lambda value: corrector.exact(value).tensor if isinstance(value, tf.Tensor) else value,
             outputs,
         )
     if step.model is None or not step.averages or not isinstance(outputs, Mapping):
@@ -155,7 +154,7 @@ def _correct_outputs(corrector: Corrector, step: Step, outputs: object) -> objec
     with using(None):
         metrics = step.model.get_metrics_result().keys()
     logs = {name: value for name, value in outputs.items() if isinstance(value, tf.Tensor)}
-    found = {
+    corrected_logs = {
         name: corrector.for_average(value).tensor
         for name, value in logs.items()
         if name not in metrics
@@ -164,5 +163,5 @@ def _correct_outputs(corrector: Corrector, step: Step, outputs: object) -> objec
     # Keras 3 has a metric "loss" also for a step that never updates it.
     corrector.sources.reads_metrics = False
     if "loss" in logs.keys() & metrics:
-        found["loss"] = corrector.for_average(logs["loss"]).tensor
-    return {**outputs, **found}
+        corrected_logs["loss"] = corrector.for_average(logs["loss"]).tensor
+    return {**outputs, **corrected_logs}
