@@ -42,9 +42,9 @@ class _Endpoint(NamedTuple):
 
 
 def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str]:
-    """A numeric host:port for each rank, as seen from this one.
+    """Returns a numeric host:port for each rank, as seen from this one.
 
-    All ranks must call it, with the name of each rank's host.
+    This is a collective: every rank must call it, with the name of each rank's host.
 
     Raises:
         CommunicationError: On all ranks, if any cannot use its port or cannot reach another.
@@ -83,8 +83,9 @@ def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str
 
 
 def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
-    """This host's addresses on the interfaces or subnets that the user has chosen; by default its
-    name, then all its addresses.
+    """Returns this host's addresses on the interfaces or subnets that the user has chosen.
+
+    The default is the host's name, followed by all its addresses except loopback.
     """
     addresses = _interface_addresses()
     chosen = []
@@ -94,10 +95,10 @@ def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
             for interface, address in addresses.items()
             if interface == wanted or _is_in_subnet(address, wanted)
         ]
-    return chosen or [
-        name.strip("[]"),
-        *(address for address in addresses.values() if address != _LOOPBACK),
-    ]
+    if chosen:
+        return chosen
+    external = [address for address in addresses.values() if address != _LOOPBACK]
+    return [name.strip("[]"), *external]
 
 
 def _is_in_subnet(address: str, subnet: str) -> bool:
@@ -108,7 +109,7 @@ def _is_in_subnet(address: str, subnet: str) -> bool:
 
 
 def _interface_addresses() -> dict[str, str]:
-    """The IPv4 address of each interface that has one; empty outside Linux."""
+    """Returns the IPv4 address of each interface that has one; empty outside Linux."""
     addresses = {}
     with socket.socket(type=socket.SOCK_DGRAM) as handle:
         for _, name in socket.if_nameindex():
@@ -119,20 +120,23 @@ def _interface_addresses() -> dict[str, str]:
 
 
 def _choose_port(control: ControlPlane, hosts: Sequence[str]) -> int:
-    """The first rank of a host chooses for all ranks there, so that no two choose the same port."""
+    """Returns this rank's port; a host's first rank chooses them all, so that none collide.
+
+    This is a collective: every rank must call it.
+    """
     count = max(map(hosts.count, set(hosts)))
-    ports = control.all_gather_array(
-        np.array([collective_ports(os.environ, count) or free_ports(count)])
-    )
+    proposed = collective_ports(os.environ, count) or free_ports(count)
+    ports = control.all_gather_array(np.array([proposed]))
+
     host = hosts[control.rank]
-    return int(ports[hosts.index(host)][hosts[: control.rank].count(host)])
+    first_rank = hosts.index(host)
+    local_rank = hosts[: control.rank].count(host)
+    return int(ports[first_rank][local_rank])
 
 
 @contextlib.contextmanager
 def _answering(endpoint: _Endpoint) -> Iterator[None]:
-    """Sends the token to whoever connects; on all interfaces, where TensorFlow's server will
-    listen.
-    """
+    """Sends the token to whoever connects, on all interfaces, like TensorFlow's later server."""
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     stopped = threading.Event()
@@ -156,7 +160,7 @@ def _answering(endpoint: _Endpoint) -> Iterator[None]:
 
 
 def _probe_host(endpoints: Sequence[_Endpoint]) -> dict[int, str]:
-    """The addresses of one host's ranks.
+    """Returns the addresses of one host's ranks.
 
     What has worked for one rank is tried first for the next.
     """
@@ -165,14 +169,13 @@ def _probe_host(endpoints: Sequence[_Endpoint]) -> dict[int, str]:
     for endpoint in endpoints:
         address = _probe(endpoint, [*preferred, *endpoint.hosts])
         preferred = [address]
-        addresses[endpoint.rank] = (
-            f"[{address}]:{endpoint.port}" if ":" in address else f"{address}:{endpoint.port}"
-        )
+        host = f"[{address}]" if ":" in address else address
+        addresses[endpoint.rank] = f"{host}:{endpoint.port}"
     return addresses
 
 
 def _probe(endpoint: _Endpoint, hosts: Sequence[str]) -> str:
-    """The IP address of the first of these hosts at which the rank answers."""
+    """Returns the IP address of the first of these hosts at which the rank answers."""
     attempts = []
     for host in dict.fromkeys(hosts):
         try:

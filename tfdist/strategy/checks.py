@@ -70,9 +70,7 @@ def _check_stateless(model: keras.Model) -> None:
 
 
 def _check_batched(model: keras.Model, element_spec: object) -> None:
-    """Refuses a dataset of single samples, whose first axis would be sharded as if it were the
-    batch axis.
-    """
+    """Refuses an unbatched dataset, whose first axis would be mistaken for the batch axis."""
     inputs = getattr(model, "inputs", None) or []
     x = element_spec[0] if isinstance(element_spec, tuple) else element_spec
     if (
@@ -89,8 +87,9 @@ def _check_batched(model: keras.Model, element_spec: object) -> None:
 
 
 def check_reduction(strategy: tf.distribute.Strategy) -> None:
-    """All-reduces a known gradient by both paths that optimizers use, for small and for large
-    tensors.
+    """Checks the all-reduce of a known gradient, on the paths for small and for large tensors.
+
+    This is a collective: every rank must call it.
     """
 
     def known() -> list[tf.Tensor]:
@@ -103,16 +102,17 @@ def check_reduction(strategy: tf.distribute.Strategy) -> None:
 
     replicas = strategy.num_replicas_in_sync
     expected = _KNOWN * replicas * (replicas + 1) / 2
-    # Called by its name, it would be counted as one function that is traced again by each strategy,
-    # and TensorFlow would warn.
-    # The base class's `run`, because ours would choose a Keras package before the program has.
+    # The lambda keeps TensorFlow from warning that each strategy retraces the same function.
+    # It calls the base class's `run`, since ours would choose a Keras package too early.
     reduction = tf.function(
         lambda: tf.distribute.Strategy.run(strategy, known), autograph=False
     ).get_concrete_function()
-    received = [
-        each for total in reduction() for each in strategy.experimental_local_results(total)
-    ]
-    for rows in (np.reshape(each, [-1, len(_KNOWN)]) for each in received):
+    received = []
+    for total in reduction():
+        received.extend(strategy.experimental_local_results(total))
+
+    for result in received:
+        rows = np.reshape(result, [-1, len(_KNOWN)])
         if not (rows == expected).all():
             message = (
                 f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."

@@ -45,7 +45,10 @@ class Reduction(NamedTuple):
 def create_executor(
     connected: Communicator, coordinator: Coordinator, devices: Devices, options: Reduction
 ) -> Executor:
-    """All ranks must call it."""
+    """Creates the executor and the reducers for the devices' gradient path.
+
+    This is a collective: every rank must call it.
+    """
     control, backend = connected
     topology = devices.topology
     path = devices.path
@@ -81,15 +84,15 @@ def create_executor(
     factory = ReducerFactory(
         backend, topology, options.compression, local.first if is_on_devices else ""
     )
-    # Also on one host, since others may join.
+    # Elastic compression is needed even on one host, since others may join.
     is_elastic = backend.is_elastic and options.compression != "none"
-    elastic = ElasticReducer(options.compression, exact, factory.device) if is_elastic else None
+    elastic = None
+    if is_elastic:
+        elastic = ElasticReducer(options.compression, exact, factory.device)
     compressed = elastic or factory.compressed(exact)
-    compressed = (
-        compressed
-        if compressed is exact or collectives is None
-        else AfterLocalSum(compressed, local)
-    )
+    if compressed is not exact and collectives is not None:
+        compressed = AfterLocalSum(compressed, local)
+
     to_owners = factory.to_owners(options.shard_groups) if options.shard_groups else None
     if options.compression != "none" and topology.num_hosts == 1 and control.rank == 0:
         message = (
@@ -107,11 +110,10 @@ def create_executor(
         and not on_gpus
         and not backend.is_elastic
     )
-    fusion_bytes = (
-        _HOROVOD_FUSION_BYTES
-        if fills and options.fusion_bytes == DEFAULT_FUSION_BYTES
-        else options.fusion_bytes
-    )
+    fusion_bytes = options.fusion_bytes
+    if fills and fusion_bytes == DEFAULT_FUSION_BYTES:
+        fusion_bytes = _HOROVOD_FUSION_BYTES
+
     executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
     executor.factory = factory
     executor.elastic_reducer = elastic
@@ -125,18 +127,18 @@ def create_executor(
 def describe_path(
     devices: Devices, backend: str, algorithm: str, on_host: list[str]
 ) -> tuple[bool, str]:
-    """Whether gradients leave their devices, and a line that says how they travel; `on_host` is
-    what else leaves them.
+    """Returns whether gradients leave their devices, and a line that says how they travel.
+
+    `on_host` names any other data that passes through host memory.
     """
     path = devices.path
     topology = devices.topology
     library = "NCCL" if are_gpus(devices.own) else "a ring over CPUs"
     start = f"{topology}; {', '.join(devices.own)} on this rank; backend {backend}; "
-    reason = path.reason or (
-        ""
-        if algorithm in _ON_DEVICES or topology.size == 1
-        else f"algorithm={algorithm!r} sends from there"
-    )
+    reason = path.reason
+    if not reason and algorithm not in _ON_DEVICES and topology.size != 1:
+        reason = f"algorithm={algorithm!r} sends from there"
+
     if topology.num_replicas == 1:
         return False, f"{start}there are no gradients to exchange."
     if path == GradientPath(Library.HOST):

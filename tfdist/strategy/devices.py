@@ -45,8 +45,9 @@ process, and renumbers the rest.
 
 
 class Devices(NamedTuple):
-    """The devices of a job; `own` are this process's, and `replicas` those of them that hold a
-    whole model.
+    """The devices of a job.
+
+    `own` are this process's devices, and `replicas` are those of them that hold a full model.
     """
 
     own: list[str]
@@ -56,21 +57,25 @@ class Devices(NamedTuple):
 
 
 def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
-    """Assigns GPUs early, by the local rank, for backends whose first message initializes
-    TensorFlow.
-    """
+    """Assigns GPUs early, by local rank, for backends whose first message starts TensorFlow."""
     if backend.local_rank_and_size is None:
         return
-    place, processes = backend.local_rank_and_size
+    local_rank, processes = backend.local_rank_and_size
     prepare_tensorflow(processes)
-    _claim(devices, *((0, 1) if _has_own_gpus(processes) else (place, processes)))
+    if _has_own_gpus(processes):
+        _claim(devices, 0, 1)
+    else:
+        _claim(devices, local_rank, processes)
 
 
 def agree_on_devices(
     connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool
 ) -> Devices:
-    """Finds the devices of all ranks, which must match; in a pipeline, only a process's first
-    device counts as a replica.
+    """Finds the devices of all ranks, and checks that they match.
+
+    In a pipeline, only a process's first device counts as a replica.
+
+    This is a collective: every rank must call it.
     """
     control, backend = connected
     hosts = control.all_gather_host_names()
@@ -86,17 +91,12 @@ def agree_on_devices(
             "use the CPU on purpose.",
             control.rank,
         )
+
     is_connected = is_cluster_connected()
-    can_connect = all(
-        coordinator.gather(
-            "see whether TensorFlow has started", int(is_connected or not has_started())
-        )
-    )
-    obstacle = max(
-        coordinator.gather(
-            "check the devices for NCCL", _obstacle(names, is_shared=is_shared) if on_gpus else 0
-        )
-    )
+    is_ready = is_connected or not has_started()
+    can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_ready)))
+    local_obstacle = _obstacle(names, is_shared=is_shared) if on_gpus else 0
+    obstacle = max(coordinator.gather("check the devices for NCCL", local_obstacle))
     path = choose_path(
         backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle]
     )
@@ -119,38 +119,46 @@ def agree_on_devices(
 
 
 def names_same_gpu(control: ControlPlane, hosts: Sequence[str], devices: list[str] | None) -> bool:
-    """Whether the `devices` of two processes have a GPU in common."""
-    named = (
-        [name for name in map(short_name, devices) if "GPU" in name]
-        if isinstance(devices, list | tuple)
-        else []
-    )
+    """Returns whether the `devices` of two processes have a GPU in common.
+
+    This is a collective: every rank must call it.
+    """
+    named = []
+    if isinstance(devices, list | tuple):
+        named = [name for name in map(short_name, devices) if "GPU" in name]
     keys = [
         zlib.crc32(f"{hosts[control.rank]} {gpu_identity()} {name}".encode()) for name in set(named)
     ]
-    # Never empty.
+    # A unique negative entry keeps each rank's array from being empty.
     everyone = control.all_gather_array(np.array([-1 - control.rank, *keys], np.int64))
     return len(set(everyone)) < len(everyone)
 
 
 def _obstacle(names: Sequence[str], *, is_shared: bool) -> int:
-    """The index in `_OBSTACLES` of why NCCL would refuse some devices."""
+    """Returns the index in `_OBSTACLES` of why NCCL would refuse some devices."""
     is_split = any(
         len(tf.config.get_logical_device_configuration(gpu) or ()) > 1
         for gpu in tf.config.get_visible_devices("GPU")
     )
-    return (
-        3 if is_shared else 2 if is_split else int(not all("GPU" in name.upper() for name in names))
-    )
+    if is_shared:
+        return 3
+    if is_split:
+        return 2
+    if not all("GPU" in name.upper() for name in names):
+        return 1
+    return 0
 
 
 def place_among_sharers(
     control: ControlPlane, hosts: Sequence[str], *, is_elastic: bool
 ) -> tuple[int, int]:
-    """This process's place among those of its host that see the same GPUs, and their number."""
+    """Returns this process's index among those that see the same GPUs, and their number.
+
+    This is a collective: every rank must call it.
+    """
     identities = control.all_gather_array(np.array([zlib.crc32(gpu_identity().encode())]))
-    places = list(zip(hosts, identities, strict=True))
-    sharing = [rank for rank, place in enumerate(places) if place == places[control.rank]]
+    keys = list(zip(hosts, identities, strict=True))
+    sharing = [rank for rank, key in enumerate(keys) if key == keys[control.rank]]
     # A worker that joins later cannot ask the others yet, so in an elastic job the launcher says
     # which share is free.
     count = len(tf.config.get_visible_devices("GPU"))
@@ -163,9 +171,7 @@ def place_among_sharers(
 
 
 def _has_own_gpus(processes: int) -> bool:
-    """Whether the launcher or the script has chosen GPUs for this process, so that it sees fewer
-    than its host has processes.
-    """
+    """Returns whether the launcher or script left this process fewer GPUs than `processes`."""
     visible = tf.config.get_visible_devices("GPU")
     were_chosen = (
         "CUDA_VISIBLE_DEVICES" in os.environ or visible != tf.config.list_physical_devices("GPU")
@@ -173,10 +179,8 @@ def _has_own_gpus(processes: int) -> bool:
     return were_chosen and len(visible) < processes
 
 
-def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
-    """The devices that the user named, or this process's share of the GPUs; none if it has no
-    GPU.
-    """
+def _claim(devices: list[str] | None, sharer_index: int, sharers: int) -> list[str]:
+    """Returns the devices that the user named, or this process's share of the GPUs, if any."""
     if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
         return [] if devices is None else devices
     key = None if devices is None else tuple(devices)
@@ -184,9 +188,10 @@ def _claim(devices: list[str] | None, place: int, sharers: int) -> list[str]:
     if key in _claimed:
         return _claimed[key]
     if devices is None:
-        names = [
-            f"GPU:{index}" for index in share_gpus(*((0, 1) if _claimed else (place, sharers)))
-        ]
+        if _claimed:  # the GPUs of other processes are already hidden
+            sharer_index = 0
+            sharers = 1
+        names = [f"GPU:{index}" for index in share_gpus(sharer_index, sharers)]
     else:
         names = claim_gpus(devices, hides_others=sharers > 1)
     if tf.config.get_visible_devices("GPU") != visible:

@@ -51,9 +51,8 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     if threading.current_thread() is not threading.main_thread():
         # TensorFlow would close the scope after the thread has ended, and fail: so the scope is
         # never freed.
-        ctypes.pythonapi.Py_IncRef(
-            ctypes.py_object(tf.compat.v1.get_default_graph()._global_distribute_strategy_scope)
-        )
+        scope = tf.compat.v1.get_default_graph()._global_distribute_strategy_scope
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(scope))
     _patch_reset_graph()
     return strategy
 

@@ -1,5 +1,6 @@
-"""Whether an elastic job sends by Horovod: after a failure its NCCL can start again, which
-TensorFlow's cannot.
+"""Decides whether an elastic job uses Horovod.
+
+Horovod's NCCL can restart after a failure, which TensorFlow's cannot.
 """
 
 import importlib
@@ -17,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
-    """This process's vote.
+    """Returns whether this process can use Horovod in an elastic job.
 
     Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own.
     """
@@ -41,7 +42,7 @@ def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
 
 
 def publish_backend(name: str, members: Membership, coordinator: Coordinator) -> None:
-    """Has each barrier tell the workers that ask which backend the job has."""
+    """Makes each barrier answer joining workers that ask for the job's backend."""
     requests = members.mesh.join_requests
     has_join_request = coordinator.has_join_request
 

@@ -45,8 +45,11 @@ def choose_path(
     can_connect: bool,
     obstacle: str = "",
 ) -> GradientPath:
-    """The device backend on GPUs, or where TFDIST_COLLECTIVES=device asks for it on CPUs;
-    `obstacle` is why NCCL would refuse.
+    """Chooses how gradients travel between devices and ranks.
+
+    They stay on the devices where possible: on GPUs, or on CPUs with TFDIST_This is a collective:
+    every rank must call it.ECTIVES=device. `obstacle` is the reason why NCCL would refuse the
+    devices, if any.
     """
     wanted = environ.get(COLLECTIVES) or "auto"
     check_known(COLLECTIVES, wanted, ("auto", "device", "host"))

@@ -36,11 +36,11 @@ DistributedDataset: TypeAlias = tf.distribute.DistributedDataset
 
 
 class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
-    """Data-parallel training of a Keras model on all devices of all processes, each with a shard of
-    every batch.
+    """Data-parallel training of a Keras model, with a shard of every batch on each device.
 
     ```
-    gradient of the batch = sum over ranks ( sum over the rank's devices ( gradient of the device's samples ) )
+    gradient of a rank    = sum over its devices ( gradient of the device's samples )
+    gradient of the batch = sum over ranks ( gradient of the rank )
     ```
 
     Weights after a step are those that one process would have after the same global batch. The
@@ -109,11 +109,21 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     ) -> None:
         check_backend()
         options = Options(
-            devices, communicator, fusion_bytes, compression_of(compression), algorithm, int(pipelined),
-            check_input, sync, elastic, shard_optimizer, loss_reduction, shard_weights,
-        )  # fmt: skip
-        runner, self._coordinator, found, self._settings, self._gradient_path = assemble(options)
-        self._devices = found.own
+            devices,
+            communicator,
+            fusion_bytes,
+            compression_of(compression),
+            algorithm,
+            int(pipelined),
+            check_input,
+            sync,
+            elastic,
+            shard_optimizer,
+            loss_reduction,
+            shard_weights,
+        )
+        runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
+        self._devices = assigned.own
         self._pipelined = options.pipelined
         self.check_input = check_input
         self.loss_reduction = loss_reduction
@@ -122,7 +132,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
         # The parent class makes Keras average metrics over processes; its constructor would start
         # TensorFlow's cluster.
-        tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, found.replicas, runner))
+        tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, assigned.replicas, runner))
         choice.when_chosen(patch_keras)
 
     @property
@@ -131,8 +141,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver | None:
-        """The cluster resolver, for scripts that read their task from it; None if no TF_CONFIG is
-        set and none was given.
+        """The cluster resolver, for scripts that read their task from it.
+
+        It is None if TF_CONFIG is not set and no resolver was passed.
         """
         if self._cluster_resolver is None and os.environ.get("TF_CONFIG"):
             self._cluster_resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
@@ -165,8 +176,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def gradient_path(self) -> str:
-        """One line that names the devices, the backend, and how gradients travel; on GPUs it is
-        logged at the start.
+        """One line that names the devices, the backend, and how gradients travel.
+
+        On GPUs it is logged at the start.
         """
         return self._gradient_path
 
@@ -183,22 +195,21 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def __repr__(self) -> str:
         settings = {
             **self._settings,
-            **{name: getattr(self, name) for name in ("devices", "pipelined", "rank", "size")},
-        }
-        settings |= {
+            "devices": self.devices,
+            "pipelined": self.pipelined,
+            "rank": self.rank,
+            "size": self.size,
             "num_replicas_in_sync": self._world.num_replicas,
             "topology": str(self.topology),
         }
-        return (
-            f"{type(self).__name__}(\n"
-            + "".join(f"    {name}={value!r},\n" for name, value in sorted(settings.items()))
-            + ")"
-        )
+        lines = "".join(f"    {name}={value!r},\n" for name, value in sorted(settings.items()))
+        return f"{type(self).__name__}(\n{lines})"
 
     @contextlib.contextmanager
     def chief_first(self) -> Iterator[None]:
-        """Runs a block, such as a download, on rank 0 first, then on one rank of each other host,
-        then on the rest.
+        """Runs a block, such as a download, on rank 0 first.
+
+        One rank of each other host runs it next, and then the remaining ranks.
 
         No rank sees partial results, whether hosts share a disk or not. Call it on all ranks, and
         skip work that is already done. Processes that join an elastic job later do not wait for
@@ -235,7 +246,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> strategy.broadcast(model, optimizer)
         """
         for optimizer in filter(None, (getattr(model, "optimizer", None), *optimizers)):
-            # Else the first step creates them.
+            # The first step would create the optimizer's variables too late for the broadcast.
             if not getattr(optimizer, "built", True) and model.trainable_variables:
                 adopt(optimizer, self)
                 with self.scope():
@@ -312,11 +323,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return super().gather(value, axis)
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
-        """Reports, for each transformation of a dataset, whether each rank applies it to all
-        samples or only to its own.
+        """Reports whether a rank runs each dataset transformation on all samples or on its own.
 
         Example:
-            >>> print(HierarchicalStrategy().explain_input(tf.data.Dataset.range(8).map(tf.square).batch(4)))
+            >>> dataset = tf.data.Dataset.range(8).map(tf.square).batch(4)
+            >>> print(HierarchicalStrategy().explain_input(dataset))
                    samples per rank
             batch  its own, 1 of 1
             map    its own, 1 of 1
@@ -327,8 +338,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def experimental_distribute_dataset(
         self, dataset: tf.data.Dataset, options: InputOptions = None
     ) -> DistributedDataset:
-        """Shards each batch of a dataset over the replicas; see
-        `tf.distribute.Strategy.experimental_distribute_dataset`.
+        """Shards each batch of a dataset over the replicas.
+
+        See `tf.distribute.Strategy.experimental_distribute_dataset`.
         """
         self.preflight.before_dataset(dataset)
         return super().experimental_distribute_dataset(dataset, options)

@@ -131,7 +131,7 @@ class Preflight:
 
         optimizer = getattr(call.model, "optimizer", None)
         trains = is_trained_on(call)
-        # By the policy OFF, a batch is one rank's.
+        # The batch size of a per-rank dataset is not the global one.
         global_size = None if dataset is None or is_per_rank(dataset) else batch_size
         check_call(
             call, getattr(dataset, "element_spec", None), global_size, self._strategy.topology
@@ -148,27 +148,29 @@ class Preflight:
         features = dict(model_features(model))
         if trains:
             features |= optimizer_features(getattr(model, "optimizer", None))
-            features[Feature.POWER_SGD] = (
-                isinstance(self._settings["compression"], dict) and self._settings["compression"]
-            )
-            features[Feature.FP16] = self._settings["compression"] == "fp16"
+            compression = self._settings["compression"]
+            features[Feature.POWER_SGD] = compression if isinstance(compression, dict) else False
+            features[Feature.FP16] = compression == "fp16"
         # A model's own `fit` is a custom training loop, whose steps are never local or repeated.
         if not is_running():
             features |= {Feature.ELASTIC: None, Feature.STALE_GRADIENTS: None}
         check_compatible(features)
 
     def _are_optimizers_alike(self, call: Call) -> bool:
-        """Whether all ranks have taken as many steps; where one alone has loaded a file, the
-        others' have no variables yet.
+        """Returns whether all ranks have the same number of variables and of optimizer steps.
+
+        If only one rank has loaded a file, this builds the optimizers of the others.
+
+        This is a collective: every rank must call it.
         """
         model = call.model
         iterations = getattr(getattr(call.model, "optimizer", None), "iterations", None)
         if iterations is None:
             return True
         steps = int(first_copy(unwrap(iterations)).numpy())
-        numbers = self._coordinator.gather(
-            f"{call.method}: compare optimizers", len(all_variables(model)) * 2**40 + steps
-        )
+        # One integer carries both counts, with the steps in its low 40 bits.
+        packed = len(all_variables(model)) * 2**40 + steps
+        numbers = self._coordinator.gather(f"{call.method}: compare optimizers", packed)
         if len({number >> 40 for number in numbers}) > 1:
             with self._strategy.scope():
                 build_optimizer(model)
@@ -176,7 +178,7 @@ class Preflight:
 
 
 def versions() -> dict[str, str]:
-    """The versions of TensorFlow, Keras and tfdist."""
+    """Returns the versions of TensorFlow, Keras and tfdist."""
     # Importing the top-level package here would invert the layers.
     return {
         "tensorflow": tf.__version__,

@@ -15,14 +15,14 @@ _LEADER = "/job:worker/replica:0/task:0"
 
 
 def is_cluster_connected() -> bool:
-    """Whether TensorFlow in this process is part of a cluster."""
+    """Returns whether TensorFlow in this process is part of a cluster."""
     return context.context()._collective_ops_server_def is not None
 
 
 def connect_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
     """Starts TensorFlow as part of a cluster.
 
-    All ranks must call it once, before TensorFlow has started.
+    This is a collective: every rank must call it once, before TensorFlow has started.
 
     Unlike `MultiWorkerMirroredStrategy`, it starts no coordination service. Collectives need none,
     and it would swallow SIGTERM, and end a job that a scheduler suspends for ten seconds. The
@@ -52,7 +52,7 @@ def connect_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
 
 
 def _bypass_proxy(addresses: Sequence[str]) -> None:
-    """The ranks have reached each other directly, but gRPC would follow `http_proxy`."""
+    """Keeps gRPC from following `http_proxy`, since the ranks reach each other directly."""
     direct = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy"))
     hosts = dict.fromkeys(split_address(address)[0] for address in addresses)
     os.environ["no_grpc_proxy"] = ",".join(filter(None, [direct, *hosts]))
