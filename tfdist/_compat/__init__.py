@@ -1,1 +1,7 @@
-"""What differs between versions of Keras, TensorFlow and tfdist, and the registry of patches."""
+"""What differs between versions of Keras, TensorFlow and tfdist, and the registry of patches.
+
+Start with `keras_version.py`, which provides the Keras package that the program uses.
+`variables.py` and `optimizers/` give Keras 2 and Keras 3 one interface, `calls.py` tracks the
+running Keras method, `patches.py` records replaced attributes, and `deprecated.py` keeps old names
+working.
+"""

@@ -1,6 +1,4 @@
-"""The call context: which Keras method (`fit`, `evaluate`, ...) is running, and with which
-arguments.
-"""
+"""Tracks which Keras method (`fit`, `evaluate`, ...) is running, and its arguments."""
 
 from __future__ import annotations
 
@@ -46,10 +44,9 @@ class Call:
         self.arguments = arguments
         self.epochs: Any = None
         self.is_silenced = False
-        given = arguments.get("callbacks")
-        self.callbacks: keras.callbacks.CallbackList = (
-            given if isinstance(given, keras.callbacks.CallbackList) else None
-        )
+        self.callbacks: keras.callbacks.CallbackList = None
+        if isinstance(arguments.get("callbacks"), keras.callbacks.CallbackList):
+            self.callbacks = arguments["callbacks"]
 
 
 # `tf.distribute` tells a strategy neither the model nor the arguments, so they cannot be passed
@@ -60,11 +57,12 @@ _running: contextvars.ContextVar[Call | None] = contextvars.ContextVar(
 
 
 def current_call() -> Call | None:
-    """The innermost Keras method that is running."""
+    """Returns the innermost Keras method that is running."""
     return _running.get() or _find_call()
 
 
 def is_running() -> bool:
+    """Returns whether a patched Keras method is running."""
     return _running.get() is not None
 
 
@@ -94,10 +92,10 @@ def _find_call() -> Call | None:
     """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
-        given = frame.f_locals
-        if frame.f_code.co_name in METHODS and isinstance(given.get("self"), keras.Model):
-            call = Call(frame.f_code.co_name, given["self"], given)
-            call.epochs = given.get("epoch_iterator", given.get("data_handler"))
+        frame_locals = frame.f_locals
+        if frame.f_code.co_name in METHODS and isinstance(frame_locals.get("self"), keras.Model):
+            call = Call(frame.f_code.co_name, frame_locals["self"], frame_locals)
+            call.epochs = frame_locals.get("epoch_iterator", frame_locals.get("data_handler"))
             if (
                 call.method == "fit"
                 and call.callbacks
@@ -115,89 +113,94 @@ def _find_call() -> Call | None:
 
 
 def record_epoch_iterator(epochs: object) -> None:
-    """Gives the running call its epoch iterator: the first that it creates, since `fit` creates
-    another one for validation.
-    """
+    """Records the running call's first epoch iterator; `fit` creates another for validation."""
     call = _running.get()
     if call is not None and call.epochs is None:
         call.epochs = epochs
 
 
 def is_trained_on(call: Call | None) -> bool:
-    """Whether the dataset that is being prepared is the training data of `fit`, and not its
-    validation data.
-    """
+    """Returns whether `fit` is preparing its training data, rather than its validation data."""
     return call is not None and call.method == "fit" and call.epochs is None
 
 
 def passes_whole_batch(call: Call | None) -> bool:
-    """Whether every replica receives the global batch, and must take its own shard."""
+    """Returns whether every replica receives the global batch, and must take its own shard."""
     return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
 def forbids_reading_ahead(call: Call | None) -> bool:
-    """Whether prefetching would lose batches: a Python generator or iterator yields each one once.
+    """Returns whether prefetching would lose batches, as it would from a Python iterator.
 
     The same holds for a `PyDataset` that continues across epochs: its workers are stopped between
     two, and must not be read.
     """
     if call is None:
         return False
-    given = call.arguments
-    kind = getattr(keras.utils, "PyDataset", keras.utils.Sequence)
-    x = given.get("x")
-    continues = isinstance(x, kind) and bool(
-        given.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None
-    )
-    return continues or any(
-        isinstance(each, Iterator) and not isinstance(each, kind)
-        for each in (x, given.get("validation_data"))
+    arguments = call.arguments
+    py_dataset = getattr(keras.utils, "PyDataset", keras.utils.Sequence)
+    x = arguments.get("x")
+    if isinstance(x, py_dataset):
+        is_continued = arguments.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None
+        if is_continued:
+            return True
+    return any(
+        isinstance(data, Iterator) and not isinstance(data, py_dataset)
+        for data in (x, arguments.get("validation_data"))
     )
 
 
 def mentions_replicas(call: Call | None) -> bool:
-    """Whether a model's code mentions the number of replicas, or the id of its replica."""
-    functions = [
-        function
-        for cls in (user_classes(call.model) if call else ())
-        for function in vars(cls).values()
-    ]
-    return bool(_names_in(functions) & _REPLICA_API)
+    """Returns whether a model's code mentions the number of replicas, or the id of its replica."""
+    if call is None:
+        return False
+    return bool(_names_in_classes(user_classes(call.model)) & _REPLICA_API)
 
 
 def mentions_replica_id(call: Call | None) -> bool:
-    """Whether the code of a model or of its layers mentions the id of its replica."""
-    classes = {
-        cls
-        for layer in (call.model._flatten_layers() if call else ())
-        for cls in user_classes(layer)
-    }
-    return "replica_id_in_sync_group" in _names_in(
-        function for cls in classes for function in vars(cls).values()
-    )
+    """Returns whether the code of a model or of its layers mentions the id of its replica."""
+    if call is None:
+        return False
+    classes: set[type] = set()
+    for layer in call.model._flatten_layers():
+        classes.update(user_classes(layer))
+    return "replica_id_in_sync_group" in _names_in_classes(classes)
+
+
+def _names_in_classes(classes: Iterable[type]) -> set[str]:
+    """Returns the names that the methods of some classes use."""
+    members: list[object] = []
+    for cls in classes:
+        members.extend(vars(cls).values())
+    return _names_in(members)
 
 
 def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
-    """The names in the bytecode of functions, and of the global functions that they use."""
+    """Returns the names in the bytecode of functions, and of the global functions that they use."""
     names: set[str] = set()
     for function in functions:
         function = getattr(function, "python_function", function)  # of a `tf.function`
         code = getattr(function, "__code__", None)
-        if code is not None:
-            used = {
-                *code.co_names,
-                *(name for inner in code.co_consts for name in getattr(inner, "co_names", ())),
-            }
-            named = [function.__globals__[name] for name in used if name in function.__globals__]
-            names |= used | (_names_in(named, depth - 1) if depth else set())
+        if code is None:
+            continue
+
+        used = set(code.co_names)
+        for constant in code.co_consts:  # nested functions are among them
+            used.update(getattr(constant, "co_names", ()))
+        names |= used
+
+        if depth:
+            callees = [function.__globals__[name] for name in used if name in function.__globals__]
+            names |= _names_in(callees, depth - 1)
     return names
 
 
 def is_compiled_outside(model: keras.Model) -> bool:
-    """Whether Keras 3 created the loss tracker outside of a strategy's scope, so that it is not
-    reduced over replicas.
+    """Returns whether Keras 3 created the loss tracker outside of a strategy's scope.
+
+    In that case the logged loss is not reduced over replicas.
     """
     tracker = getattr(model, "_loss_tracker", None) if KERAS_3 else None
-    return tracker is not None and not isinstance(
-        unwrap(tracker.variables[0]), tf.distribute.DistributedValues
-    )
+    if tracker is None:
+        return False
+    return not isinstance(unwrap(tracker.variables[0]), tf.distribute.DistributedValues)

@@ -43,13 +43,15 @@ RENAMED_BACKENDS = {"tensorflow": "tcp"}
 
 
 def _warn(old: str, instead: str) -> None:
-    """Attributes the warning to the nearest caller outside this package: Python shows it only for
-    the user's own code.
+    """Issues a `DeprecationWarning` on behalf of the nearest caller outside this package.
+
+    Python shows these warnings only for the user's own code.
     """
-    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
-    level = next(
-        (level for level, file in enumerate(files, 1) if not file.startswith(_PACKAGE_FOLDER)), 1
-    )
+    level = 1
+    for depth, (frame, _) in enumerate(traceback.walk_stack(sys._getframe()), 1):
+        if not frame.f_code.co_filename.startswith(_PACKAGE_FOLDER):
+            level = depth
+            break
     warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=level)
 
 
@@ -66,7 +68,7 @@ def _spectrain_staleness(stages: int) -> object:
 
 
 def schedule_getattr(name: str) -> object:
-    """The `__getattr__` of `tfdist.pipeline.schedule`, which has lost a name."""
+    """Resolves the deprecated name of `tfdist.pipeline.schedule`, as its `__getattr__`."""
     if name != "spectrain_staleness":
         raise AttributeError(f"module 'tfdist.pipeline.schedule' has no attribute {name!r}")
     _warn(
@@ -81,12 +83,10 @@ class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
+        if fullname not in MOVED_MODULES:
+            return None
         is_package = any(name.startswith(f"{fullname}.") for name in MOVED_MODULES)
-        return (
-            importlib.machinery.ModuleSpec(fullname, self, is_package=is_package)
-            if fullname in MOVED_MODULES
-            else None
-        )
+        return importlib.machinery.ModuleSpec(fullname, self, is_package=is_package)
 
     def exec_module(self, module: types.ModuleType) -> None:
         successor = importlib.import_module(MOVED_MODULES[module.__name__])
@@ -126,9 +126,7 @@ class _RenamedAttribute:
 
 
 def accepts_old_arguments(cls: _Class) -> _Class:
-    """Lets a class take its `RENAMED_ARGUMENTS` as keywords; by position, each successor stands
-    where the old one stood.
-    """
+    """Lets a class accept the old keywords in `RENAMED_ARGUMENTS`; positions are unchanged."""
     renamed = RENAMED_ARGUMENTS[cls.__name__]
     init = vars(cls)["__init__"]
     signature = inspect.signature(init)
@@ -154,9 +152,9 @@ def accepts_old_arguments(cls: _Class) -> _Class:
     vars(init_with_old_arguments)["__signature__"] = signature.replace(
         parameters=[*signature.parameters.values(), *aliases]
     )
-    attributes = {"__init__": init_with_old_arguments} | {
-        old: _RenamedAttribute(old, new) for old, new in renamed.items()
-    }
+    attributes: dict[str, object] = {"__init__": init_with_old_arguments}
+    for old, new in renamed.items():
+        attributes[old] = _RenamedAttribute(old, new)
     for name, value in attributes.items():
         setattr(cls, name, value)
     return cls

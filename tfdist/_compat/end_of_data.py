@@ -17,8 +17,9 @@ _Batch = TypeVar("_Batch")
 
 
 def read_in_order(read: Callable[[], _Batch]) -> _Batch:
-    """Reads a batch after the graph's earlier stateful operations, and before all later ones,
-    function calls included.
+    """Reads a batch after the graph's earlier stateful operations, and before all later ones.
+
+    Function calls are ordered too.
 
     A read that failed early would cancel the step before it, at another collective on each rank.
     """
@@ -39,44 +40,46 @@ class _OrderedOperations:
     def __init__(self, graph: tf.Graph) -> None:
         self._create = graph._create_op_internal
         self._control_inputs: list[tf.Operation] = []
-        self._since_read = [each for each in graph.get_operations() if each.op_def.is_stateful]
-        # The control inputs that each was given.
+        self._since_read = [op for op in graph.get_operations() if op.op_def.is_stateful]
+        # Each stateful operation is listed with the control inputs that were added to it.
         self._added: list[tuple[tf.Operation, set[tf.Operation]]] = []
 
     def read(self, read: Callable[[], _Batch]) -> _Batch:
         self._control_inputs = self._since_read
         self._since_read = []
         batch = read()
-        self._control_inputs = [each.op for each in _in_this_graph(batch)[:1]]
+        self._control_inputs = [tensor.op for tensor in _in_this_graph(batch)[:1]]
         return batch
 
     def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
         operation = self._create(*args, **kwargs)
         if operation.op_def.is_stateful:
-            self._added.append(
-                (operation, set(self._control_inputs) - set(operation.control_inputs))
-            )
+            added = set(self._control_inputs) - set(operation.control_inputs)
+            self._added.append((operation, added))
             operation._add_control_inputs(self._control_inputs)
             self._since_read.append(operation)
         # A variable is being created. TensorFlow runs its initializer by itself, and traces again
         # for training.
         while operation.type == "VarIsInitializedOp" and self._added:
             earlier, added = self._added.pop()
-            own = [each for each in earlier.control_inputs if each not in added]
+            own = [op for op in earlier.control_inputs if op not in added]
             earlier._remove_all_control_inputs()
             earlier._add_control_inputs(own)
         return operation
 
 
 def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
-    """Waits for tensors that are computed from the batch; for an optimizer, which may run without
-    our iterator.
+    """Returns a context whose operations wait for tensors that are computed from the batch.
+
+    Optimizers need it, since they may run without tfdist's iterator.
     """
     may_fail = tf.inside_function() and keras.__version__.startswith(("2.", "3.15."))
-    return tf.control_dependencies(_in_this_graph(values)) if may_fail else contextlib.nullcontext()
+    if may_fail:
+        return tf.control_dependencies(_in_this_graph(values))
+    return contextlib.nullcontext()
 
 
 def _in_this_graph(values: object) -> list[tf.Tensor]:
     graph = tf.compat.v1.get_default_graph()
     tensors = tf.nest.flatten(values, expand_composites=True)
-    return [each for each in tensors if tf.is_symbolic_tensor(each) and each.graph is graph]
+    return [tensor for tensor in tensors if tf.is_symbolic_tensor(tensor) and tensor.graph is graph]

@@ -1,5 +1,4 @@
-"""The choice between the packages `keras` and `tf_keras`, of which tfdist patches and subclasses
-one in each process.
+"""Chooses which of `keras` and `tf_keras` tfdist patches and subclasses in this process.
 
 `TF_USE_LEGACY_KERAS=1` does not say which one a program trains with: libraries set it in programs
 that use Keras 3. So where both are possible, the choice waits for the first of these:
@@ -7,7 +6,8 @@ that use Keras 3. So where both are possible, the choice waits for the first of 
 ```
 a layer, optimizer, metric or loss of `keras` is created    keras
 a model or optimizer of `tf_keras` is created               tf_keras
-tfdist needs Keras, as to define its optimizers             tf_keras if the program has used only that so far, else keras
+tfdist needs Keras, as to define its optimizers             tf_keras if the program has used only
+                                                            that so far, else keras
 ```
 
 A layer of `tf_keras` is not enough, since a Keras 3 program may preprocess its data with
@@ -54,11 +54,13 @@ class KerasChoice:
             self._hooks()
 
     def resolve(self) -> ModuleType:
-        """The chosen package; chooses now if that is still open."""
-        return self.chosen or self._choose(self.peek())
+        """Returns the chosen package; chooses now if that is still open."""
+        if self.chosen is not None:
+            return self.chosen
+        return self._choose(self.peek())
 
     def peek(self) -> ModuleType:
-        """What `resolve` would return now, without choosing."""
+        """Returns what `resolve` would return now, without choosing."""
         return self.chosen or sys.modules[self._default]
 
     def when_chosen(self, action: Callable[[], None]) -> None:
@@ -72,11 +74,13 @@ class KerasChoice:
         self.chosen = package
         self._hooks.undo()
         while self._waiting:
-            self._waiting.pop(0)()
+            action = self._waiting.pop(0)
+            action()
         return package
 
     def _watch(self, _: Patch) -> None:
-        keras, tf_keras = (sys.modules[name] for name in PACKAGES)
+        keras = sys.modules["keras"]
+        tf_keras = sys.modules["tf_keras"]
         for cls in (
             keras.layers.Layer,
             keras.optimizers.Optimizer,
@@ -93,16 +97,15 @@ class KerasChoice:
         self._before_init(tf_keras.layers.Layer, lambda: setattr(self, "_default", "tf_keras"))
 
     def _before_init(self, cls: type[object], action: Callable[[], object]) -> None:
-        """Calls `action` whenever an instance of `cls` is initialized, until the package is
-        chosen.
-        """
+        """Calls `action` before each constructor call of `cls`, until the package is chosen."""
         original = cls.__init__
 
         @functools.wraps(original)
         def init(instance: object, /, *args: object, **kwargs: object) -> None:
             action()
             # A choice removes this hook, and may patch the constructor.
-            (original if self.chosen is None else cls.__init__)(instance, *args, **kwargs)
+            constructor = original if self.chosen is None else cls.__init__
+            constructor(instance, *args, **kwargs)
 
         # Keras derives a layer's default config from the signature, and does not follow
         # `__wrapped__`.
@@ -111,11 +114,12 @@ class KerasChoice:
 
 
 def _candidates() -> list[ModuleType]:
-    """The packages that the program may train with, imported, in the order of `PACKAGES`."""
-    if name := os.environ.get(OVERRIDE):
+    """Imports and returns the packages that the program may train with, in `PACKAGES` order."""
+    name = os.environ.get(OVERRIDE)
+    if name:
         check_known(OVERRIDE, name, PACKAGES)
         return [importlib.import_module(name)]
-    # The values that TensorFlow accepts.
+    # These are the values that TensorFlow accepts.
     is_legacy = os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")
     tf_keras = _try_import("tf_keras") if is_legacy else sys.modules.get("tf_keras")
     if tf_keras is None:
@@ -127,8 +131,9 @@ def _candidates() -> list[ModuleType]:
 
 
 def _try_import(name: str) -> ModuleType | None:
-    """A package, or None if it is missing or does not fit this TensorFlow: the program may never
-    use it.
+    """Imports a package, or returns None if it is missing or does not fit this TensorFlow.
+
+    A failure is not an error, since the program may never use the package.
     """
     try:
         return importlib.import_module(name)

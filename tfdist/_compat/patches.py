@@ -1,5 +1,6 @@
-"""The registry of patches to Keras, TensorFlow and Python: each has a reason, is installed once,
-and can be undone.
+"""The registry of patches to Keras, TensorFlow and Python.
+
+Each patch has a reason, is installed once, and can be undone.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ class Patch:
     """The attributes that are replaced for one reason. Calling it installs them, once.
 
     Attributes:
-        name: That of the function that installs it.
+        name: The name of the function that installs the patch.
         reason: Why no public hook will do.
     """
 
@@ -27,7 +28,7 @@ class Patch:
         self._lock = threading.RLock()  # replicas are threads
 
     def __call__(self) -> None:
-        """Installs it, unless it is installed."""
+        """Installs the patch, unless it is already installed."""
         with self._lock:
             if not self._is_installed:
                 self._is_installed = True
@@ -49,19 +50,22 @@ class Patch:
             owner, name, _ = self._originals[-1]
             last = max(
                 index
-                for index, (_, *target) in enumerate(_replaced)
-                if target[0] is owner and target[1] == name
+                for index, (_, patched_owner, patched_name) in enumerate(_replaced)
+                if patched_owner is owner and patched_name == name
             )
             if _replaced[last][0] is not self:
                 _replaced[last][0].undo()
                 continue
             original = self._originals.pop()[2]
             del _replaced[last]
-            delattr(owner, name) if original is _ABSENT else setattr(owner, name, original)
+            if original is _ABSENT:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
         self._is_installed = False
 
 
-# Process-wide, as the classes and modules are that they change.
+# These are process-wide, like the classes and modules that they change.
 PATCHES: list[Patch] = []
 _replaced: list[tuple[Patch, object, str]] = []
 

@@ -1,5 +1,6 @@
-"""Lets Keras load a saved model that uses our classes after a bare `import tfdist`, which imports
-neither TensorFlow nor Keras.
+"""Lets Keras load a saved model that uses tfdist's classes after a bare `import tfdist`.
+
+That import loads neither TensorFlow nor Keras.
 
 Keras finds a class only in its registry of custom objects, and ours register when their module is
 imported. So the registry gets a placeholder for each, at once if Keras is imported already and
@@ -48,9 +49,8 @@ class _Placeholder:
 
     @classmethod
     def from_config(cls, config: dict[str, object]) -> object:
-        return getattr(
-            importlib.import_module(SERIALIZABLE[cls.__name__]), cls.__name__
-        ).from_config(config)
+        module = importlib.import_module(SERIALIZABLE[cls.__name__])
+        return getattr(module, cls.__name__).from_config(config)
 
 
 def _add_placeholders(registry: types.ModuleType) -> None:
@@ -59,9 +59,7 @@ def _add_placeholders(registry: types.ModuleType) -> None:
 
 
 class _Finder(importlib.abc.MetaPathFinder):
-    """Python has no hook for "after this import", so the module gets a loader that adds that
-    step.
-    """
+    """A finder that wraps a module's loader, since Python has no hook for after an import."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
@@ -69,20 +67,15 @@ class _Finder(importlib.abc.MetaPathFinder):
         if fullname not in _actions:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        spec = next(
-            filter(
-                None,
-                (
-                    each.find_spec(fullname, path, target)
-                    for each in later
-                    if hasattr(each, "find_spec")
-                ),
-            ),
-            None,
-        )
-        if spec is not None and spec.loader is not None:
-            spec.loader = _Loader(spec, spec.loader)
-        return spec
+        for finder in later:
+            if not hasattr(finder, "find_spec"):
+                continue
+            spec = finder.find_spec(fullname, path, target)
+            if spec is not None:
+                if spec.loader is not None:
+                    spec.loader = _Loader(spec, spec.loader)
+                return spec
+        return None
 
 
 class _Loader(importlib.abc.Loader):

@@ -1,6 +1,4 @@
-"""Refuses a Keras that tfdist has not patched: one on another backend, or the package that was not
-chosen.
-"""
+"""Refuses an unpatched Keras: one on another backend, or the package that was not chosen."""
 
 import functools
 import inspect
@@ -19,7 +17,8 @@ from tfdist.errors import LaunchError
 
 def check_backend() -> None:
     """Raises a `LaunchError` unless Keras computes with TensorFlow."""
-    if (backend := choice.peek().backend.backend()) != "tensorflow":
+    backend = choice.peek().backend.backend()
+    if backend != "tensorflow":
         raise LaunchError(
             "Set KERAS_BACKEND=tensorflow before you import Keras: tfdist needs that backend.",
             backend=backend,
@@ -27,27 +26,28 @@ def check_backend() -> None:
 
 
 def check_keras_package() -> None:
-    """Raises a `LaunchError` if the step that is about to run belongs to a model of the package
-    that was not chosen.
+    """Raises a `LaunchError` if the running model belongs to the package that was not chosen.
 
     That package may have been imported at any time, so the call is looked for on the stack. Its
     layers and models may still be called inside a step, as a frozen teacher is.
     """
-    if (other := _other_package()) is None:
+    other = _other_package()
+    if other is None:
         return
     _patch_other_optimizers()
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name in METHODS and frame.f_globals.get("__name__", "").startswith(
-            f"{other}."
-        ):
+        if frame.f_code.co_name not in METHODS:
+            continue
+        if frame.f_globals.get("__name__", "").startswith(f"{other}."):
             raise _wrong_package(method=frame.f_code.co_name)
 
 
 def _other_package() -> str | None:
-    return next(
-        (name for name in PACKAGES if name != choice.resolve().__name__ and sys.modules.get(name)),
-        None,
-    )
+    """Returns the name of the Keras package that was not chosen, if it is imported."""
+    for name in PACKAGES:
+        if name != choice.resolve().__name__ and sys.modules.get(name):
+            return name
+    return None
 
 
 @patch(
@@ -58,11 +58,10 @@ def _patch_other_optimizers(patch: Patch) -> None:
     optimizers = sys.modules[str(_other_package())].optimizers
     is_keras_3 = hasattr(optimizers.Optimizer, "apply")  # its `apply_gradients` calls that
     name = "apply" if is_keras_3 else "apply_gradients"
-    for cls in (
-        [optimizers.Optimizer]
-        if is_keras_3
-        else [optimizers.Optimizer, optimizers.legacy.Optimizer]
-    ):
+    classes = [optimizers.Optimizer]
+    if not is_keras_3:
+        classes.append(optimizers.legacy.Optimizer)
+    for cls in classes:
         patch.set(cls, name, _refusing(getattr(cls, name)))
 
 

@@ -18,27 +18,26 @@ _WRAPPERS = {
 
 
 def is_library_module(name: str) -> bool:
-    """Whether a module belongs to Keras, TensorFlow or tfdist."""
+    """Returns whether a module belongs to Keras, TensorFlow or tfdist."""
     return is_keras_module(name) or name.startswith(("tensorflow.", "tfdist."))
 
 
-def user_classes(thing: object) -> list[type]:
-    """The classes of an object that are not those of a library."""
+def user_classes(instance: object) -> list[type]:
+    """Returns the classes of an object that are not those of a library."""
     return [
         cls
-        for cls in type(thing).__mro__
+        for cls in type(instance).__mro__
         if not is_library_module(cls.__module__) and cls.__module__ not in ("builtins", "abc")
     ]
 
 
 def has_custom_step(model: keras.Model) -> bool:
-    """Whether a model overrides `train_step`, `test_step` or `compute_loss`."""
+    """Returns whether a model overrides `train_step`, `test_step` or `compute_loss`."""
     return any(_STEP_METHODS & vars(owner).keys() for owner in (model, *user_classes(model)))
 
 
 def may_merge_slices(model: keras.Model) -> bool:
-    """Whether duplicate indices of a sparse gradient may be summed before it is sent, without
-    changing the update.
+    """Returns whether summing a sparse gradient's duplicate indices leaves the update unchanged.
 
     Clipping treats each slice separately, and so do Keras 3's optimizers except SGD: they need all
     slices, as in one process.
@@ -54,20 +53,20 @@ def may_merge_slices(model: keras.Model) -> bool:
 
 
 def has_unbuilt_layers(model: keras.Model) -> bool:
-    """Whether a user-defined `build` will be called within the step, as on Keras 2."""
-    return not KERAS_3 and any(
-        not layer.built and any("build" in vars(cls) for cls in user_classes(layer))
-        for layer in model._flatten_layers()
-    )
+    """Returns whether a user-defined `build` will be called within the step, as on Keras 2."""
+    if KERAS_3:
+        return False
+    for layer in model._flatten_layers():
+        if not layer.built and any("build" in vars(cls) for cls in user_classes(layer)):
+            return True
+    return False
 
 
 def has_user_code(model: keras.Model) -> bool:
-    """Whether a step runs anything but Keras's layers, which are known to treat samples
-    independently.
-    """
+    """Returns whether a step runs anything but Keras's layers, which keep samples independent."""
     for layer in model._flatten_layers():
         has_operations = any(
-            not isinstance(each, keras.layers.Layer) for each in getattr(layer, "_operations", ())
+            not isinstance(op, keras.layers.Layer) for op in getattr(layer, "_operations", ())
         )
         if user_classes(layer) or type(layer).__name__ in _WRAPPERS or has_operations:
             return True

@@ -11,47 +11,44 @@ from tfdist.xla.scopes import outside_xla
 
 
 def unwrap(variable: tf.Variable) -> tf.Variable:
-    """The TensorFlow variable of a Keras 3 variable; any other is returned as it is."""
+    """Returns the TensorFlow variable of a Keras 3 variable; any other is returned as it is."""
     return variable.value if KERAS_3 and isinstance(variable, keras.Variable) else variable
 
 
 def first_copy(variable: tf.Variable) -> tf.Variable:
-    """The copy of a variable on this process's first device."""
+    """Returns the copy of a variable on this process's first device."""
     return copies(variable)[0]
 
 
 def copies(variable: tf.Variable) -> list[tf.Variable]:
-    """The copies of a variable on this process's devices."""
+    """Returns the copies of a variable on this process's devices."""
     return list(variable.values) if hasattr(variable, "values") else [variable]
 
 
 def local_buffers(variable: tf.Variable) -> list[tf.Variable]:
-    """What to change elementwise: the copies, or this rank's shard of a sharded variable.
+    """Returns the buffers to change elementwise: a variable's copies, or this rank's shard.
 
     All ranks must call it.
     """
     placement = getattr(variable, "tfdist_placement", None)
-    return (
-        placement.buffers(variable)
-        if placement is not None and placement.is_sharded
-        else copies(variable)
-    )
+    if placement is not None and placement.is_sharded:
+        return placement.buffers(variable)
+    return copies(variable)
 
 
 def total_of(variable: tf.Variable) -> tf.Variable | None:
-    """The sum over all ranks of a metric variable; None for any other variable."""
+    """Returns the sum over all ranks of a metric variable; None for any other variable."""
     return getattr(variable, "tfdist_total", None)
 
 
 def all_copies(variable: tf.Variable) -> list[tf.Variable]:
+    """Returns a variable's copies and, for a metric, its sum over all ranks."""
     total = total_of(variable)
     return copies(variable) if total is None else [*copies(variable), total]
 
 
 def fill(copy: tf.Variable, value: object) -> None:
-    """Assigns one copy a value that may have another number of rows; TensorFlow frees the old
-    buffer.
-    """
+    """Assigns a value with any number of rows to one copy; TensorFlow frees the old buffer."""
     value = tf.convert_to_tensor(value, copy.dtype)
     if not tf.executing_eagerly():
         value = hide_batch_size(value)
@@ -60,12 +57,12 @@ def fill(copy: tf.Variable, value: object) -> None:
 
 
 def hide_batch_size(tensor: tf.Tensor) -> tf.Tensor:
-    """The same tensor, with a first dimension that is statically unknown."""
+    """Returns the tensor with a first dimension that is statically unknown."""
     return tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=[None, *tensor.shape[1:]])
 
 
 def model_variables(model: keras.Model) -> list[tf.Variable]:
-    """The variables that a model has created so far."""
+    """Returns the variables that a model has created so far."""
     if not KERAS_3 and not model.built:  # Keras 2 would raise for a Sequential model
         return []
     # Keras 2 counts lookup tables too.
@@ -73,7 +70,7 @@ def model_variables(model: keras.Model) -> list[tf.Variable]:
 
 
 def all_variables(model: keras.Model) -> list[tf.Variable]:
-    """The TensorFlow variables of a model and its optimizer."""
+    """Returns the TensorFlow variables of a model and its optimizer."""
     return [
         *map(unwrap, model_variables(model)),
         *optimizer_variables(getattr(model, "optimizer", None)),
@@ -81,87 +78,87 @@ def all_variables(model: keras.Model) -> list[tf.Variable]:
 
 
 def training_variables_of(model: keras.Model) -> list[tf.Variable]:
-    """The TensorFlow variables of a model and all its optimizers."""
-    return all_variables(model) + [
-        variable for each in extra_optimizers(model) for variable in optimizer_variables(each)
-    ]
+    """Returns the TensorFlow variables of a model and all its optimizers."""
+    variables = all_variables(model)
+    for optimizer in extra_optimizers(model):
+        variables.extend(optimizer_variables(optimizer))
+    return variables
 
 
 def optimizers_of(model: keras.Model) -> list[keras.optimizers.Optimizer]:
-    """All optimizers of a model, the compiled one first."""
+    """Returns all optimizers of a model, the compiled one first."""
     return [model.optimizer, *extra_optimizers(model)]
 
 
 def extra_optimizers(model: keras.Model) -> list[keras.optimizers.Optimizer]:
-    """The optimizers among a model's attributes other than the compiled one, such as the two of a
-    GAN.
-    """
-    given = vars(model).values()
-    groups = [
-        each.values()
-        if isinstance(each, dict)
-        else each
-        if isinstance(each, list | tuple)
-        else [each]
-        for each in given
-    ]
-    found = {
-        id(each): each
-        for group in groups
-        for each in group
-        if isinstance(each, keras.optimizers.Optimizer)
-    }
-    return [each for each in found.values() if each is not getattr(model, "optimizer", None)]
+    """Returns the optimizers in a model's attributes besides the compiled one, as in a GAN."""
+    candidates: list[object] = []
+    for attribute in vars(model).values():
+        if isinstance(attribute, dict):
+            candidates.extend(attribute.values())
+        elif isinstance(attribute, list | tuple):
+            candidates.extend(attribute)
+        else:
+            candidates.append(attribute)
+
+    compiled = getattr(model, "optimizer", None)
+    by_id = {}
+    for candidate in candidates:
+        if isinstance(candidate, keras.optimizers.Optimizer) and candidate is not compiled:
+            by_id[id(candidate)] = candidate
+    return list(by_id.values())
 
 
 def optimizer_variables(optimizer: keras.optimizers.Optimizer | None) -> list[tf.Variable]:
-    """The TensorFlow variables that an optimizer has created so far."""
-    found = getattr(optimizer, "variables", None) or []
-    return [unwrap(variable) for variable in (found() if callable(found) else found)]
+    """Returns the TensorFlow variables that an optimizer has created so far."""
+    attribute = getattr(optimizer, "variables", None) or []
+    variables = attribute() if callable(attribute) else attribute  # a method in Keras 2
+    return [unwrap(variable) for variable in variables]
 
 
 def upstream_ops(value: object) -> set[tf.Operation]:
-    """The graph operations that a value depends on, back to variables, inputs and gradients; none
-    outside of graphs.
+    """Returns the operations that a value depends on, back to variables, inputs and gradients.
+
+    The result is empty for eager values.
     """
-    new = {
+    frontier = {
         part.op
         for part in tf.nest.flatten(value, expand_composites=True)
         if tf.is_symbolic_tensor(part)
     }
-    found = set()
-    while new:
-        found |= new
-        new = {
-            tensor.op for op in new if "gradient_tape/" not in op.name for tensor in op.inputs
-        } - found
-    return found
+    visited = set()
+    while frontier:
+        visited |= frontier
+        producers: set[tf.Operation] = set()
+        for op in frontier:
+            if "gradient_tape/" not in op.name:
+                producers.update(tensor.op for tensor in op.inputs)
+        frontier = producers - visited
+    return visited
 
 
 def depends_on_samples(value: object) -> bool:
-    """Whether a value of a graph depends on samples or gradients, and not only on variables,
-    constants and noise.
+    """Returns whether a graph value depends on samples or gradients.
+
+    Variables, constants and noise do not count.
     """
     ops = upstream_ops(value)
-    is_given = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
-    return is_given or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
+    has_input = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
+    return has_input or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
 
 
 def variable_path(variable: tf.Variable) -> str:
-    """The name of a variable with those of its layers, such as "dense/kernel"."""
-    return str(variable.name if isinstance(variable, tf.Variable) else variable.path).partition(
-        ":"
-    )[0]
+    """Returns the name of a variable with those of its layers, such as "dense/kernel"."""
+    path = variable.name if isinstance(variable, tf.Variable) else variable.path
+    return str(path).partition(":")[0]
 
 
 def name_and_shape(variable: tf.Variable) -> str:
-    """A description such as "kernel (3, 4)", equal in all processes: without the counters that
-    Keras appends to names.
-    """
-    return (
-        re.sub(r"_\d+", "", variable_path(variable).rpartition("/")[2])
-        + f" {tuple(variable.shape)}"
-    )
+    """Returns a description such as "kernel (3, 4)" that is equal in all processes."""
+    name = variable_path(variable).rpartition("/")[2]
+    # The counters that Keras appends to names may differ between processes.
+    name = re.sub(r"_\d+", "", name)
+    return f"{name} {tuple(variable.shape)}"
 
 
 def read_copy(copy: tf.Variable) -> tf.Tensor:
@@ -175,7 +172,7 @@ def read_number(variable: tf.Variable) -> float:
 
 
 def write_number(variable: tf.Variable, value: float) -> None:
-    """Assigns all copies of a scalar variable, also by raw operations."""
+    """Assigns all copies of a scalar variable, by raw operations for speed."""
     for copy in copies(unwrap(variable)):
         tf.raw_ops.AssignVariableOp(resource=copy.handle, value=tf.constant(value, copy.dtype))
 
@@ -185,9 +182,9 @@ def finalize_layers(model: keras.Model) -> bool:
 
     Returns whether there are any, since traced graphs hold the old ones.
     """
-    found = [
+    layers = [
         layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)
     ]
-    for layer in found:
+    for layer in layers:
         layer.finalize_state()
-    return bool(found)
+    return bool(layers)

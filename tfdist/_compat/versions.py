@@ -11,8 +11,10 @@ STACKS = {
 
 
 def name_stack(versions: Mapping[str, str]) -> str:
-    """The name in `STACKS` to which some versions belong; "newer" if one is newer than those, and
-    none older; else "unknown".
+    """Returns the name of the entry in `STACKS` that covers some package versions.
+
+    If none does, the result is "newer" when no package is older than the current stack, and
+    "unknown" otherwise.
     """
     minors = {name: _minor(versions.get(name, "0")) for name in ("tensorflow", "keras")}
     for stack, tested in STACKS.items():
@@ -21,11 +23,9 @@ def name_stack(versions: Mapping[str, str]) -> str:
             for name, minor in minors.items()
         ):
             return stack
-    return (
-        "newer"
-        if all(_minor(oldest) <= minors[name] for name, (oldest, _) in STACKS["current"].items())
-        else "unknown"
-    )
+    if all(_minor(oldest) <= minors[name] for name, (oldest, _) in STACKS["current"].items()):
+        return "newer"
+    return "unknown"
 
 
 def _minor(version: str) -> tuple[int, ...]:

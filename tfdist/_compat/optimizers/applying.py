@@ -19,14 +19,13 @@ def deserialize(
     config: object, custom_objects: Mapping[str, object] | None = None
 ) -> keras.optimizers.Optimizer:
     """Creates an optimizer from its config; an optimizer is returned as it is."""
-    return (
-        keras.optimizers.deserialize(config, custom_objects=custom_objects)
-        if isinstance(config, dict)
-        else config
-    )
+    if isinstance(config, dict):
+        return keras.optimizers.deserialize(config, custom_objects=custom_objects)
+    return config
 
 
 def build(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
+    """Creates an optimizer's state for some variables."""
     if not hasattr(optimizer, "build"):
         optimizer._create_all_weights(variables)  # a legacy optimizer of Keras 2
     elif not (KERAS_3 and optimizer.built):
@@ -81,7 +80,7 @@ def given_reduced(optimizer: keras.optimizers.Optimizer) -> Iterator[None]:
 
 
 def is_given_reduced(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Whether a wrapper is passing reduced gradients to a Keras 3 optimizer."""
+    """Returns whether a wrapper is passing reduced gradients to a Keras 3 optimizer."""
     return isinstance(vars(optimizer).get(_ALL_REDUCE), _SkipAllReduce)
 
 

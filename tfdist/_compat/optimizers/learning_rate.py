@@ -14,7 +14,7 @@ from tfdist.errors import UnsupportedError
 
 
 def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    """The variable of the learning rate; refuses a schedule, which only the optimizer advances."""
+    """Returns the learning rate variable; refuses a schedule, which callbacks cannot change."""
     if not has_rate_variable(optimizer):
         raise UnsupportedError(
             "A callback can scale only a learning rate that is a number, not a schedule. Pass "
@@ -31,7 +31,7 @@ def has_rate_variable(optimizer: keras.optimizers.Optimizer) -> bool:
 
 
 def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
-    """The learning rate of the next step.
+    """Returns the learning rate of the next step.
 
     A schedule is evaluated at the optimizer's step counter.
     """
@@ -42,24 +42,24 @@ def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
 
 
 def count_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    """The step counter of an optimizer; with `gradient_accumulation_steps`, Keras 3's own attribute
-    is a quotient of it.
-    """
-    found = unwrap(optimizer.iterations)
-    return found if hasattr(found, "assign") else unwrap(innermost(optimizer)._iterations)
+    """Returns the variable in which an optimizer counts its steps."""
+    iterations = unwrap(optimizer.iterations)
+    if hasattr(iterations, "assign"):
+        return iterations
+    # With `gradient_accumulation_steps`, Keras 3's `iterations` is a quotient of the counter.
+    return unwrap(innermost(optimizer)._iterations)
 
 
 def _rate(optimizer: keras.optimizers.Optimizer) -> object:
     inner = innermost(optimizer)
     # A legacy optimizer creates the variable on first access; one that wraps a list of others has
     # none.
-    return getattr(
-        inner, "lr" if not KERAS_3 and hasattr(inner, "_hyper") else "_learning_rate", None
-    )
+    is_legacy = not KERAS_3 and hasattr(inner, "_hyper")
+    return getattr(inner, "lr" if is_legacy else "_learning_rate", None)
 
 
 def velocities(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """The momentum buffers that hold past gradients multiplied by their learning rates."""
+    """Returns the momentum buffers that hold past gradients multiplied by their learning rates."""
     return [unwrap(variable) for inner in leaves(optimizer) for variable in _velocities(inner)]
 
 
@@ -78,7 +78,7 @@ def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
 def create_rate_setter(
     rate: tf.Variable, velocities: list[tf.Variable]
 ) -> Callable[[float, float], None]:
-    """A compiled function that sets the rate, and multiplies velocities by a number."""
+    """Returns a compiled function that sets the rate, and multiplies velocities by a number."""
     rates = copies(rate)
     moved = [copy for variable in velocities for copy in local_buffers(variable)]
 

@@ -37,13 +37,11 @@ _BIAS_CORRECTED = (
 
 
 def index_of(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> int:
-    """A variable's index in the list that an optimizer was built with."""
+    """Returns a variable's index in the list that an optimizer was built with."""
     try:
-        return int(
-            optimizer._get_variable_index(variable)
-            if KERAS_3
-            else optimizer._index_dict[optimizer._var_key(variable)]
-        )
+        if KERAS_3:
+            return int(optimizer._get_variable_index(variable))
+        return int(optimizer._index_dict[optimizer._var_key(variable)])
     except KeyError:
         message = (
             "The optimizer was built for other variables: create a new one for each model, and "
@@ -55,55 +53,61 @@ def index_of(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> in
 
 
 def variable_keys(optimizer: keras.optimizers.Optimizer) -> list[Hashable]:
-    """The keys of the variables that an optimizer was built with, in order; empty before it is
-    built.
-    """
+    """Returns the keys of the variables that an optimizer was built with, if any, in order."""
     name = "_trainable_variables_indices" if KERAS_3 else "_index_dict"
-    return next((list(vars(each)[name]) for each in nested(optimizer) if vars(each).get(name)), [])
+    for inner in nested(optimizer):
+        indices = vars(inner).get(name)
+        if indices:
+            return list(indices)
+    return []
 
 
 def slots_of(optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
-    """Each slot of an optimizer and of those that it wraps, with its variable; under our strategy
-    only.
+    """Returns (slot, variable) pairs for an optimizer and those that it wraps.
+
+    Slots can be matched to their variables only under tfdist's strategy.
     """
-    inside = nested(optimizer)
-    others = {number for each in inside for number in _unsharded_ids(each)}
-    factors = {number: variable for each in inside for number, variable in _factors(each).items()}
-    created = [
-        variable for variable in optimizer_variables(optimizer) if id(variable) not in others
-    ]
-    pairs = [
-        (slot, factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))) for slot in created
-    ]
-    return [(slot, variable) for slot, variable in pairs if variable is not None]
+    unsharded: set[int] = set()
+    factors: dict[int, tf.Variable] = {}
+    for inner in nested(optimizer):
+        unsharded.update(_unsharded_ids(inner))
+        factors.update(_factors(inner))
+
+    pairs = []
+    for slot in optimizer_variables(optimizer):
+        if id(slot) in unsharded:
+            continue
+        variable = factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))
+        if variable is not None:
+            pairs.append((slot, variable))
+    return pairs
 
 
 def _factors(optimizer: keras.optimizers.Optimizer) -> dict[int, tf.Variable]:
-    """The variable of each of Adafactor's factors, which Keras reveals only through the slot at the
-    same index.
+    """Maps the id of each of Adafactor's factors to its variable.
+
+    Keras reveals the variable only through the `_v` slot at the same index.
     """
     variables = [
         getattr(unwrap(slot), "tfdist_slot_of", None)
         for slot in getattr(optimizer, "_v", None) or []
     ]
-    factors = [
-        zip(getattr(optimizer, name, None) or [], variables, strict=False) for name in ("_r", "_c")
-    ]
-    return {
-        id(unwrap(slot)): variable
-        for pairs in factors
-        for slot, variable in pairs
-        if slot is not None
-    }
+    factors = {}
+    for name in ("_r", "_c"):
+        slots = getattr(optimizer, name, None) or []
+        for slot, variable in zip(slots, variables, strict=False):
+            if slot is not None:
+                factors[id(unwrap(slot))] = variable
+    return factors
 
 
 def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses an unwrapped optimizer that has state whose variable is unknown."""
     known = _unsharded_ids(optimizer) | {id(slot) for slot, _ in slots_of(optimizer)}
     others = [
-        variable_path(each)
-        for each in optimizer_variables(optimizer)
-        if each.shape.rank and id(each) not in known
+        variable_path(variable)
+        for variable in optimizer_variables(optimizer)
+        if variable.shape.rank and id(variable) not in known
     ]
     if others:
         message = (
@@ -114,30 +118,28 @@ def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
 
 
 def accumulators_of(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """The variables in which an optimizer, or one inside it, accumulates gradients."""
-    ours = [
-        slot
-        for each in nested(optimizer)
-        if hasattr(each, "accumulates")
-        for slot in each.slots("accumulated")
-    ]
-    return ours + [
-        unwrap(slot)
-        for each in nested(optimizer)
-        for slot in getattr(each, "_accumulated_gradients", None) or []
-    ]
+    """Returns the variables in which an optimizer, or one inside it, accumulates gradients."""
+    tfdist_slots: list[tf.Variable] = []
+    keras_slots: list[tf.Variable] = []
+    for inner in nested(optimizer):
+        if hasattr(inner, "accumulates"):
+            tfdist_slots.extend(inner.slots("accumulated"))
+        for slot in getattr(inner, "_accumulated_gradients", None) or []:
+            keras_slots.append(unwrap(slot))
+    return tfdist_slots + keras_slots
 
 
 def _unsharded_ids(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    """Weight averages and accumulated gradients change for all variables, whichever a rank
-    updates.
+    """Returns the ids of an optimizer's weight averages and accumulated gradients.
+
+    They cannot be sharded, since they change for all variables, whichever a rank updates.
     """
     averages = getattr(optimizer, "_model_variables_moving_average", None) or []
     return {id(unwrap(variable)) for variable in (*averages, *accumulators_of(optimizer))}
 
 
 def _moments(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """The variables in which an optimizer keeps past gradients; empty before the first step."""
+    """Returns the variables that hold past gradients; there are none before the first step."""
     if not KERAS_3 and hasattr(inner, "_slots") and isinstance(inner._slots, dict):  # legacy
         return [slot for slots in inner._slots.values() for slot in slots.values()]
     others = _unsharded_ids(inner)
@@ -167,27 +169,35 @@ def reset_moments(
     """
     chosen = []
     with strategy.scope():
-        for owner, variable in [
-            (each, variable) for each in leaves(optimizer) for variable in _moments(each)
-        ]:
-            name = variable_path(variable)
-            wanted = patterns is None or any(re.search(pattern, name) for pattern in patterns)
-            if wanted and not any(re.search(pattern, name) for pattern in excluded):
-                initial = (
-                    float(getattr(owner, "initial_accumulator_value", 0.0))
-                    if "accumulator" in name
-                    else 0.0
-                )
-                for copy in local_buffers(variable):  # a rank may have some rows, or none
-                    fill(copy, tf.zeros_like(copy.read_value()) + initial)
-                chosen.append(name)
-        for inner in leaves(optimizer) if chosen and patterns is None else ():
-            if _is_bias_corrected(inner):
-                unwrap(inner._iterations if KERAS_3 else inner.iterations).assign(0)
-            # Nadam's running product.
-            for copy in copies(unwrap(inner._u_product)) if hasattr(inner, "_u_product") else ():
-                copy.assign(1.0)
+        for inner in leaves(optimizer):
+            for variable in _moments(inner):
+                name = variable_path(variable)
+                wanted = patterns is None or any(re.search(pattern, name) for pattern in patterns)
+                if wanted and not any(re.search(pattern, name) for pattern in excluded):
+                    _reset_moment(inner, variable)
+                    chosen.append(name)
+
+        if chosen and patterns is None:
+            for inner in leaves(optimizer):
+                _reset_bias_correction(inner)
     return chosen
+
+
+def _reset_moment(inner: keras.optimizers.Optimizer, variable: tf.Variable) -> None:
+    initial = 0.0
+    if "accumulator" in variable_path(variable):
+        initial = float(getattr(inner, "initial_accumulator_value", 0.0))
+    for copy in local_buffers(variable):  # a rank may have some rows, or none
+        fill(copy, tf.zeros_like(copy.read_value()) + initial)
+
+
+def _reset_bias_correction(inner: keras.optimizers.Optimizer) -> None:
+    if _is_bias_corrected(inner):
+        counter = inner._iterations if KERAS_3 else inner.iterations
+        unwrap(counter).assign(0)
+    if hasattr(inner, "_u_product"):  # Nadam's running product
+        for copy in copies(unwrap(inner._u_product)):
+            copy.assign(1.0)
 
 
 def check_resettable(optimizer: keras.optimizers.Optimizer) -> None:
@@ -229,8 +239,8 @@ class Slots:
         """Creates a slot of zeros for each variable, or `only` some; a `flat` one has one axis."""
         wanted = [True] * len(variables) if only is None else only
         slots = [
-            self._create_slot(v, name, flat) if is_wanted else None
-            for v, is_wanted in zip(variables, wanted, strict=True)
+            self._create_slot(variable, name, flat) if is_wanted else None
+            for variable, is_wanted in zip(variables, wanted, strict=True)
         ]
         # A function hides them from TensorFlow, which would track each variable twice.
         setattr(self, f"_slots_{name}", lambda: slots)
@@ -253,11 +263,11 @@ class Slots:
         )
 
     def slot(self: keras.optimizers.Optimizer, name: str, variable: tf.Variable) -> tf.Variable:
-        """The slot of this name for a variable."""
+        """Returns the slot of this name for a variable."""
         return unwrap(getattr(self, f"_slots_{name}")()[self.index_of(variable)])
 
     def slots(self: keras.optimizers.Optimizer, name: str) -> list[tf.Variable]:
-        """All slots of this name, once the optimizer is built."""
+        """Returns all slots of this name, once the optimizer is built."""
         created: list[tf.Variable] = getattr(self, f"_slots_{name}", list)()
         return [unwrap(slot) for slot in created if slot is not None]
 
@@ -280,22 +290,21 @@ class Slots:
 
 
 def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
-    """The ids of the slots that 0.1.0 did not save, also of inner optimizers: `slots_since_1_0`,
-    which may restart at 0.
+    """Returns the ids of the slots that 0.1.0 did not save, including those of inner optimizers.
+
+    Optimizers list them in `slots_since_1_0`. They may restart at 0.
     """
-    return {
-        id(slot)
-        for each in nested(optimizer)
-        for name in getattr(each, "slots_since_1_0", ())
-        for slot in each.slots(name)
-    }
+    ids: set[int] = set()
+    for inner in nested(optimizer):
+        for name in getattr(inner, "slots_since_1_0", ()):
+            ids.update(id(slot) for slot in inner.slots(name))
+    return ids
 
 
 def with_added_slots(
     optimizer: keras.optimizers.Optimizer, store: Mapping[str, np.ndarray]
 ) -> Mapping[str, np.ndarray]:
-    """What Keras has saved of an optimizer, with zeros for the slots that 0.1.0 did not have; any
-    other store as it is.
+    """Adds zeros for the slots that a store of 0.1.0 lacks; returns other stores unchanged.
 
     Keras loads by position, and skips the whole state if the number of variables differs.
     """
@@ -304,8 +313,10 @@ def with_added_slots(
     if not added or len(store.keys()) != len(variables) - len(added):
         return store
     saved = (store[str(index)] for index in range(len(store.keys())))
-    values = (
-        np.zeros(each.shape, each.dtype.as_numpy_dtype) if id(each) in added else next(saved)
-        for each in variables
-    )
-    return {str(index): value for index, value in enumerate(values)}
+    completed: dict[str, np.ndarray] = {}
+    for index, variable in enumerate(variables):
+        if id(variable) in added:
+            completed[str(index)] = np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
+        else:
+            completed[str(index)] = next(saved)
+    return completed
