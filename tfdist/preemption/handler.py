@@ -39,11 +39,12 @@ class PreemptionHandler:
         self._runner = runner_of(call.model.distribute_strategy)
         self._signals = DeferredSignals(lambda: setattr(coordinator, "is_preempted", True))
         self._savers: list[Callable[[], None]] = []
-        self._is_active = self._stops_within_epoch = False
+        self._is_active = False
+        self._stops_within_epoch = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """The context of the `fit`."""
+        """Makes this the current handler during `fit`, and restores the signals afterwards."""
         token = _current.set(self)
         try:
             yield
@@ -61,7 +62,8 @@ class PreemptionHandler:
                 self._signals.release()
             finally:
                 if self._is_active:
-                    self._coordinator.is_preempted = self._coordinator.is_any_preempted = False
+                    self._coordinator.is_preempted = False
+                    self._coordinator.is_any_preempted = False
 
     def begin_epoch(self) -> None:
         """Takes over the signals.
@@ -72,9 +74,9 @@ class PreemptionHandler:
         if self._call.callbacks is None:
             return
         self._savers = [
-            each.on_preemption
-            for each in self._call.callbacks.callbacks
-            if hasattr(each, "on_preemption")
+            callback.on_preemption
+            for callback in self._call.callbacks.callbacks
+            if hasattr(callback, "on_preemption")
         ]
         self._is_active = bool(self._savers) or self._coordinator.is_elastic
         if self._is_active:
@@ -83,7 +85,7 @@ class PreemptionHandler:
             self._stops_within_epoch = not self._runner.sync.has_client_data
 
     def end_steps(self) -> None:
-        """After all callbacks' `on_train_batch_end`."""
+        """Stops training if a preemption is due; called after all `on_train_batch_end` hooks."""
         if not self._stops_within_epoch:
             return
         coordinator = self._coordinator
@@ -100,7 +102,7 @@ class PreemptionHandler:
             self._stop()
 
     def end_epoch(self, callbacks: object) -> None:
-        """After all callbacks' `on_epoch_end`.
+        """Stops training if a preemption is due; called after all `on_epoch_end` hooks.
 
         A `fit` that stops early anyway runs to its end, or a restart would train on.
         """
@@ -112,19 +114,22 @@ class PreemptionHandler:
             self._stop()
 
     def _is_due(self) -> bool:
-        if not self._is_active or not (
-            self._coordinator.is_preempted or self._coordinator.is_any_preempted
-        ):
+        if not self._is_active:
             return False
-        return self._coordinator.is_any_preempted or self._runner.group.global_world.size == 1
+        if self._coordinator.is_any_preempted:
+            return True
+        # A single rank need not wait for a barrier to spread the signal.
+        return self._coordinator.is_preempted and self._runner.group.global_world.size == 1
 
     def _stop(self) -> None:
         # Keras 3 may run `on_train_batch_end` in other threads.
-        getattr(self._call.callbacks, "_flush_futures", lambda: None)()
+        if hasattr(self._call.callbacks, "_flush_futures"):
+            self._call.callbacks._flush_futures()
         if self._runner.recovery.remove_preempted():
             return
         # A pipeline drains, and gathers its weights.
-        getattr(self._call.model, "tfdist_end_epoch", lambda: None)()
+        if hasattr(self._call.model, "tfdist_end_epoch"):
+            self._call.model.tfdist_end_epoch()
         for save in self._savers:
             save()
         if self._coordinator.is_elastic:
@@ -146,5 +151,5 @@ class PreemptionHandler:
 
 
 def current_handler() -> PreemptionHandler | None:
-    """That of the innermost `fit`."""
+    """Returns the preemption handler of the innermost `fit`, if any."""
     return _current.get()

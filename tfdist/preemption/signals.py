@@ -23,8 +23,9 @@ class DeferredSignals:
         self._previous: dict[int, Callable[[int, FrameType | None], object] | int] = {}
 
     def install(self, *, over_handlers: bool) -> None:
-        """Takes over the signals that would kill the process, and if asked those that the script
-        handles; may be repeated.
+        """Takes over the signals that would kill the process; may be called repeatedly.
+
+        With `over_handlers`, it also takes over those that the script handles.
         """
         if threading.current_thread() is not threading.main_thread():  # Python allows no other
             return
@@ -40,7 +41,8 @@ class DeferredSignals:
         """Calls the script's handlers for the signals that were received, and restores them."""
         try:
             for number, frame in list(self.received.items()):
-                if callable(handler := self._previous[number]):
+                handler = self._previous[number]
+                if callable(handler):
                     handler(number, frame)
         finally:
             for number, handler in self._previous.items():
@@ -48,9 +50,7 @@ class DeferredSignals:
                     signal.signal(number, handler)
 
     def ignore_at_exit(self) -> None:
-        """Keeps a signal that reaches this rank later than the others from replacing its exit
-        code.
-        """
+        """Keeps a signal that reaches this rank late from replacing its exit code."""
         for number in self._previous:
             atexit.register(signal.signal, number, signal.SIG_IGN)
 
