@@ -1,4 +1,8 @@
-"""Distributed training for Keras: one line in a script that works."""
+"""Distributed training for Keras: one line in a script that works.
+
+Call `tfdist.distribute()` before creating the model, and launch the script with `tfdist run`. To
+read the code, start with `strategy/hierarchical.py` and then `step/runner.py`.
+"""
 
 from __future__ import annotations
 

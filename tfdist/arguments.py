@@ -14,7 +14,7 @@ def check_known(name: str, value: object, known: Collection[object]) -> None:
 
 
 def local_folder(directory: str | os.PathLike[str]) -> pathlib.Path:
-    """Refuses a URL, for which a folder such as "gs:" would be made here."""
+    """Returns a local path; refuses a URL, which would create a folder such as "gs:"."""
     if "://" in str(directory):
         raise InvalidArgumentError(
             "`directory` must be a local path: mount the bucket.", directory=directory
@@ -23,6 +23,6 @@ def local_folder(directory: str | os.PathLike[str]) -> pathlib.Path:
 
 
 def check_number(name: str, value: object, holds: Callable[[float], bool], rule: str) -> None:
-    """Refuses what is no number, or breaks a rule."""
+    """Refuses a value that is not a number or fails `holds`; `rule` describes valid values."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not holds(value):
         raise InvalidArgumentError(f"`{name}` must be {rule}.", **{name: value})

@@ -163,14 +163,14 @@ def check_compatible(*in_use: Features) -> None:
     """Refuses the first combination of the table that is in use.
 
     Raises:
-        IncompatibleFeaturesError: Which names the features and the reason.
+        IncompatibleFeaturesError: If features conflict. It names them and the reason.
     """
-    values = {
-        feature: value
-        for each in in_use
-        for feature, value in each.items()
-        if value is not None and value is not False
-    }
+    values = {}
+    for mapping in in_use:
+        for feature, value in mapping.items():
+            if value is not None and value is not False:
+                values[feature] = value
+
     for features, reason in CONFLICTS:
         if all(feature in values for feature in features):
             first, *others = (feature.value for feature in features)
@@ -182,15 +182,12 @@ def check_compatible(*in_use: Features) -> None:
 
 
 def markdown_table() -> str:
-    """The table for the docs."""
-    rows = [
-        (first.value, " and ".join(each.value for each in others), reason)
-        for (first, *others), reason in CONFLICTS
-    ]
-    return "".join(
-        f"| {' | '.join(row)} |\n"
-        for row in [("feature", "cannot be combined with", "because"), ("---",) * 3, *rows]
-    )
+    """Returns the table for the docs."""
+    lines = ["| feature | cannot be combined with | because |\n", "| --- | --- | --- |\n"]
+    for features, reason in CONFLICTS:
+        first, *others = (feature.value for feature in features)
+        lines.append(f"| {first} | {' and '.join(others)} | {reason} |\n")
+    return "".join(lines)
 
 
 if __name__ == "__main__":

@@ -41,9 +41,7 @@ class UnsupportedError(TfdistError, ValueError):
 
 
 class UnsupportedStepError(UnsupportedError):
-    """A training, test or prediction step would give another result on several replicas than in one
-    process.
-    """
+    """A training, test or prediction step would not give the result of one process."""
 
 
 class CompilationError(UnsupportedError):
@@ -51,32 +49,26 @@ class CompilationError(UnsupportedError):
 
 
 class IncompatibleFeaturesError(UnsupportedError):
-    """Features cannot be used together; `received` has their names in
-    `tfdist.compatibility.Feature`, in lower case.
+    """Features cannot be used together.
+
+    `received` has their names in `tfdist.compatibility.Feature`, in lower case.
     """
 
 
 class CheckpointError(TfdistError, ValueError):
-    """A checkpoint or other stored file is damaged, does not fit the model, or cannot be
-    written.
-    """
+    """A checkpoint or other file is damaged, does not fit the model, or cannot be written."""
 
 
 class UsageError(TfdistError, RuntimeError):
-    """Something was called at the wrong time or place, such as after TensorFlow has started, or
-    outside of `fit`.
-    """
+    """A call came at the wrong time, such as after TensorFlow has started or outside of `fit`."""
 
 
 class LaunchError(TfdistError, RuntimeError):
-    """The job could not start or was started wrongly: its launcher, backend, devices or packages do
-    not fit.
-    """
+    """The job cannot start correctly with its launcher, backend, devices or packages."""
 
 
 class RankMismatchError(TfdistError, RuntimeError):
-    """The ranks of a job disagree on what they do, on their settings or on their data; or one has
-    left.
+    """The ranks of a job disagree on their actions, settings or data, or one has left.
 
     Example:
         >>> try:
@@ -91,9 +83,7 @@ class CommunicationError(TfdistError, ConnectionError):
 
 
 class StateLostError(TfdistError, RuntimeError):
-    """An elastic job has lost all ranks that held some of its state, and must restart from a
-    checkpoint.
-    """
+    """An elastic job has lost every copy of some state, and must restart from a checkpoint."""
 
 
 class MissingPackageError(TfdistError, ImportError):

@@ -28,8 +28,9 @@ _Step = Callable[[list[Gradient]], None]
 
 
 def set_global_policy(policy: str) -> None:
-    """Sets the dtype policy: layers created from now on compute in half precision and keep float32
-    weights.
+    """Sets the dtype policy of the layers that are created from now on.
+
+    Under a mixed policy, they compute in half precision and keep float32 weights.
 
     With "mixed_float16", `compile` wraps the optimizer in a `LossScaleOptimizer`. "mixed_bfloat16"
     has the range of float32 and needs no loss scaling.
@@ -56,8 +57,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
     ```
     G = sum over replicas of the gradient of (S * loss)
-    every element of G is finite:     the optimizer's step with G / S;     after `dynamic_growth_steps` of these, S = 2 * S
-    else:                             no step;                             S = max(S / 2, min_scale)
+    if G is finite:   step with G / S; after `dynamic_growth_steps` of these, S = 2 * S
+    else:             no step; S = max(S / 2, min_scale)
     ```
 
     All replicas of all ranks skip a step together. Keras 3 checks only the first replica's
@@ -116,15 +117,18 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 "`loss_scale_factor`.",
                 inner_optimizer=type(inner_optimizer).__name__,
             )
-        settings = {"initial_scale": initial_scale, "dynamic_growth_steps": dynamic_growth_steps}
-        super().__init__(inner_optimizer, **settings, **({"name": name} if KERAS_3 else {}))
+        settings: dict[str, object] = {
+            "initial_scale": initial_scale,
+            "dynamic_growth_steps": dynamic_growth_steps,
+        }
+        if KERAS_3:
+            settings["name"] = name
+        super().__init__(inner_optimizer, **settings)
         self._set_limits(min_scale, max_skipped_steps)
 
     @classmethod
     def take_over(cls, optimizer: keras.optimizers.Optimizer) -> None:
-        """Converts Keras's own `LossScaleOptimizer` to this class in place, keeping its current
-        scale.
-        """
+        """Converts Keras's `LossScaleOptimizer` to this class in place, keeping its scale."""
         optimizer.__class__ = cls
         optimizer._set_limits(1.0, 50)
 
@@ -141,15 +145,14 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         strategy = tf.distribute.get_strategy()
         # In a local step, the sync policy may delay the gradients or add to them.
         is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
-        gradients = [self.unscale(gradient) for gradient in gradients] if is_isolated else gradients
+        if is_isolated:
+            gradients = [self.unscale(gradient) for gradient in gradients]
         apply = apply_local if local else apply_reduced
 
         def step(values: list[Gradient]) -> None:
-            apply(
-                self.inner_optimizer,
-                values if is_isolated else [self.unscale(value) for value in values],
-                variables,
-            )
+            if not is_isolated:
+                values = [self.unscale(value) for value in values]
+            apply(self.inner_optimizer, values, variables)
 
         if (
             local
@@ -175,40 +178,43 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         strategy = tf.distribute.get_strategy()
         is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
         staleness = runner_of(strategy).sync.staleness if is_isolated else 0
-        values = gradients if local or summed else all_reduce_gradients(gradients, variables)
+        values = gradients
+        if not (local or summed):
+            values = all_reduce_gradients(gradients, variables)
+
         context = tf.distribute.get_replica_context()
-        flag = context.all_reduce("SUM", 1.0 - _finite(gradients)) if local else tf.zeros([])
+        if local:
+            # Unreduced gradients differ, so count the replicas that have overflowed.
+            flag = context.all_reduce("SUM", 1.0 - _finite(gradients))
+        else:
+            flag = tf.zeros([])
+
         # The stages of an asynchronous pipeline share one count of accumulated batches, so a
         # skipped one must add zeros.
-        adds_zeros = (
-            local
-            and accumulates(self)
-            and pipeline_features(getattr(current_call(), "model", None)).get(
-                Feature.ASYNC_PIPELINE
-            )
-        )
+        adds_zeros = False
+        if local and accumulates(self):
+            model = getattr(current_call(), "model", None)
+            adds_zeros = bool(pipeline_features(model).get(Feature.ASYNC_PIPELINE))
 
         def decide(
             distribution: tf.distribute.Strategy, values: list[Gradient], flag: tf.Tensor
         ) -> None:
             first = [distribution.experimental_local_results(value)[0] for value in values]
             total = distribution.experimental_local_results(flag)[0]
-            total = (
-                runner_of(strategy).sync.sum_over_peers(total) if local and is_isolated else total
-            )
+            if local and is_isolated:
+                total = runner_of(strategy).sync.sum_over_peers(total)
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
             if adds_zeros:
-                distribution.extended.call_for_each_replica(
-                    step, args=([tf.where(good, v, tf.zeros_like(v)) for v in first],)
-                )
+                masked = [tf.where(good, value, tf.zeros_like(value)) for value in first]
+                distribution.extended.call_for_each_replica(step, args=(masked,))
             if_good: _Step = (lambda _: None) if adds_zeros else step
             tf.cond(
                 good,
                 lambda: self._apply_step(distribution, values, if_good),
                 lambda: self._skip(staleness),
             )
-            # Else gradients are unscaled before the all-reduce.
+            # Residuals carry the loss scale, unless gradients were unscaled before the all-reduce.
             if KERAS_3 and not (local or is_isolated):
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
@@ -276,7 +282,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 
 
 def _finite(gradients: list[Gradient]) -> tf.Tensor:
-    """1.0 if every element is finite, else 0.0."""
+    """Returns 1.0 if every element is finite, else 0.0."""
     values = [g.values if isinstance(g, tf.IndexedSlices) else g for g in gradients]
-    each = [tf.reduce_all(tf.math.is_finite(value)) for value in values]
-    return tf.cast(tf.reduce_all(tf.stack(each)), tf.float32)
+    are_finite = [tf.reduce_all(tf.math.is_finite(value)) for value in values]
+    return tf.cast(tf.reduce_all(tf.stack(are_finite)), tf.float32)
