@@ -1,4 +1,9 @@
-"""Keras callbacks, installed as `tfdist.callbacks`."""
+"""Keras callbacks, installed as `tfdist.callbacks`.
+
+Each public callback has its own module. Those that affect training run on every rank with the same
+arguments, and checkpoints save them through `get_state`. Start with `_parts/control_callback.py`,
+their base class, and `rate_factor.py`, which combines learning rate schedules.
+"""
 
 from tfdist.callbacks.batch_size_ramp import BatchSizeRamp as BatchSizeRamp
 from tfdist.callbacks.checkpoint_and_resume import CheckpointAndResume as CheckpointAndResume

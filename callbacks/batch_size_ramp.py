@@ -17,13 +17,14 @@ _MEASURED = ("plateau", "noise_scale", "ranks")
 
 
 class BatchSizeRamp(RateFactor):
-    """Increases the global batch size instead of decaying the learning rate: the same noise scale
-    in fewer, larger updates.
+    """Increases the global batch size instead of decaying the learning rate.
+
+    This gives the same noise scale in fewer, larger updates.
 
     ```
-    f: what the schedule multiplies the rate by          B_0: the first batch
-    B = min(B_0 / f, max_batch_size)                     at the first step of an epoch, for all of it
-    rate = base * f * B / B_0                            so once B has reached its limit, the rate falls
+    f: what the schedule multiplies the rate by    B_0: the first batch
+    B = min(B_0 / f, max_batch_size)               at the first step of an epoch, for all of it
+    rate = base * f * B / B_0                      so once B has reached its limit, the rate falls
     ```
 
     `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` a dataset
@@ -61,7 +62,8 @@ class BatchSizeRamp(RateFactor):
     Example:
         >>> samples = tf.data.Dataset.from_tensor_slices((np.ones((16, 1)), np.ones((16, 1))))
         >>> ramp = BatchSizeRamp({1: 2, 2: 2})
-        >>> history = model.fit(tfdist.data.rampable(samples, 2), epochs=3, shuffle=False, verbose=0, callbacks=[ramp])
+        >>> dataset = tfdist.data.rampable(samples, 2)
+        >>> history = model.fit(dataset, epochs=3, shuffle=False, verbose=0, callbacks=[ramp])
         >>> history.history["batch_size"]
         [2, 4, 8]
 
@@ -114,7 +116,7 @@ class BatchSizeRamp(RateFactor):
         self._control: Any = None  # a `BatchControl` while `fit` runs
         self._grown = 1.0
         self._has_ended = False
-        # Functions are not compared between ranks.
+        # This name keeps it out of `get_config`, since ranks cannot compare functions.
         self._ask = ask_for
         self._first_ranks = 0
         self._asked = 0
@@ -127,11 +129,9 @@ class BatchSizeRamp(RateFactor):
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_begin(logs)
         if self._has_ended:  # only now, since a checkpoint may be written after `on_train_end`
-            self._grown, self._plateau, self._has_ended = (
-                1.0,
-                Plateau(self.monitor, self.patience),
-                False,
-            )
+            self._grown = 1.0
+            self._plateau = Plateau(self.monitor, self.patience)
+            self._has_ended = False
         self._control = BatchControl(self.model.optimizer, self.mode, self.max_step_batch_size)
         self._first_ranks = self._asked = group_of(self.model.distribute_strategy).size
         self._apply(fit_data().initial_epoch)
@@ -140,9 +140,8 @@ class BatchSizeRamp(RateFactor):
         super().on_epoch_begin(epoch, logs)
         self._apply(epoch)
         self._control.begin_epoch()
-        wanted = math.ceil(
-            self._first_ranks * (self._control.samples / self._control.first_samples)
-        )
+        growth = self._control.samples / self._control.first_samples
+        wanted = math.ceil(self._first_ranks * growth)
         # Requests, once, enough ranks to keep the initial batch size per rank.
         if wanted > self._asked:
             self._asked = wanted
@@ -164,13 +163,10 @@ class BatchSizeRamp(RateFactor):
         self._has_ended = True
 
     def get_config(self) -> dict[str, object]:
-        schedule = self.schedule
-        described = (
-            {type(schedule).__name__: schedule.get_config()}
-            if isinstance(schedule, RateFactor)
-            else schedule
-        )
-        return {**super().get_config(), "schedule": described, "factor": self.growth}
+        schedule: object = self.schedule
+        if isinstance(schedule, RateFactor):
+            schedule = {type(schedule).__name__: schedule.get_config()}
+        return {**super().get_config(), "schedule": schedule, "factor": self.growth}
 
     def get_state(self) -> dict[str, object]:
         own = {
@@ -191,9 +187,8 @@ class BatchSizeRamp(RateFactor):
         if self.schedule == "plateau" and self._plateau.is_reached(logs):
             self._grown *= self.growth
         if self.schedule == "ranks":
-            self._grown = max(
-                self._grown, group_of(self.model.distribute_strategy).size / self._first_ranks
-            )
+            ranks = group_of(self.model.distribute_strategy).size
+            self._grown = max(self._grown, ranks / self._first_ranks)
         if self.schedule == "noise_scale":
             if "noise_scale" not in logs:
                 raise InvalidArgumentError(
@@ -207,7 +202,7 @@ class BatchSizeRamp(RateFactor):
             self._grown = max(self._grown, min(wanted, self._grown * self.growth))
 
     def _rate_factor(self, epoch: float) -> float:
-        """The factor by which the schedule would multiply the learning rate."""
+        """Returns the factor by which the schedule would multiply the learning rate."""
         return self._decay.factor(epoch) if self._decay is not None else 1 / self._grown
 
     def _apply(self, epoch: int) -> None:
@@ -224,7 +219,7 @@ class BatchSizeRamp(RateFactor):
 
 
 def _decay_of(schedule: Mapping[int, float] | RateFactor | str) -> RateFactor | None:
-    """The equivalent learning rate schedule; None if the growth is measured."""
+    """Returns the equivalent learning rate schedule; None if the growth is measured."""
     if isinstance(schedule, RateFactor):
         return schedule
     if isinstance(schedule, str):

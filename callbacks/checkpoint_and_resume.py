@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import os
@@ -41,12 +40,13 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointAndResume(ControlCallback):
-    """Saves the whole training state after epochs or steps, and resumes from it when the script is
-    run again.
+    """Saves the full training state periodically, and resumes from it when the script is rerun.
 
     ```
-    fit starts:                  each rank loads its part of the newest intact checkpoint; fit resumes from there
-    after an epoch or n steps:   each rank copies its shards, and writes them in the background; rank 0 commits
+    fit starts:                  each rank loads its part of the newest intact checkpoint;
+                                 fit resumes from there
+    after an epoch or n steps:   each rank copies its shards, and writes them in the background;
+                                 rank 0 commits
     fit returns or raises:       the last checkpoint is committed
     ```
 
@@ -84,8 +84,9 @@ class CheckpointAndResume(ControlCallback):
     Example:
         >>> import tempfile
         >>> with tempfile.TemporaryDirectory() as folder:
-        ...     history = model.fit(x, y, epochs=2, verbose=0, callbacks=[CheckpointAndResume(folder)])
-        ...     history = model.fit(x, y, epochs=3, verbose=0, callbacks=[CheckpointAndResume(folder)])
+        ...     for epochs in (2, 3):
+        ...         checkpoints = CheckpointAndResume(folder)
+        ...         history = model.fit(x, y, epochs=epochs, verbose=0, callbacks=[checkpoints])
         >>> history.epoch
         [2]
 
@@ -121,12 +122,16 @@ class CheckpointAndResume(ControlCallback):
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
         self._shuffles: ShuffleState | None = None
-        self._begun_at = self._saved = -1
-        self._saved_step = self._step = self._next_step = 0
+        self._begun_at = -1
+        self._saved = -1
+        self._saved_step = 0
+        self._step = 0
+        self._next_step = 0
         self._ended = 0
         self._has_warned = False
         self._has_skipped = False
-        # Of this epoch; 0 until its first has ended, None if all ranks take as many.
+        # The number of steps that every rank takes in this epoch. It is 0 until the first step has
+        # ended, and None if all ranks take equally many.
         self._common_steps: int | None = 0
         self._script: dict[str, object] = {}
         self._about: About = {}  # of the last save
@@ -142,10 +147,9 @@ class CheckpointAndResume(ControlCallback):
         # Grappler could otherwise order a step's arithmetic differently in the process that
         # resumes.
         disable_arithmetic_optimizer()
-        self._script, self._writer = (
-            script_settings(running_fit()),
-            CheckpointWriter(storage, runner.group, self.keep),
-        )
+        self._script = script_settings(running_fit())
+        self._writer = CheckpointWriter(storage, runner.group, self.keep)
+
         shuffles = self._shuffles = ShuffleState(running_fit())
         after_others = keras.callbacks.LambdaCallback(
             on_train_begin=lambda logs: self._before_first_epoch(shuffles),
@@ -154,16 +158,19 @@ class CheckpointAndResume(ControlCallback):
             on_train_end=self._save_final_weights,
         )
         running_fit().callbacks.callbacks.append(after_others)
-        found = None if runner.recovery.is_joining else newest(storage, runner.group)
-        if found is not None:
-            self._resumed = Resumption(
-                self.model,
-                adapt(found[1], self.model, self.directory),
-                self.params["epochs"],
-                shuffles,
-            )
-            self._resumed.report(str(self.directory), found[0], self._script)
-            self._saved = self._ended = self._resumed.position.epoch
+
+        if runner.recovery.is_joining:
+            return
+        latest = newest(storage, runner.group)
+        if latest is None:
+            return
+
+        name, stored = latest
+        checkpoint = adapt(stored, self.model, self.directory)
+        self._resumed = Resumption(self.model, checkpoint, self.params["epochs"], shuffles)
+        self._resumed.report(str(self.directory), name, self._script)
+        self._saved = self._resumed.position.epoch
+        self._ended = self._resumed.position.epoch
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch
@@ -201,9 +208,8 @@ class CheckpointAndResume(ControlCallback):
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         if self._ended > self._saved and not self._runner().recovery.is_joining:
-            self.save_now(
-                running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
-            )
+            position = running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
+            self.save_now(position)
             self._final_weights = self._weights()
         record_trained(str(self.directory), self.model)
         clear_resume_epoch(self.model)
@@ -211,7 +217,7 @@ class CheckpointAndResume(ControlCallback):
     def on_preemption(self) -> None:
         """Saves the current position, and returns once that is committed.
 
-        All ranks call it after a step or an epoch.
+        This is a collective: every rank must call it, after a step or an epoch.
         """
         self._end_resumption()
         epochs = running_fit().epochs
@@ -223,19 +229,16 @@ class CheckpointAndResume(ControlCallback):
             if not position.read:  # each epoch has an iterator of its own
                 position = epochs.position_within_epoch(self._epoch, self._next_step)
             if epochs.execution()[1] is not False:  # no step may be left to resume with
-                replay = epochs.position_within_epoch(self._epoch, self._step)._replace(
-                    order=position.order
-                )
+                replay = epochs.position_within_epoch(self._epoch, self._step)
+                replay = replay._replace(order=position.order)
         if self._about.get("place") != position._asdict():
-            self._about = self._describe(position) | (
-                {"replay": replay._asdict()} if replay else {}
-            )
+            self._about = self._describe(position)
+            if replay is not None:
+                self._about["replay"] = replay._asdict()
             self._write(waits=True)
 
     def on_fit_exit(self) -> None:
-        """Finishes the background write when `fit` returns or raises, without waiting for ranks
-        that have died.
-        """
+        """Finishes the background write when `fit` exits, without waiting for dead ranks."""
         writer = self._writer
         self._writer = None
         self._resumed = None
@@ -245,12 +248,15 @@ class CheckpointAndResume(ControlCallback):
             writer.close()
 
     def wait(self) -> None:
-        """Returns once the checkpoint that is being written is committed, for a callback that reads
-        it; all ranks must call it.
+        """Waits until the pending checkpoint is committed, so that a callback can read it.
+
+        Every rank must call it.
 
         Example:
             >>> checkpoints = CheckpointAndResume("checkpoints")
-            >>> before_copying = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: checkpoints.wait())
+            >>> before_copying = keras.callbacks.LambdaCallback(
+            ...     on_epoch_end=lambda epoch, logs: checkpoints.wait()
+            ... )
         """
         if self._writer is not None:
             self._writer.wait()
@@ -271,15 +277,14 @@ class CheckpointAndResume(ControlCallback):
         return runner_of(self.model.distribute_strategy)
 
     def _can_save(self, step: int) -> bool:
-        """Whether all ranks take this step, and have no accumulated gradients."""
+        """Returns whether all ranks take this step, and have no accumulated gradients."""
         pending = batches_of_update(self.model.optimizer)[0]
         if not self._common_steps:
-            # The epoch's own checkpoint follows.
+            # Skip the last step, since the epoch's own checkpoint follows.
             return not pending and step + 1 < (self.params.get("steps") or math.inf)
         if step < self._common_steps:
-            return not int(
-                self._runner().group.barrier(lambda: "count accumulated batches", pending)
-            )
+            total = self._runner().group.barrier(lambda: "count accumulated batches", pending)
+            return int(total) == 0
         if step >= self._common_steps + (self.every_steps or 0) and not self._has_skipped:
             self._has_skipped = True
             _log.warning(
@@ -307,7 +312,8 @@ class CheckpointAndResume(ControlCallback):
 
     def _describe(self, position: TrainingPosition) -> About:
         about: About = {"place": position._asdict()}
-        # There it may become rank 0 during the save.
+        # Only rank 0 needs the rest, but in an elastic job any rank may become rank 0 during the
+        # save.
         if self._runner().group.rank and not self._runner().recovery.is_elastic:
             return about
         if not self._has_warned and self._runner().group.rank == 0:
@@ -319,8 +325,8 @@ class CheckpointAndResume(ControlCallback):
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "callbacks": callback_states.collect(fit_callbacks()),
             "stopped": any(
-                getattr(each, "stopped_epoch", 0) > 0
-                for each in callbacks_of(keras.callbacks.EarlyStopping)
+                getattr(stopping, "stopped_epoch", 0) > 0
+                for stopping in callbacks_of(keras.callbacks.EarlyStopping)
             ),
         }
 
@@ -330,21 +336,26 @@ class CheckpointAndResume(ControlCallback):
         position = TrainingPosition(**self._about["place"])
         if writer is None:
             return
-        self._saved = self._saved if position.step else position.epoch
+        if not position.step:
+            self._saved = position.epoch
         self._saved_step = position.step
         drain(self.model)
 
         def prepare() -> None:
-            state = (
-                runner.state.state_dict(self.model) | best_weights(runner.group) | (overrides or {})
-            )
+            state = runner.state.state_dict(self.model) | best_weights(runner.group)
+            if overrides:
+                state.update(overrides)
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             writer.prepare(state, self._about)
 
-        # An earlier failure, which was logged, must not cost the last chance to save.
-        with contextlib.suppress(StorageError) if waits else contextlib.nullcontext():
+        try:
             writer.wait()  # one snapshot at a time
+        except StorageError:
+            # An earlier failure, which was logged, must not cost the last chance to save.
+            if not waits:
+                raise
+
         while True:
             runner.commit(prepare, list)
             writer.start()
@@ -355,20 +366,14 @@ class CheckpointAndResume(ControlCallback):
         return [shard_of(unwrap(weight), self._runner().group) for weight in self.model.weights]
 
     def _save_final_weights(self, logs: object = None) -> None:
-        """Saves the best weights if `EarlyStopping` has restored them, so that a rerun of the
-        script ends with them too.
-        """
+        """Saves the weights that `EarlyStopping` has restored, so that a rerun ends with them."""
         saved = self._final_weights
         self._final_weights = []
         if not saved:
             return
         now = self._weights()
-        pairs = (
-            (old.flat().view(np.uint8), new.flat().view(np.uint8))
-            for old, new in zip(saved, now, strict=True)
-        )
         has_changed = not all(
-            old.ctypes.data == new.ctypes.data or np.array_equal(old, new) for old, new in pairs
+            _have_same_bytes(old, new) for old, new in zip(saved, now, strict=True)
         )
         if int(self._runner().group.barrier(lambda: "save the final weights", int(has_changed))):
             keys = {
@@ -381,3 +386,11 @@ class CheckpointAndResume(ControlCallback):
                     must_be_finite=weight.trainable and weight.dtype.is_floating
                 )
             self._write(waits=True, overrides=overrides)
+
+
+def _have_same_bytes(old: Shard, new: Shard) -> bool:
+    old_bytes = old.flat().view(np.uint8)
+    new_bytes = new.flat().view(np.uint8)
+    if old_bytes.ctypes.data == new_bytes.ctypes.data:  # they share a buffer
+        return True
+    return np.array_equal(old_bytes, new_bytes)

@@ -7,13 +7,13 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class CyclicalLearningRate(RateFactor):
-    """A cyclical learning rate, which rises linearly from a fraction of the base rate to the base
-    rate, and falls back.
+    """A learning rate that cycles linearly between a fraction of the base rate and all of it.
 
     ```
     x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 between two cycles
     f = minimum + (1 - minimum) * (1 - x) * h
-    h = 1 with "triangular";  with "triangular2" 1 in the first cycle, 1/2 in the second, 1/4 in the third ...
+    "triangular":    h = 1
+    "triangular2":   h = 1 in the first cycle, 1/2 in the second, 1/4 in the third ...
     ```
 
     Args:

@@ -58,7 +58,7 @@ class GradientNoise(ControlCallback):
         self.seed = int(seed)
 
     def variance(self, step: float | tf.Tensor) -> float | tf.Tensor:
-        """sigma_t^2 of an update, counted from 0."""
+        """Returns sigma_t^2 for an update, counted from 0."""
         return self.eta / (1.0 + step) ** self.gamma
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:

@@ -8,8 +8,7 @@ from tfdist.errors import UnsupportedError
 
 
 class LearningRateScaling(RateFactor):
-    """Scales the learning rate with the ratio of the global batch size to the one that the rate was
-    tuned for.
+    """Scales the learning rate with the global batch size, relative to the one it was tuned for.
 
     ```
     B = global batch size of a step * accumulation steps

@@ -6,8 +6,7 @@ from tfdist.callbacks.rate_factor import RateFactor
 
 
 class LearningRateWarmup(RateFactor):
-    """Gradual warm-up: starts with a low learning rate, which large batches need while the weights
-    change fast.
+    """A gradual learning rate warm-up, which large batches need while the weights change fast.
 
     ```
     linear         f = start + (1 - start) * e / epochs
@@ -56,13 +55,15 @@ class LearningRateWarmup(RateFactor):
             return 1.0
         start = self._start_factor()
         progress = epoch / self.epochs
-        return float(
-            start + (1 - start) * progress if self.shape == "linear" else start ** (1 - progress)
-        )
+        if self.shape == "linear":
+            return float(start + (1 - start) * progress)
+        return float(start ** (1 - progress))
 
     def _start_factor(self) -> float:
         if self.start is not None:
             return self.start
-        others = self._product.owners if self._product is not None else []
-        scaling = [other.scale for other in others if isinstance(other, LearningRateScaling)]
-        return min(1.0, 1 / scaling[0]) if scaling else 0.1
+        if self._product is not None:
+            for callback in self._product.owners:
+                if isinstance(callback, LearningRateScaling):
+                    return min(1.0, 1 / callback.scale)
+        return 0.1

@@ -16,8 +16,7 @@ from tfdist.step.runner import runner_of
 
 
 class NoiseScaleMonitor(ControlCallback):
-    """Logs the simple gradient noise scale as `noise_scale`: an estimate of the critical batch
-    size.
+    """Logs `noise_scale`, the simple gradient noise scale, to estimate the critical batch size.
 
     ```
     noise_scale = tr(covariance of one sample's gradient) / |gradient|^2        in samples
@@ -59,7 +58,7 @@ class NoiseScaleMonitor(ControlCallback):
 
     @staticmethod
     def noise_scale(noise: float, signal: float) -> float:
-        """The ratio; infinite if the gradient is indistinguishable from noise."""
+        """Returns noise / signal, or infinity if the gradient is indistinguishable from noise."""
         return max(0.0, noise) / signal if signal > 0 else math.inf
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
@@ -74,26 +73,22 @@ class NoiseScaleMonitor(ControlCallback):
         elements = sum(
             int(unwrap(v).shape.num_elements() or 0) for v in self.model.trainable_variables
         )
-        self._meter = runner_of(strategy).noise_scale_meter = NoiseScaleMeter(
-            elements, self.smoothing
-        )
+        self._meter = NoiseScaleMeter(elements, self.smoothing)
+        runner_of(strategy).noise_scale_meter = self._meter
         retrace_train_step(self.model)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if batch == 0 and self._meter is not None:
-            is_each_reduced = accumulates_reduced(
-                self.model.optimizer, self.model.distribute_strategy
-            )
-            self._meter.batches.assign(
-                1.0 if is_each_reduced else float(batches_of_update(self.model.optimizer)[1])
-            )
+            batches = 1
+            if not accumulates_reduced(self.model.optimizer, self.model.distribute_strategy):
+                _, batches = batches_of_update(self.model.optimizer)
+            self._meter.batches.assign(float(batches))
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None and self._meter is not None:
-            noise, signal, updates = (
-                float(v.numpy())
-                for v in (self._meter.noise, self._meter.signal, self._meter.updates)
-            )
+            noise = float(self._meter.noise.numpy())
+            signal = float(self._meter.signal.numpy())
+            updates = float(self._meter.updates.numpy())
             logs["noise_scale"] = self.noise_scale(noise, signal) if updates else math.nan
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:

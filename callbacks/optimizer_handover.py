@@ -13,11 +13,12 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 
 @accepts_old_arguments
 class OptimizerHandover(ControlCallback):
-    """Switches gradually from one optimizer to another: within `tfdist.optimizers.RMSpropToSGD`, or
-    any two in a `Blend`.
+    """Switches gradually between the optimizers of `tfdist.optimizers.RMSpropToSGD` or `Blend`.
 
     ```
-    share of the second    0.5 * exp(2 * (e - center) / period), then 0.5 + (e - center) / period, then 1        e: epochs
+    e: the position in epochs
+    share of the second    0.5 * exp(2 * (e - center) / period),
+                           then 0.5 + (e - center) / period, then 1
     over an interval       (e - start) / (end - start), from 0 to 1
     ```
 
@@ -73,32 +74,32 @@ class OptimizerHandover(ControlCallback):
         self._optimizer = None
 
     def share(self, epoch: float) -> float:
-        """The share of the second optimizer at a training position, in epochs."""
+        """Returns the share of the second optimizer at a training position, in epochs."""
         if self.interval_epochs is not None:
             start, end = self.interval_epochs
-            return (
-                float(epoch >= end)
-                if epoch >= end or epoch <= start
-                else (epoch - start) / (end - start)
-            )
+            if epoch >= end:
+                return 1.0
+            if epoch <= start:
+                return 0.0
+            return (epoch - start) / (end - start)
+
         periods = (epoch - self.center_epoch) / self.period_epochs
-        return 0.5 * math.exp(2 * periods) if periods < 0 else min(1.0, 0.5 + periods)
+        if periods < 0:
+            return 0.5 * math.exp(2 * periods)
+        return min(1.0, 0.5 + periods)
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
-        optimizers = nested(self.model.optimizer)
-        found = [
-            (name, each)
-            for each in optimizers
-            for name in ("sgd_share", "second_share")
-            if hasattr(each, name)
-        ]
-        if not found:
-            raise UnsupportedError(
-                "`OptimizerHandover` needs tfdist.optimizers.RMSpropToSGD or "
-                "tfdist.optimizers.Blend(first, second).",
-                optimizer=type(innermost(self.model.optimizer)).__name__,
-            )
-        self._name, self._optimizer = found[0]
+        for optimizer in nested(self.model.optimizer):
+            for name in ("sgd_share", "second_share"):
+                if hasattr(optimizer, name):
+                    self._name = name
+                    self._optimizer = optimizer
+                    return
+        raise UnsupportedError(
+            "`OptimizerHandover` needs tfdist.optimizers.RMSpropToSGD or "
+            "tfdist.optimizers.Blend(first, second).",
+            optimizer=type(innermost(self.model.optimizer)).__name__,
+        )
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._last = self.share(self.place_of_update(batch))

@@ -58,7 +58,8 @@ class OptimizerRestart(ControlCallback):
         residuals: bool = False,
     ) -> None:
         super().__init__()
-        if sum(each is not None for each in (epochs, every_epochs, monitor)) != 1:
+        triggers = [value for value in (epochs, every_epochs, monitor) if value is not None]
+        if len(triggers) != 1:
             raise InvalidArgumentError(
                 "Pass exactly one of `epochs`, `every_epochs` and `monitor`.",
                 epochs=epochs,
@@ -105,12 +106,8 @@ class OptimizerRestart(ControlCallback):
 
     def _restart(self, epoch: int) -> None:
         model = self.model
-        reset = reset_moments(
-            model.optimizer,
-            model.distribute_strategy,
-            self.slots,
-            () if self.residuals else ("residual",),
-        )
+        excluded = () if self.residuals else ("residual",)
+        reset = reset_moments(model.optimizer, model.distribute_strategy, self.slots, excluded)
         if self.slots is not None and not reset and int(model.optimizer.iterations.numpy()):
             raise InvalidArgumentError(
                 "No variable of the optimizer state matches `slots`.", slots=self.slots

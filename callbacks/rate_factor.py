@@ -21,7 +21,8 @@ class RateFactor(ControlCallback, abc.ABC):
     """The base class of learning rate schedules: callbacks that each multiply the rate by a factor.
 
     ```
-    rate at position e = base * product over the callbacks of factor(e)         e: epochs, a fraction within one
+    rate at position e = base * product over the callbacks of factor(e)
+    e: epochs, a fraction within one
     ```
 
     The order of the callbacks does not matter. The base is the rate that the optimizer was given;
@@ -54,7 +55,7 @@ class RateFactor(ControlCallback, abc.ABC):
 
     @abc.abstractmethod
     def factor(self, epoch: float) -> float:
-        """The factor at a training position, in epochs."""
+        """Returns the factor at a training position, in epochs."""
 
     def get_state(self) -> dict[str, object]:
         return {} if self._product is None else self._product.get_state()
@@ -68,9 +69,10 @@ class RateFactor(ControlCallback, abc.ABC):
         if product is not None and product.params is not self.params:
             product.restore_base()  # its fit was interrupted
             product = None
-        self._product = RateProduct.of_models[self.model] = product or RateProduct(
-            self.model.optimizer, self.params
-        )
+        if product is None:
+            product = RateProduct(self.model.optimizer, self.params)
+            RateProduct.of_models[self.model] = product
+        self._product = product
         self._product.add(self)
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
@@ -105,8 +107,8 @@ class RateProduct:
     )
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, params: dict[str, object]) -> None:
-        # Keras gives all callbacks of a `fit` the same `params`.
         self._optimizer = optimizer
+        # Keras gives all callbacks of a `fit` the same `params`, so they identify the `fit`.
         self.params = params
         self._variable = rate_variable(optimizer)
         self.owners: list[RateFactor] = []
@@ -142,9 +144,8 @@ class RateProduct:
         before = self._in_velocities
         self._in_velocities = corrected
         if before and abs(corrected - before) > _TOLERANCE * before:
-            self._mover = self._mover or create_rate_setter(
-                self._variable, velocities(self._optimizer)
-            )
+            if self._mover is None:
+                self._mover = create_rate_setter(self._variable, velocities(self._optimizer))
             self._mover(self.rate, corrected / before)
         else:
             write_number(self._variable, self.rate)
@@ -157,8 +158,10 @@ class RateProduct:
         self._position = None
 
     def get_state(self) -> dict[str, object]:
-        """The state to save in a checkpoint: within an epoch, the optimizer's variable does not
-        hold the base rate.
+        """Returns the state to save in a checkpoint.
+
+        Within an epoch it includes the base rate, which the optimizer's variable does not hold
+        then.
         """
         return {
             "in_velocities": self._in_velocities,
@@ -174,10 +177,14 @@ class RateProduct:
             self._base = read_number(self._variable)
 
     def _adopt_external_rate(self) -> None:
-        """Updates the base if another callback has set the rate: to that rate between epochs, in
-        proportion within one.
+        """Updates the base if another callback has set the rate.
+
+        Between epochs the new rate becomes the base. Within one, the base changes in proportion.
         """
-        found = read_number(self._variable)
-        now = self.rate if self._position is not None else self._base
-        if abs(found - now) > _TOLERANCE * abs(now):
-            self._base = found if self._position is None or now == 0 else self._base * found / now
+        actual = read_number(self._variable)
+        expected = self.rate if self._position is not None else self._base
+        if abs(actual - expected) > _TOLERANCE * abs(expected):
+            if self._position is None or expected == 0:
+                self._base = actual
+            else:
+                self._base = self._base * actual / expected

@@ -24,8 +24,9 @@ _MIN_LOSSES = 10
 
 
 class _Snapshot:
-    """A copy of a model and its optimizers, without the learning rate, which follows the position
-    in training.
+    """A copy of a model and its optimizers.
+
+    It omits the learning rate, which follows the position in training.
     """
 
     def __init__(self, model: keras.Model, epoch: int, batch: int, *, skip_batches: bool) -> None:
@@ -39,14 +40,16 @@ class _Snapshot:
         self._runner = runner_of(model.distribute_strategy)
         rate = rate_variable(model.optimizer) if has_rate_variable(model.optimizer) else None
         self._values = self._runner.state.snapshot(
-            each for each in training_variables(model) if each is not rate
+            variable for variable in training_variables(model) if variable is not rate
         )
-        self._unbuilt = [each for each in optimizers_of(model)[1:] if not variable_keys(each)]
+        self._unbuilt = [
+            optimizer for optimizer in optimizers_of(model)[1:] if not variable_keys(optimizer)
+        ]
         self.position = None if skip_batches else data_position()
         self.restore_read_ahead = keep_read_ahead(model)
 
     def restore(self) -> None:
-        # Its state was created by its first step, after the snapshot.
+        # These optimizers created their state after the snapshot, so it must be reset.
         for optimizer in self._unbuilt:
             reset_moments(optimizer, self._strategy, None, ())
         self._runner.weights.reshard(training_variables(self._model))
@@ -57,12 +60,13 @@ class _Snapshot:
 
 
 class RollbackOnDivergence(RateFactor):
-    """Rolls training back to the last good state when the loss is NaN or infinite or, optionally,
-    spikes.
+    """Rolls back to the last good state when the loss is NaN, infinite or, optionally, spikes.
 
     ```
-    every n batches, and as an epoch starts:    snapshot the weights, optimizer state, loss scale and data position
-    after a batch:                              a good loss marks the snapshot as good; a bad one restores the last good one
+    every n batches, and as an epoch starts:    snapshot the weights, optimizer state, loss scale
+                                                and data position
+    after a batch:                              a good loss marks the snapshot as good;
+                                                a bad one restores the last good one
     ```
 
     The loss is that of the global batch, so all ranks roll back together. Snapshots stay on the
@@ -142,7 +146,8 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         discard(self.model)
-        self.rollbacks, self._divergence = 0, Divergence(self.threshold)
+        self.rollbacks = 0
+        self._divergence = Divergence(self.threshold)
         if self.rate_factor < 1:
             super().on_train_begin(logs)
         strategy = self.model.distribute_strategy
@@ -187,7 +192,8 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_end(logs)
-        self._newest = self._good = None
+        self._newest = None
+        self._good = None
 
     def get_state(self) -> dict[str, object]:
         return {
@@ -202,7 +208,7 @@ class RollbackOnDivergence(RateFactor):
         self._divergence.state = state["divergence"]
 
     def _loss_of_batch(self, batch: float, logs: dict[str, float]) -> float:
-        """The mean loss of the batches since the last call."""
+        """Returns the mean loss of the batches since the last call."""
         if "loss" not in logs:
             raise UnsupportedError(
                 "`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs)
@@ -219,14 +225,19 @@ class RollbackOnDivergence(RateFactor):
             raise RollbackLimitError(
                 "Training diverges repeatedly, or from its first batch: check the data, or try a "
                 "lower learning rate.",
-                max_rollbacks=self.max_rollbacks, loss=loss, epoch=self._epoch, batch=batch, rollbacks=self.rollbacks,
-            )  # fmt: skip
+                max_rollbacks=self.max_rollbacks,
+                loss=loss,
+                epoch=self._epoch,
+                batch=batch,
+                rollbacks=self.rollbacks,
+            )
         good = self._good
         self.rollbacks = self.rollbacks + 1
         good.restore()
         if good.rate is not None:
             RateProduct.of_models[self.model].set_state(good.rate)
-        if is_rewound := rewind(good.position):
+        is_rewound = rewind(good.position)
+        if is_rewound:
             good.restore_read_ahead()
         self.model.reset_metrics()
         self._first = batch + 1
@@ -238,13 +249,17 @@ class RollbackOnDivergence(RateFactor):
             _log.warning(
                 "Epoch %d, batch %d: the loss is %g. Rolling back to epoch %d, batch %d; the "
                 "data %s.",
-                self._epoch, batch, loss, good.epoch, good.batch, "are replayed" if is_rewound else "continue",
-            )  # fmt: skip
+                self._epoch,
+                batch,
+                loss,
+                good.epoch,
+                good.batch,
+                "are replayed" if is_rewound else "continue",
+            )
 
 
 class Divergence:
-    """Detects NaN, infinity and, with a threshold, losses far above the best value of their moving
-    average.
+    """Detects NaN, infinity and, with a threshold, losses far above their best moving average.
 
     Example:
         >>> divergence = Divergence(threshold=3.0)
@@ -257,12 +272,15 @@ class Divergence:
         self.state = {"sum": 0.0, "count": 0, "best": math.inf}  # saved in checkpoints
 
     def is_reached(self, loss: float) -> bool:
-        """Whether this loss has diverged; if not, it enters the average."""
-        total, count, best = (self.state[name] for name in ("sum", "count", "best"))
-        if not math.isfinite(loss) or (
-            self._threshold is not None and loss > self._threshold * abs(best)
-        ):
+        """Returns whether this loss has diverged; if not, it enters the average."""
+        total = self.state["sum"]
+        count = self.state["count"]
+        best = self.state["best"]
+        if not math.isfinite(loss):
             return True
+        if self._threshold is not None and loss > self._threshold * abs(best):
+            return True
+
         total = _SMOOTHING * total + (1 - _SMOOTHING) * loss
         count = count + 1
         if count >= _MIN_LOSSES:

@@ -41,17 +41,14 @@ class StepDecay(RateFactor):
         self.factors = check_epoch_factors("factors", factors, lambda f: f > 0, "a number above 0")
 
     def factor(self, epoch: float) -> float:
-        return math.prod(
-            (factor for start, factor in self.factors.items() if epoch >= start), start=1.0
-        )
+        reached = [factor for start, factor in self.factors.items() if epoch >= start]
+        return math.prod(reached, start=1.0)
 
 
 def check_epoch_factors(
     name: str, factors: object, holds: Callable[[float], bool], rule: str
 ) -> dict[int, float]:
-    """Validates an `{epoch: factor}` mapping with increasing epochs, and converts it to plain
-    numbers.
-    """
+    """Validates `{epoch: factor}` with increasing epochs, and converts it to plain numbers."""
     if not isinstance(factors, Mapping) or not factors:
         raise InvalidArgumentError(
             f"`{name}` must be a non-empty dictionary of epochs and their factors.",

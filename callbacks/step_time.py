@@ -9,7 +9,7 @@ from tfdist._compat.keras_version import keras
 
 
 def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
-    """The number of steps in one execution.
+    """Returns the number of steps in one execution.
 
     With `steps_per_execution`, Keras may report a last step past the epoch's end.
 
@@ -53,13 +53,11 @@ class StepTime(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         if self._first_done:
-            self._times_s.append(
-                (time.perf_counter() - self._start_s) / steps_taken(self._first, batch, self.params)
-            )
+            elapsed_s = time.perf_counter() - self._start_s
+            self._times_s.append(elapsed_s / steps_taken(self._first, batch, self.params))
         self._first_done = True
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None:
-            logs["step_time_s"] = (
-                statistics.median(self._times_s) if self._times_s else float("nan")
-            )
+            median_s = statistics.median(self._times_s) if self._times_s else float("nan")
+            logs["step_time_s"] = median_s

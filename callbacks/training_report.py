@@ -43,7 +43,8 @@ class TrainingReport(keras.callbacks.Callback):
     learning_rate              that of the logs, or of the next batch
     batch_size                 samples per update
     updates                    the optimizer's iterations so far
-    step_s                     mean over the epoch's steps, without the first step of `fit`, which is traced
+    step_s                     mean over the epoch's steps, without the first step of `fit`,
+                               which is traced
       = input_s                  until the slowest rank had its batch
       + wait_s                   until all ranks reached the barrier, for any other reason
       + wire_s                   all-reduce time that did not overlap with computation
@@ -51,9 +52,12 @@ class TrainingReport(keras.callbacks.Callback):
     input_rank                 the rank that waited longest for its batches, if there are several
     rows_per_s                 samples per second of all ranks together
     loss_scale                 with mixed precision
-    handed_bytes               per step: bytes this rank passed the backend to all-reduce or all-gather, before compression
-    ranks, regroup_s           in elastic training: the number of processes, and how long reconfiguration has stalled the steps
-    exchanges, staleness       with `sync`: the number of synchronizations, and the delay of gradients in steps
+    handed_bytes               per step: bytes this rank passed the backend to all-reduce or
+                               all-gather, before compression
+    ranks, regroup_s           in elastic training: the number of processes, and how long
+                               reconfiguration has stalled the steps
+    exchanges, staleness       with `sync`: the number of synchronizations, and the delay of
+                               gradients in steps
     exchange_s                 with `sync`: this rank's waiting time for synchronization, per step
     ```
 
@@ -109,11 +113,13 @@ class TrainingReport(keras.callbacks.Callback):
         self._steps = 0
         self._first = 0
         self._is_first = True
-        self._start_s = self._spent_s = 0.0
+        self._start_s = 0.0
+        self._spent_s = 0.0
         self._before = self._now = (0.0, 0.0, 0.0, 0)
         self._counters_before: dict[str, float] = {}
         self._counts = False
-        self._has_advised = self.is_on_all_ranks = False
+        self._has_advised = False
+        self.is_on_all_ranks = False
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._clock = StepClock()
@@ -160,7 +166,8 @@ class TrainingReport(keras.callbacks.Callback):
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         group_of(self.model.distribute_strategy).measure_steps(None)
-        self.model.train_function = self._clock = None
+        self.model.train_function = None
+        self._clock = None
         self.is_on_all_ranks = False
         for writer in self._writers.values():
             writer.close()
@@ -169,21 +176,10 @@ class TrainingReport(keras.callbacks.Callback):
         self._writers = {}
         self._endpoint = None
         if self._rows and self._is_chief():
-            epochs = [int(row["epoch"]) for row in self._rows]
-            names = list(
-                dict.fromkeys(name for row in self._rows for name in row if name != "epoch")
-            )
-            columns = {name: [row.get(name, math.nan) for row in self._rows] for name in names}
-            title = (
-                f"{self.model.name}, {self.model.distribute_strategy.num_replicas_in_sync} replicas"
-            )
-            draw(self.directory / "report.png", title, epochs, columns)
-            write_page(
-                self.directory / "report.html", title, epochs, columns, input_advice(self._rows[-1])
-            )
+            self._write_report()
 
     def get_state(self) -> dict[str, object]:
-        """The state to save in a checkpoint: the epochs so far."""
+        """Returns the state to save in a checkpoint: the epochs so far."""
         return {"rows": self._rows}
 
     def set_state(self, state: dict[str, Any]) -> None:
@@ -193,13 +189,29 @@ class TrainingReport(keras.callbacks.Callback):
     def _is_chief(self) -> bool:
         return bool(getattr(self.model.distribute_strategy, "is_chief", True))
 
+    def _write_report(self) -> None:
+        """Writes `report.png` and `report.html` for all epochs so far."""
+        epochs = [int(row["epoch"]) for row in self._rows]
+        names = dict.fromkeys(name for row in self._rows for name in row)
+        columns = {}
+        for name in names:
+            if name != "epoch":
+                columns[name] = [row.get(name, math.nan) for row in self._rows]
+
+        replicas = self.model.distribute_strategy.num_replicas_in_sync
+        title = f"{self.model.name}, {replicas} replicas"
+        draw(self.directory / "report.png", title, epochs, columns)
+        advice = input_advice(self._rows[-1])
+        write_page(self.directory / "report.html", title, epochs, columns, advice)
+
     def _write(self, epoch: int, row: dict[str, float]) -> None:
         """Writes the job's values and, if there are several ranks, one run for each."""
-        of_ranks = {
-            str(rank): times for rank, times in enumerate(self._of_ranks) if len(self._of_ranks) > 1
-        }
+        runs = {"": row}
+        if len(self._of_ranks) > 1:
+            runs |= {str(rank): times for rank, times in enumerate(self._of_ranks)}
+
         endpoint = self._open_endpoint()
-        for rank, numbers in {"": row, **of_ranks}.items():
+        for rank, numbers in runs.items():
             if rank not in self._writers:
                 folder = self.directory / f"rank-{rank}" if rank else self.directory
                 self._writers[rank] = tf.summary.create_file_writer(str(folder))
@@ -213,21 +225,22 @@ class TrainingReport(keras.callbacks.Callback):
         return self._endpoint
 
     def _counter_values(self) -> dict[str, float]:
-        found = self._counters()
-        for name in found.keys() & _PER_STEP:
-            found[name] = (found[name] - self._counters_before.get(name, 0.0)) / (
-                self._steps or math.nan
-            )
-        return found
+        counters = self._counters()
+        steps = self._steps or math.nan
+        for name in counters.keys() & _PER_STEP:
+            counters[name] = (counters[name] - self._counters_before.get(name, 0.0)) / steps
+        return counters
 
     def _counters(self) -> dict[str, float]:
-        components = runner_of(self.model.distribute_strategy).components
-        return {
-            name: value for component in components for name, value in component.counters().items()
-        }
+        counters: dict[str, float] = {}
+        for component in runner_of(self.model.distribute_strategy).components:
+            counters.update(component.counters())
+        return counters
 
     def _begin_count(self) -> None:
-        self._steps, self._spent_s, self._counters_before = 0, 0.0, self._counters()
+        self._steps = 0
+        self._spent_s = 0.0
+        self._counters_before = self._counters()
         self._before = self._clock.read()
         self._counts = True
 
@@ -240,13 +253,13 @@ class TrainingReport(keras.callbacks.Callback):
         samples = step_batch_size() or math.nan
         batch = numbers.get("batch_size", samples * batches_of_update(self.model.optimizer)[1])
         scale = scale_of(self.model.optimizer)
-        found = {} if scale is None else {"loss_scale": float(scale.numpy())}
+        loss_scale = {} if scale is None else {"loss_scale": float(scale.numpy())}
         per_s = samples * self._steps / (self._spent_s or math.nan)
         return {
             "batch_size": float(batch),
             "rows_per_s": per_s,
             "updates": float(self.model.optimizer.iterations.numpy()),
-            **found,
+            **loss_scale,
         }
 
     def _times(self) -> dict[str, float]:
@@ -262,26 +275,24 @@ class TrainingReport(keras.callbacks.Callback):
             "wire_s": wire_s,
         }
         row = np.array([*local.values(), wait_s, input_s])
-        rows = (
-            group_of(self.model.distribute_strategy).all_gather_stacked(row)
-            if self.is_on_all_ranks
-            else row[np.newaxis]
-        )
+        if self.is_on_all_ranks:
+            rows = group_of(self.model.distribute_strategy).all_gather_stacked(row)
+        else:
+            rows = row[np.newaxis]
         self._of_ranks = [
             dict(zip((*local, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()
         ]
         return {
             **local,
             "handed_bytes": handed_bytes,
-            **split_waiting_time(input_s, wait_s, [each["input_s"] for each in self._of_ranks]),
+            **split_waiting_time(input_s, wait_s, [times["input_s"] for times in self._of_ranks]),
         }
 
 
 def split_waiting_time(
     input_s: float, wait_s: float, inputs_s: Sequence[float]
 ) -> dict[str, float]:
-    """Splits this rank's waiting time in a step into the input time of the slowest rank, and the
-    remainder.
+    """Splits this rank's waiting time per step into the slowest rank's input time and the rest.
 
     Example:
         >>> split_waiting_time(0.25, 0.75, [0.25, 0.75])
@@ -292,13 +303,13 @@ def split_waiting_time(
         return {"wait_s": wait_s}
     for_others_s = min(wait_s, slowest_s - input_s)
     times = {"input_s": input_s + for_others_s, "wait_s": wait_s - for_others_s}
-    return {**times, "input_rank": inputs_s.index(slowest_s)} if len(inputs_s) > 1 else times
+    if len(inputs_s) > 1:
+        times["input_rank"] = inputs_s.index(slowest_s)
+    return times
 
 
 def input_advice(row: Mapping[str, float]) -> str:
-    """The advice for an input-bound epoch; empty if input takes at most a tenth of a step, or at
-    most 2 ms.
-    """
+    """Returns advice if input takes over a tenth of a step and over 2 ms, or else ""."""
     input_s = row.get("input_s", 0.0)
     share = input_s / row["step_s"]
     if not (share > _INPUT_BOUND_SHARE and input_s > _FETCH_OVERHEAD_S):

@@ -24,29 +24,25 @@ class ControlCallback(keras.callbacks.Callback):
         self._epoch = epoch
 
     def get_config(self) -> dict[str, object]:
-        """The constructor arguments that are stored as `name` or `_name`; ranks compare them."""
+        """Returns the constructor arguments stored as `name` or `_name`; ranks compare them."""
         attributes = vars(self)
-        names = {
-            name: name if name in attributes else f"_{name}"
-            for name in inspect.signature(type(self)).parameters
-        }
-        return {
-            name: attributes[attribute]
-            for name, attribute in names.items()
-            if attribute in attributes
-        }
+        config = {}
+        for name in inspect.signature(type(self)).parameters:
+            if name in attributes:
+                config[name] = attributes[name]
+            elif f"_{name}" in attributes:
+                config[name] = attributes[f"_{name}"]
+        return config
 
     def get_state(self) -> dict[str, object]:
-        """The state to save in a checkpoint."""
+        """Returns the state to save in a checkpoint."""
         return {}
 
     def set_state(self, state: dict[str, Any]) -> None:
         """Restores the result of `get_state`."""
 
     def place_of_update(self, batch: int) -> float:
-        """The training position of the next update in epochs: that of the first batch that it
-        accumulates.
-        """
+        """Returns the position, in epochs, of the first batch that the next update accumulates."""
         steps = self.params.get("steps")
         if not steps:
             raise UnsupportedError(

@@ -15,16 +15,17 @@ from tfdist.integration.fit.loop import fit_data, set_steps
 
 
 def step_batch_size() -> int | None:
-    """The global batch size of a step of the running `fit`; None if it is unknown."""
+    """Returns the global batch size of a step of the running `fit`; None if it is unknown."""
     data = fit_data()
-    return static_batch_size(data.x) if isinstance(data.x, tf.data.Dataset) else data.batch_size
+    if isinstance(data.x, tf.data.Dataset):
+        return static_batch_size(data.x)
+    return data.batch_size
 
 
 def split_batch(
     samples: int, mode: str, first: tuple[int, int], max_step_size: int | None
 ) -> tuple[int, int]:
-    """Splits the samples of an update into a batch size per step and a number of accumulation
-    steps, rounding down.
+    """Splits an update's samples into (batch size per step, accumulation steps), rounding down.
 
     `first` is the initial pair. With "data", the batch of a step grows as far as allowed; with
     "accumulate" it stays.
@@ -75,22 +76,21 @@ class BatchControl:
                 "The batch size of this dataset is unknown: use tfdist.data.rampable.",
                 batch_size=None,
             )
-        steps = (
-            self._accumulation.first_steps
-            if self._accumulation is not None
-            else batches_of_update(optimizer)[1]
-        )
+        if self._accumulation is not None:
+            steps = self._accumulation.first_steps
+        else:
+            _, steps = batches_of_update(optimizer)
         self._first = first, steps
         self.first_samples = self.samples = first * steps
 
     def set(self, samples: int) -> None:
         """Sets the number of samples per update, rounded down to what is possible."""
-        each, steps = split_batch(samples, self._mode, self._first, self._max_step_size)
-        self.samples = each * steps
+        step_size, steps = split_batch(samples, self._mode, self._first, self._max_step_size)
+        self.samples = step_size * steps
         if self._accumulation is not None:
             self._accumulation.steps.assign(steps)
         if self._mode == "data" and self._ramp is not None:
-            self._ramp.size.assign(each)
+            self._ramp.size.assign(step_size)
 
     def begin_epoch(self) -> None:
         """Tells Keras the number of steps of the epoch that starts."""

@@ -25,14 +25,10 @@ class Plateau:
         self.state: dict[str, float] = {"best": math.inf, "waited": 0}  # saved in checkpoints
 
     def is_reached(self, logs: dict[str, float]) -> bool:
-        """Whether the patience runs out with this epoch; the count then restarts."""
-        if (
-            self.monitor not in logs
-            and self.monitor.startswith("val_")
-            and not is_validated_each_epoch()
-        ):
-            return False
+        """Returns whether the patience runs out with this epoch; the count then restarts."""
         if self.monitor not in logs:
+            if self.monitor.startswith("val_") and not is_validated_each_epoch():
+                return False
             raise InvalidArgumentError(
                 f"`monitor` must be a key of the logs: {sorted(logs)}.", monitor=self.monitor
             )

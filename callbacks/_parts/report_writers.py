@@ -46,12 +46,14 @@ def write_scalars(
 
 
 def panels_of(names: Sequence[str]) -> list[tuple[str, list[str]]]:
-    """Groups series into plots: a metric with its validation metric, and the parts of the step
-    time.
+    """Groups series into plots: each metric with its validation metric, and the step times.
 
     Example:
-        >>> panels_of(["loss", "batch_size", "wait_s", "val_loss", "compute_s"])
-        [('loss', ['loss', 'val_loss']), ('batch_size', ['batch_size']), ('step time (s)', ['wait_s', 'compute_s'])]
+        >>> for panel in panels_of(["loss", "batch_size", "wait_s", "val_loss", "compute_s"]):
+        ...     print(panel)
+        ('loss', ['loss', 'val_loss'])
+        ('batch_size', ['batch_size'])
+        ('step time (s)', ['wait_s', 'compute_s'])
     """
     panels: dict[str, list[str]] = {}
     for name in names:
@@ -86,7 +88,7 @@ def draw(
 
 
 def _literal(text: str) -> str:
-    """Matplotlib would parse what is between dollar signs as a formula."""
+    """Escapes dollar signs, between which Matplotlib would parse a formula."""
     return text.replace("$", r"\$")
 
 
@@ -97,19 +99,16 @@ def write_page(
     columns: Mapping[str, Sequence[float]],
     remark: str,
 ) -> None:
-    """Writes one HTML file with a remark, the PNG file of the same name from `draw`, and a table of
-    the values.
+    """Writes an HTML file with a remark, a plot and a table of the values.
+
+    `draw` must have written the plot to the PNG file of the same name.
     """
     heads = "".join(f"<th>{html.escape(name)}</th>" for name in ["epoch", *columns])
-    rows = [
-        "<tr>"
-        + "".join(
-            f"<td>{cell}</td>"
-            for cell in [epoch, *(f"{values[row]:.6g}" for values in columns.values())]
-        )
-        + "</tr>"
-        for row, epoch in enumerate(epochs)
-    ]
+    rows = []
+    for index, epoch in enumerate(epochs):
+        cells = "".join(f"<td>{values[index]:.6g}</td>" for values in columns.values())
+        rows.append(f"<tr><td>{epoch}</td>{cells}</tr>")
+
     image = base64.b64encode(path.with_suffix(".png").read_bytes()).decode()
     texts = {"title": html.escape(title), "remark": html.escape(remark)}
     path.write_text(
@@ -147,7 +146,9 @@ class Endpoint:
                     metric, name, ["rank"] if rank else [], registry=self._registry
                 )
             gauge = self._gauges[metric]
-            (gauge.labels(rank) if rank else gauge).set(number)
+            if rank:
+                gauge = gauge.labels(rank)
+            gauge.set(number)
 
     def close(self) -> None:
         """Stops the server."""
@@ -157,16 +158,18 @@ class Endpoint:
         self._thread.join()
 
 
-# By port, which is process-wide: an interrupted `fit` leaves its server running.
+# The open endpoints by port, process-wide since an interrupted `fit` leaves its server running.
 _open: dict[int, Endpoint] = {}
 
 
 def name_metric(name: str, *, of_rank: bool = False) -> str:
-    """The Prometheus name of a value, with its unit spelled out.
+    """Returns the Prometheus name of a value, with its unit spelled out.
 
     Example:
         >>> name_metric("step_s", of_rank=True), name_metric("rows_per_s"), name_metric("val_top-5")
         ('tfdist_rank_step_seconds', 'tfdist_rows_per_second', 'tfdist_val_top_5')
     """
-    whole = re.sub(r"(?<=_)s$", "second" if "per_s" in name else "seconds", name)
-    return re.sub(r"\W", "_", f"tfdist_{'rank_' if of_rank else ''}{whole}")
+    unit = "second" if "per_s" in name else "seconds"
+    prefix = "tfdist_rank_" if of_rank else "tfdist_"
+    with_unit = re.sub(r"(?<=_)s$", unit, name)
+    return re.sub(r"\W", "_", prefix + with_unit)

@@ -34,8 +34,9 @@ _trained: dict[str, Callable[[], object]] = {}
 
 
 class Resumption:
-    """Loads a checkpoint in `on_train_begin`, and undoes what Keras and the callbacks repeat until
-    the first step.
+    """The resumption of a `fit`, from `on_train_begin` until its first step has ended.
+
+    It loads the checkpoint, and undoes what Keras and the callbacks repeat in that time.
 
     Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step
     replays that, and undoes it.
@@ -59,13 +60,15 @@ class Resumption:
         build_optimizers(model, checkpoint)
         self._runner.updater.release(model.optimizer)
         self._state = self._runner.state.load_state_dict(model, checkpoint)
-        for number, weight in enumerate(
-            model.weights if self._is_over and "last0" in checkpoint.shapes else ()
-        ):
-            load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
-        self._values = (
-            self._runner.state.snapshot(training_variables(model)) if self.position.step else []
-        )
+        if self._is_over and "last0" in checkpoint.shapes:
+            # These are the weights that `EarlyStopping` restored when training ended.
+            for number, weight in enumerate(model.weights):
+                load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
+        if self.position.step:
+            self._values = self._runner.state.snapshot(training_variables(model))
+        else:
+            self._values = []
+
         if getattr(self._runner.sync, "repeats_round", False):
             self.position = self._start = self.position._replace(step=0, read=0)
         running_fit().epochs.resume_at(model, self._start)
@@ -82,37 +85,37 @@ class Resumption:
         """Logs where training resumes, and which settings of the script have changed."""
         if self._runner.group.rank:
             return
-        if (
-            self._is_over
-            and _trained.get(os.path.realpath(directory), lambda: self._model)() is not self._model
-        ):
+        last_trained = _trained.get(os.path.realpath(directory))
+        if self._is_over and last_trained is not None and last_trained() is not self._model:
             _log.warning(
                 "This model is not trained: it loads the weights of another model that this "
-                "process trained in %s. Use a separate directory for each `fit`.", directory,
-            )  # fmt: skip
+                "process trained in %s. Use a separate directory for each `fit`.",
+                directory,
+            )
         changed = changes(self._about.get("script", script), script)
-        notice(
-            _log,
-            "%s",
-            describe_resume(
-                self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
-            ),
+        message = describe_resume(
+            self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
         )
+        notice(_log, "%s", message)
 
     def restore_callbacks(self) -> None:
-        # A callback may change what it gets.
+        """Restores the state of all callbacks, including the best weights of `EarlyStopping`."""
+        # Copy the state, since a callback may modify it.
         callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
-            names = itertools.takewhile(
-                self._state.__contains__, (f"best{number}.{index}" for index in itertools.count())
-            )
-            if stopping.restore_best_weights:
-                stopping.best_weights = [
-                    self._state[name] for name in names
-                ] or stopping.best_weights
+            if not stopping.restore_best_weights:
+                continue
+            weights = []
+            for index in itertools.count():
+                key = f"best{number}.{index}"
+                if key not in self._state:
+                    break
+                weights.append(self._state[key])
+            if weights:
+                stopping.best_weights = weights
 
     def before_first_epoch(self) -> None:
-        """Called after all `on_train_begin`."""
+        """Restores the shuffle state; called after all `on_train_begin` hooks."""
         self._shuffles.restore_epoch(self._counts)
 
     def before_first_step(self) -> None:
@@ -124,7 +127,7 @@ class Resumption:
             self._shuffles.restore_step(self._counts if self.position.step else {})
             self._values = []  # the step would copy each variable whose value is held
         else:
-            # The step may change what the features have got.
+            # The replayed step may modify the values that the features have loaded.
             self._state = copy.deepcopy(self._state)
 
     def after_first_step(self, logs: dict[str, float] | None) -> None:
@@ -134,13 +137,13 @@ class Resumption:
                 logs.update(metric_results(self._model))
 
     def undo_replay(self) -> None:
-        """Called after all callbacks have seen the first step."""
+        """Undoes a replayed step; called after all callbacks have seen the first step."""
         if self._start != self.position:
             self._restore(has_metrics=True)
             self._shuffles.restore_step(self._counts)
 
     def _restore(self, *, has_metrics: bool) -> None:
-        # Or what a callback has assigned would replace the shards.
+        # Reshard first, or values that a callback has assigned would replace the shards.
         self._runner.weights.reshard(training_variables(self._model))
         with restoring(self._model):
             self._runner.state.restore(self._values)
@@ -151,19 +154,19 @@ class Resumption:
 
 
 def best_weights(group: ProcessGroup) -> dict[str, Shard]:
-    """What each `EarlyStopping` would restore, if all ranks have the callback; all must call it."""
-    found = {
-        f"best{number}.{index}": Shard.whole(np.asarray(weight))
-        for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping))
-        for index, weight in enumerate(stopping.best_weights or ())
-    }
-    return (
-        found
-        if (
-            group.all_gather_stacked(np.array([len(found)]), "save the best weights") == len(found)
-        ).all()
-        else {}
-    )
+    """Returns the weights that each `EarlyStopping` would restore, if all ranks have them.
+
+    This is a collective: every rank must call it.
+    """
+    shards = {}
+    for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
+        for index, weight in enumerate(stopping.best_weights or ()):
+            shards[f"best{number}.{index}"] = Shard.whole(np.asarray(weight))
+
+    counts = group.all_gather_stacked(np.array([len(shards)]), "save the best weights")
+    if (counts == len(shards)).all():
+        return shards
+    return {}
 
 
 def record_trained(directory: str, model: keras.Model) -> None:
@@ -172,8 +175,8 @@ def record_trained(directory: str, model: keras.Model) -> None:
 
 
 def callbacks_of(kind: type) -> list[keras.callbacks.Callback]:
-    """The callbacks of the running `fit` that are of a class."""
-    return [each for each in fit_callbacks() if isinstance(each, kind)]
+    """Returns the callbacks of the running `fit` that are of a class."""
+    return [callback for callback in fit_callbacks() if isinstance(callback, kind)]
 
 
 def describe_resume(
@@ -183,11 +186,13 @@ def describe_resume(
     changed: Sequence[str],
     is_stopped: bool = False,
 ) -> str:
-    """The log line of a resumed run: its position, its file, and the settings that have changed.
+    """Returns the log line of a resumed run: its position, its file, and any changed settings.
 
     Example:
-        >>> describe_resume(TrainingPosition(3, 0, 0, 0), 3, "epoch-3.tfdist", [])
-        '3 of 3 epochs are done, according to epoch-3.tfdist. Raise `epochs` to continue, or use another directory to start over.'
+        >>> line = describe_resume(TrainingPosition(3, 0, 0, 0), 3, "epoch-3.tfdist", [])
+        >>> print(line)  # doctest: +NORMALIZE_WHITESPACE
+        3 of 3 epochs are done, according to epoch-3.tfdist.
+        Raise `epochs` to continue, or use another directory to start over.
     """
     if is_stopped:
         line = (

@@ -22,8 +22,9 @@ Counts: TypeAlias = dict[str, list[int]]
 
 
 class ShuffleState:
-    """Counts the iterators over each shuffle since `fit` began, and on resuming creates those that
-    `fast_forward` has not.
+    """The number of iterators that were created over each shuffle since `fit` began.
+
+    On resuming, it creates those that `fast_forward` has not. Counts are taken at three points:
 
     ```
     "iterator"   before the training iterator was created, if it continues from an earlier epoch
@@ -43,59 +44,61 @@ class ShuffleState:
     def _find_shuffles(self) -> None:
         data = self._call.epochs.distributed_dataset
         call = self._call
-        datasets = []
         self._interleaves = False
         self._has_clients = False
-        is_own = False
-        if isinstance(data, RankDataset):
-            # Distributing per-rank data would communicate.
-            validation = (
-                None
-                if is_per_rank(call.arguments.get("validation_data"))
-                else validation_data(data, call)
-            )
-            self._interleaves = interleaves(data, validation, call)
-            self._has_clients = bool(data._source.client_datasets)
-            datasets = [*(data._source.client_datasets or [data._source.undecoded])]
-            is_own = data.is_per_rank and data._strategy.size > 1
-        own = datasets[:] if is_own else []  # the counts are rank 0's
-        datasets += [validation._source.undecoded] if datasets and validation is not None else []
-        # By seed, since the order within a sharded pipeline depends on the number of ranks.
-        self._shuffles = [
-            each for dataset in datasets for each in sorted(reshuffles_of(dataset), key=_seeds)
-        ]
-        lazy = [
-            each
-            for dataset in datasets
-            for each in sources(dataset)
-            if type(original_of(each)).__name__.endswith(_LAZY)
-        ]
-        self._inexact = {
-            each
-            for dataset in [*own, *(each._inputs()[-1] for each in lazy)]
-            for each in reshuffles_of(dataset)
-        }
+        self._shuffles: list[tf.data.Dataset] = []
+        self._inexact: set[tf.data.Dataset] = set()  # shuffles that a count cannot restore
+        if not isinstance(data, RankDataset):
+            return
+
+        # Distributing per-rank data would communicate.
+        validation = None
+        if not is_per_rank(call.arguments.get("validation_data")):
+            validation = validation_data(data, call)
+        self._interleaves = interleaves(data, validation, call)
+        self._has_clients = bool(data._source.client_datasets)
+
+        datasets = list(data._source.client_datasets or [data._source.undecoded])
+        if data.is_per_rank and data._strategy.size > 1:  # the saved counts are rank 0's
+            for dataset in datasets:
+                self._inexact.update(reshuffles_of(dataset))
+        if validation is not None:
+            datasets.append(validation._source.undecoded)
+
+        for dataset in datasets:
+            # Sort by seed: the order within a sharded pipeline depends on the number of ranks.
+            self._shuffles.extend(sorted(reshuffles_of(dataset), key=_seeds))
+            for source in sources(dataset):
+                if type(original_of(source)).__name__.endswith(_LAZY):
+                    self._inexact.update(reshuffles_of(source._inputs()[-1]))
 
     def _counts(self, earlier: dict[int, int] | None = None) -> list[int]:
+        """Returns each shuffle's count since `fit` began; `earlier` overrides totals by id."""
+        earlier = earlier or {}
         pairs = zip(self._shuffles, self._initial, strict=False)
         return [
-            (earlier or {}).get(id(each), times_shuffled(each)) - initial for each, initial in pairs
+            earlier.get(id(shuffle), times_shuffled(shuffle)) - initial
+            for shuffle, initial in pairs
         ]
 
     def record(self, epoch: int) -> None:
         """Notes the state before an epoch, when all callbacks have finished the previous one."""
-        self._epoch, self._recorded = epoch, {"epoch": self._counts()}
-        if self._shuffles and (iterator := self._call.epochs.continued_iterator()) is not None:
+        self._epoch = epoch
+        self._recorded = {"epoch": self._counts()}
+        if not self._shuffles:
+            return
+        iterator = self._call.epochs.continued_iterator()
+        if iterator is not None:
             self._recorded["iterator"] = self._counts(iterator._iterator.tfdist_counts_before)
 
     def get_state(self, epoch: int) -> Counts:
-        """What a checkpoint in this epoch needs."""
-        return {**self._recorded, "step": self._counts()} if epoch == self._epoch else {}
+        """Returns what a checkpoint in this epoch needs."""
+        if epoch != self._epoch:
+            return {}
+        return {**self._recorded, "step": self._counts()}
 
     def on_fast_forward(self) -> None:
-        """Notes the state after `fast_forward`, before which Keras 2 may have got another
-        dataset.
-        """
+        """Records the state after `fast_forward`; Keras 2 may have another dataset by then."""
         self._find_shuffles()
         self._recorded = {"replayed": self._counts()}
 
@@ -104,7 +107,7 @@ class ShuffleState:
         counts = zip(self._shuffles, self._recorded["replayed"], self._counts(), strict=False)
         # A callback had iterated before the passes that are now replayed, and perhaps cached.
         is_late = any(
-            0 < replayed < now and each in self._inexact for each, replayed, now in counts
+            0 < replayed < now and shuffle in self._inexact for shuffle, replayed, now in counts
         )
         if is_late or (self._interleaves and not saved):  # earlier releases saved no counts
             self._warn()
@@ -115,7 +118,7 @@ class ShuffleState:
 
     def restore_step(self, saved: Counts) -> None:
         """Restores the state at a save within an epoch."""
-        # Whose passes begin at any step.
+        # A client's pass over its data may begin at any step, so counts cannot restore it.
         if self._advance(saved.get("step", [])) and self._has_clients:
             self._warn()
 
@@ -125,18 +128,18 @@ class ShuffleState:
         if not len(counts) == len(self._shuffles) == len(self._initial):
             return False
         missing = {
-            each: count - now
-            for each, count, now in zip(self._shuffles, counts, self._counts(), strict=True)
+            shuffle: count - now
+            for shuffle, count, now in zip(self._shuffles, counts, self._counts(), strict=True)
             if count != now
         }
-        if any(number < 0 or each in self._inexact for each, number in missing.items()):
+        if any(number < 0 or shuffle in self._inexact for shuffle, number in missing.items()):
             self._warn()
-        targets = {each: times_shuffled(each) + number for each, number in missing.items()}
+        targets = {shuffle: times_shuffled(shuffle) + number for shuffle, number in missing.items()}
         with tf.device("CPU:0"):
             # An iterator counts for all shuffles upstream.
-            for each in sorted(targets, key=lambda each: -len(sources(each))):
-                for _ in range(targets[each] - times_shuffled(each)):
-                    iter(each)
+            for shuffle in sorted(targets, key=lambda shuffle: -len(sources(shuffle))):
+                for _ in range(targets[shuffle] - times_shuffled(shuffle)):
+                    iter(shuffle)
         return bool(missing)
 
     def _warn(self) -> None:
