@@ -24,12 +24,13 @@ from tfdist.integration.optimizers.wrapper import Wrapper
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class Blend(Wrapper):
-    """Interpolates between the updates of two optimizers, so that training can switch gradually
-    from one to the other.
+    """An interpolation of two optimizers' updates, to switch gradually from one to the other.
 
     ```
-    w = (1 - a) * A(w, G) + a * B(w, G)        a: second_share    A, B: the weights after a step of the first, the second optimizer
+    w = (1 - a) * A(w, G) + a * B(w, G)
     G = sum over replicas of g
+
+    a: second_share    A, B: the weights after a step of the first and the second optimizer
     ```
 
     Both receive every gradient, so B's moments are warm when its share rises; each step costs both
@@ -73,9 +74,8 @@ class Blend(Wrapper):
             reasons = {
                 "put accumulation outside, as in GradientAccumulation(Blend(first, second), "
                 "steps)": accumulates(optimizer),
-                "put loss scaling outside, as in LossScaleOptimizer(Blend(first, second))": scales_loss(
-                    optimizer
-                ),
+                "put loss scaling outside, as in "
+                "LossScaleOptimizer(Blend(first, second))": scales_loss(optimizer),
                 "it reduces gradients itself": wants_local(optimizer),
                 "`use_ema` would average its own updates, not the blended ones": bool(
                     getattr(optimizer, "use_ema", False)
@@ -111,9 +111,9 @@ class Blend(Wrapper):
 
     @property
     def variables(self) -> list[tf.Variable]:
-        found = super().variables
+        own = super().variables
         second = self.second_optimizer.variables
-        return type(found)([*found, *(second() if callable(second) else second)])
+        return type(own)([*own, *(second() if callable(second) else second)])
 
     def get_config(self) -> dict[str, object]:
         # A callback may have changed the first optimizer's rate since the last step.
@@ -127,9 +127,8 @@ class Blend(Wrapper):
     def from_config(
         cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None
     ) -> Blend:
-        first, second = (
-            deserialize(config[name], custom_objects) for name in ("optimizer", "second")
-        )
+        first = deserialize(config["optimizer"], custom_objects)
+        second = deserialize(config["second"], custom_objects)
         blend = cls(first, second, config["name"])
         blend._ratio = config.get("ratio", blend._ratio)
         return blend
@@ -139,9 +138,8 @@ class Blend(Wrapper):
             optimizer.exclude_from_weight_decay(*args, **kwargs)
 
     def _set_second_rate(self) -> None:
-        first, second = (
-            rate_variable(optimizer) for optimizer in (self.inner_optimizer, self.second_optimizer)
-        )
+        first = rate_variable(self.inner_optimizer)
+        second = rate_variable(self.second_optimizer)
         second.assign(first.read_value() * self._ratio)
 
 

@@ -39,15 +39,16 @@ _KEY = "rank_and_size"
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class DGC(LayerAdaptation, LocalOptimizer):
-    """Deep gradient compression: momentum SGD that sends the largest elements of the gradient now,
-    and the others later.
+    """Deep gradient compression: momentum SGD that delays all but the largest gradient elements.
 
     ```
     on each rank, g is the sum over its devices
-    g = g * min(1, c / (sqrt(N) * |g|))                          local clipping
-    u = m * u + g;   v = v + u                                   momentum correction; Nesterov: v = v + g + m * u
-    S = the elements with the largest |v|, 1 - s of them         by the threshold of a sample
-    send v[S];   v[S] = 0;   u[S] = 0                            sent elements leave the residual; momentum factor masking
+    g = g * min(1, c / (sqrt(N) * |g|))                    local clipping
+    u = m * u + g;   v = v + u                             momentum correction
+                                                           Nesterov: v = v + g + m * u
+    S = the elements with the largest |v|, 1 - s of them   by the threshold of a sample
+    send v[S];   v[S] = 0                                  sent elements leave the residual
+    u[S] = 0                                               momentum factor masking
     w = w - gamma * sum over ranks of v[S]
 
     m: momentum    s: sparsity    c: clipnorm    gamma: learning_rate    N: ranks
@@ -151,41 +152,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
         check_number(
             "dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more"
         )
-        for argument, value in [
-            ("sparsity", sparsity),
-            *((f"rampup[{i}]", value) for i, value in enumerate(rampup)),
-        ]:
-            check_number(
-                argument,
-                value,
-                lambda s: 0 <= s < 1,
-                "the fraction that is not sent, a number in [0, 1)",
-            )
-        if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
-            message = (
-                "`rampup` must increase and stay below `sparsity`: shorten it, or pass "
-                "`rampup=()` for no warm-up."
-            )
-            raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
-        check_number(
-            "rampup_steps",
-            rampup_steps,
-            lambda n: isinstance(n, int) and n >= 1,
-            "an integer, 1 or more",
-        )
-        if (clipvalue := kwargs.pop("clipvalue", None)) is not None:
-            raise InvalidArgumentError(
-                "DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue
-            )
-        if clipnorm is not None and global_clipnorm is not None:
-            raise InvalidArgumentError(
-                "Pass `clipnorm` or `global_clipnorm`, not both.",
-                clipnorm=clipnorm,
-                global_clipnorm=global_clipnorm,
-            )
-        for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
-            if norm is not None:
-                check_number(argument, norm, lambda n: n > 0, "a number above 0")
+        _check_sparsity(sparsity, rampup, rampup_steps)
+        _check_clipping(kwargs.pop("clipvalue", None), clipnorm, global_clipnorm)
         check_known("values", values, ("float32", "float16"))
         has_lars = trust_coefficient is not None
         if flush_momentum and not (momentum_correction and momentum_masking):
@@ -212,6 +180,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
                 exclude_from_layer_adaptation=exclude_from_layer_adaptation,
                 weight_decay_multipliers=weight_decay_multipliers,
             )
+
         decay = cast("float | None", kwargs.pop("weight_decay", 1e-4)) if has_lars else None
         super().__init__(learning_rate, name, **kwargs)
         self.momentum = momentum
@@ -254,18 +223,18 @@ class DGC(LayerAdaptation, LocalOptimizer):
         )
         sparse = [v for v, is_sparse in zip(variables, self._is_sparse, strict=True) if is_sparse]
         self.add_slots(variables, "residual", flat=True, only=self._is_sparse)
-        for name in ("residual", "velocity") if self.momentum_correction else ("residual",):
-            set_placement([self.slot(name, v) for v in sparse], PARTIAL)
+        set_placement([self.slot("residual", v) for v in sparse], PARTIAL)
+        if self.momentum_correction:
+            set_placement([self.slot("velocity", v) for v in sparse], PARTIAL)
 
     def velocities(self) -> list[tf.Variable]:
-        """The velocities that contain past learning rates, as with LARS; callbacks rescale them
-        when the rate changes.
+        """Returns the velocities that contain past learning rates, as with LARS.
+
+        Callbacks rescale them when the rate changes.
         """
-        return (
-            [*self.slots("velocity"), *self.slots("shared_velocity")]
-            if self.trust_coefficient
-            else []
-        )
+        if not self.trust_coefficient:
+            return []
+        return [*self.slots("velocity"), *self.slots("shared_velocity")]
 
     def exclude_from_weight_decay(
         self, var_list: Sequence[tf.Variable] | None = None, var_names: Sequence[str] | None = None
@@ -288,15 +257,18 @@ class DGC(LayerAdaptation, LocalOptimizer):
         local = clip(runner.context.sum_on_devices(gradients), *norms)
         dense: list[Layer] = []
         sparse: list[Layer] = []
-        for variable, given, gradient in zip(variables, gradients, local, strict=True):
+        for variable, per_replica, gradient in zip(variables, gradients, local, strict=True):
             index = self.index_of(variable)
             is_embedding = isinstance(
-                distribution.experimental_local_results(given)[0], tf.IndexedSlices
+                distribution.experimental_local_results(per_replica)[0], tf.IndexedSlices
             )
             is_adapted, decay = (False, 0.0) if is_embedding else self._rules[index]  # as in `LARS`
-            (sparse if self._is_sparse[index] else dense).append(
-                Layer(variable, gradient, is_adapted, decay)
-            )
+            layer = Layer(variable, gradient, is_adapted, decay)
+            if self._is_sparse[index]:
+                sparse.append(layer)
+            else:
+                dense.append(layer)
+
         rule = LarsStep if self.trust_coefficient else MomentumStep
         rule(self, distribution, tf.cast(learning_rate, tf.float32), ranks).run(dense, sparse)
 
@@ -327,8 +299,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
 
     def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
         # Keras's store has no iterator.
-        found = {key: store[key] for key in store.keys() if key != _KEY}
-        super().load_own_variables(found)
+        values = {key: store[key] for key in store.keys() if key != _KEY}
+        super().load_own_variables(values)
         group = group_of(self._distribution_strategy)
         rank, size = (int(number) for number in store[_KEY]) if _KEY in store.keys() else (0, 1)
         if (rank, size) == (group.rank, group.size):
@@ -342,3 +314,46 @@ class DGC(LayerAdaptation, LocalOptimizer):
             for variable in map(unwrap, self._variables):
                 if placement_of(variable) is PARTIAL:
                     variable.assign(tf.zeros_like(variable))
+
+
+def _check_sparsity(sparsity: float, rampup: Sequence[float], rampup_steps: int) -> None:
+    for argument, value in [
+        ("sparsity", sparsity),
+        *((f"rampup[{i}]", value) for i, value in enumerate(rampup)),
+    ]:
+        check_number(
+            argument,
+            value,
+            lambda s: 0 <= s < 1,
+            "the fraction that is not sent, a number in [0, 1)",
+        )
+    if any(later <= earlier for earlier, later in itertools.pairwise([*rampup, sparsity])):
+        message = (
+            "`rampup` must increase and stay below `sparsity`: shorten it, or pass "
+            "`rampup=()` for no warm-up."
+        )
+        raise InvalidArgumentError(message, rampup=rampup, sparsity=sparsity)
+    check_number(
+        "rampup_steps",
+        rampup_steps,
+        lambda n: isinstance(n, int) and n >= 1,
+        "an integer, 1 or more",
+    )
+
+
+def _check_clipping(
+    clipvalue: object, clipnorm: float | None, global_clipnorm: float | None
+) -> None:
+    if clipvalue is not None:
+        raise InvalidArgumentError(
+            "DGC clips by norm: use `clipnorm` or `global_clipnorm`.", clipvalue=clipvalue
+        )
+    if clipnorm is not None and global_clipnorm is not None:
+        raise InvalidArgumentError(
+            "Pass `clipnorm` or `global_clipnorm`, not both.",
+            clipnorm=clipnorm,
+            global_clipnorm=global_clipnorm,
+        )
+    for argument, norm in (("clipnorm", clipnorm), ("global_clipnorm", global_clipnorm)):
+        if norm is not None:
+            check_number(argument, norm, lambda n: n > 0, "a number above 0")

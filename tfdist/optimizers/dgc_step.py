@@ -27,7 +27,7 @@ class Layer(NamedTuple):
 
 
 class MomentumStep:
-    """Velocities hold plain gradients.
+    """A DGC step with momentum SGD's rule, whose velocities hold plain gradients.
 
     Residuals do too, unless momentum is flushed: then they include the learning rate.
     """
@@ -44,12 +44,12 @@ class MomentumStep:
     def run(self, dense: list[Layer], sparse: list[Layer]) -> None:
         """Exchanges the gradients, and updates the variables."""
         dgc = self._dgc
-        rate_before, rate_after = (self._rate, 1.0) if dgc.flush_momentum else (1.0, self._rate)
+        rate_before = self._rate if dgc.flush_momentum else 1.0
+        rate_after = 1.0 if dgc.flush_momentum else self._rate
         for layer in sparse:
             self._accumulate(layer, rate_before)
-        for layer, total in zip(
-            dense, self._runner.exchange_dense([layer.gradient for layer in dense]), strict=True
-        ):
+        dense_totals = self._runner.exchange_dense([layer.gradient for layer in dense])
+        for layer, total in zip(dense, dense_totals, strict=True):
             self._update_dense(layer, total, self._rate, with_momentum=True)
 
         def send_dense() -> None:
@@ -131,16 +131,20 @@ class MomentumStep:
         rate_before: tf.Tensor | float,
         rate_after: tf.Tensor | float,
     ) -> None:
-        """The rates are the factors from a velocity to its residual, and from the residual to the
-        weights.
+        """Exchanges the largest elements of the residuals, and applies them.
+
+        `rate_before` is the factor from a velocity to its residual, and `rate_after` the factor
+        from the residual to the weights.
         """
         dgc = self._dgc
         m = self._dgc.momentum
         # What a velocity would add in all later steps: m + m^2 + ..., which starts one term later
         # with Nesterov.
-        flushed = (
-            rate_before * ((m * m if dgc.nesterov else m) / (1 - m)) if dgc.flush_momentum else None
-        )
+        flushed = None
+        if dgc.flush_momentum:
+            first_term = m * m if dgc.nesterov else m
+            flushed = rate_before * (first_term / (1 - m))
+
         masks = dgc.momentum_correction and dgc.momentum_masking
         residuals = [
             Residual(
@@ -184,7 +188,7 @@ class MomentumStep:
 
 
 class LarsStep(MomentumStep):
-    """Velocities include the learning rate and the trust ratio, as those of `LARS` do.
+    """A DGC step whose velocities include the learning rate and trust ratio, as in `LARS`.
 
     What all ranks know, the weight decay and gradients that are all-reduced densely, goes into a
     velocity that is equal on all of them. Only gradients that are sent sparsely pass through a
@@ -222,15 +226,16 @@ class LarsStep(MomentumStep):
     def _reduce(
         self, dense: list[Layer], sparse: list[Layer]
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """The sum of each dense gradient; and for each sparse one, a tensor that has about the norm
-        of its sum.
+        """Returns the sums over ranks of the dense gradients and of the sparse ones' sketches.
+
+        A summed sketch has about the norm of the summed gradient.
         """
         runner = self._runner
         gradients = [layer.gradient for layer in dense]
         if self._ranks == 1:
             return runner.exchange_dense(gradients), [layer.gradient for layer in sparse]
         sketches = [count_sketch(layer.gradient) for layer in sparse]
-        # Which could round a small sketch to 0; an all-gather is exact.
+        # Compression could round a small sketch to 0; an all-gather is exact.
         if sketches and runner.group.compresses:
             totals = runner.exchange_dense(gradients)
             own = tf.stack(sketches)
@@ -242,11 +247,9 @@ class LarsStep(MomentumStep):
     def _rate_of(self, layer: Layer, total: tf.Tensor) -> tf.Tensor:
         weights = first_copy(unwrap(layer.variable))
         rate = tf.cast(self._rate, weights.dtype)
-        return (
-            rate * self._dgc._trust_ratio(weights.read_value(), total, layer.decay)
-            if layer.is_adapted
-            else rate
-        )
+        if not layer.is_adapted:
+            return rate
+        return rate * self._dgc._trust_ratio(weights.read_value(), total, layer.decay)
 
     def _apply_reduced(self, layers: list[Layer], totals: list[tf.Tensor]) -> None:
         for layer, total in zip(layers, totals, strict=True):

@@ -69,20 +69,17 @@ class GlobalClip(Wrapper):
                 clipnorm=clipnorm,
                 global_clipnorm=global_clipnorm,
             )
-        argument, norm = (
-            ("clipnorm", clipnorm)
-            if global_clipnorm is None
-            else ("global_clipnorm", global_clipnorm)
-        )
-        check_number(argument, norm, lambda n: n > 0, "a number above 0")
+        if global_clipnorm is None:
+            check_number("clipnorm", clipnorm, lambda n: n > 0, "a number above 0")
+        else:
+            check_number("global_clipnorm", global_clipnorm, lambda n: n > 0, "a number above 0")
         reasons = {
             "it clips already": clips(optimizer),
             "put accumulation outside, as in GradientAccumulation(GlobalClip(optimizer, ...), "
             "steps)": accumulates(optimizer),
             "it reduces gradients itself, and has a `clipnorm` of its own": wants_local(optimizer),
-            "put loss scaling outside, as in LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(
-                optimizer
-            ),
+            "put loss scaling outside, as in "
+            "LossScaleOptimizer(GlobalClip(optimizer, ...))": scales_loss(optimizer),
         }
         check_optimizer(optimizer, "GlobalClip", reasons)
         super().__init__(optimizer, name)
@@ -100,16 +97,12 @@ class GlobalClip(Wrapper):
 def clip(
     gradients: list[Gradient], clipnorm: float | None, global_clipnorm: float | None
 ) -> list[Gradient]:
-    """Clips each gradient by its own norm, or all by their global norm; does nothing if both are
-    None.
-    """
+    """Clips gradients by their own or their global norm; does nothing if both limits are None."""
     if clipnorm is not None:
         return [tf.clip_by_norm(gradient, clipnorm) for gradient in gradients]
     if global_clipnorm is None:
         return gradients
     stage = runner_of(tf.distribute.get_strategy()).stage
-    return (
-        tf.clip_by_global_norm(gradients, global_clipnorm)[0]
-        if stage is None
-        else stage.clip(gradients, global_clipnorm)
-    )
+    if stage is None:
+        return tf.clip_by_global_norm(gradients, global_clipnorm)[0]
+    return stage.clip(gradients, global_clipnorm)

@@ -81,14 +81,19 @@ class GradientAccumulation(Wrapper):
 
     def apply_local(self, gradients: list[Gradient], variables: list[tf.Variable]) -> None:
         reduces = accumulates_reduced(self, tf.distribute.get_strategy())
+        if reduces:
+            gradients = all_reduce_gradients(gradients, variables)
+
+        def apply_means(means: list[Gradient], are_reduced: bool) -> None:
+            apply = apply_reduced if are_reduced else apply_local
+            apply(self.inner_optimizer, means, variables)
+
         accumulate(
-            all_reduce_gradients(gradients, variables) if reduces else gradients,
+            gradients,
             variables,
             [self.slot("accumulated", variable) for variable in variables],
             self._next_batch,
-            lambda means, are_reduced: (apply_reduced if are_reduced else apply_local)(
-                self.inner_optimizer, means, variables
-            ),
+            apply_means,
             are_reduced=reduces,
         )
 
@@ -99,7 +104,7 @@ class GradientAccumulation(Wrapper):
         return is_last, batch
 
     def batches_of_update(self) -> tuple[int, int]:
-        """The number of batches accumulated so far, and the number per update."""
+        """Returns the number of batches accumulated so far, and the number per update."""
         return int(read_number(self._batch)), int(read_number(self.steps))
 
     def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:

@@ -39,18 +39,21 @@ _SCHEDULED = ("damping", "kl_clip")
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class KFAC(Wrapper):
-    """K-FAC: preconditions each layer's gradient by its inverse curvature, and passes it to another
-    optimizer.
+    """K-FAC: an optimizer wrapper that preconditions gradients by the inverse curvature.
 
     ```
-    A  = rho A + (1 - rho) E[a a']          a: the layer's input, with a 1 for the bias             every `factor_update_steps`
-    G  = rho G + (1 - rho) E[g g']          g: gradient of a sample's loss with respect to W a
-    A^-1, G^-1                              damped, each computed by one rank                       every `inverse_update_steps`
-    V  = A^-1 (dL/dW) G^-1                  W as Keras has it: inputs x outputs
-    nu = min(1, sqrt(kappa / (gamma^2 |sum over layers of <V, dL/dW>|)))
-    step with nu V
+    every `factor_update_steps`:
+        A = rho A + (1 - rho) E[a a']      a: the layer's input, with a 1 for the bias
+        G = rho G + (1 - rho) E[g g']      g: gradient of a sample's loss with respect to W a
+    every `inverse_update_steps`:
+        A^-1, G^-1                         damped, each computed by one rank
+    every step:
+        V  = A^-1 (dL/dW) G^-1             W as Keras has it: inputs x outputs
+        nu = min(1, sqrt(kappa / (gamma^2 |sum over layers of <V, dL/dW>|)))
+        step with nu V
 
-    rho: factor_decay, or 1 - 1 / k in the k-th update if that is less    kappa: kl_clip    gamma: learning_rate
+    rho: factor_decay, or 1 - 1 / k in the k-th update if that is less
+    kappa: kl_clip    gamma: learning_rate
     ```
 
     It preconditions Dense, Conv2D and Embedding layers, the last with a diagonal A; other gradients
@@ -77,7 +80,8 @@ class KFAC(Wrapper):
             or reduces gradients itself; in training, if a layer's factors cannot be inverted.
 
     Example:
-        >>> model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(4, "relu"), keras.layers.Dense(1)])
+        >>> layers = [keras.layers.Dense(4, "relu"), keras.layers.Dense(1)]
+        >>> model = keras.Sequential([keras.Input((8,)), *layers])
         >>> model.compile(KFAC(0.1, damping=0.01), "mse")
 
     Reference:
@@ -136,9 +140,9 @@ class KFAC(Wrapper):
         blocks = [block_of(layer, indices) for layer in layers_of(self, variables)]
         curvature = Curvature(blocks, self.add_zeros)
         around = [
-            each
-            for each in alive(KerasLossScaleOptimizer)
-            if any(one is self for one in nested(each))
+            wrapper
+            for wrapper in alive(KerasLossScaleOptimizer)
+            if any(inner is self for inner in nested(wrapper))
         ]
         # Closures hide them from Keras's tracking of variables and layers.
         self._curvature = lambda: curvature
@@ -169,25 +173,27 @@ class KFAC(Wrapper):
         self.apply_reduced(reduce_to_owners(gradients, variables), variables)
 
     def apply_reduced(self, reduced: list[Gradient], variables: list[tf.Variable]) -> None:
-        given = {
+        gradients = {
             self.index_of(variable): merge_duplicates(total)
             for total, variable in zip(reduced, variables, strict=True)
         }
         context = tf.distribute.get_replica_context()
-        context.merge_call(lambda distribution: self._update_curvature(distribution, given.keys()))
-        preconditioned, inner_product = self._curvature().precondition(given)
+        context.merge_call(
+            lambda distribution: self._update_curvature(distribution, gradients.keys())
+        )
+        preconditioned, inner_product = self._curvature().precondition(gradients)
         total = context.merge_call(self._curvature().sum_products, args=(inner_product,))
         scale = 1.0 if self.kl_clip is None else self._kl_scale(total)
         for block, matrix in preconditioned.items():
             for index, value in zip(
                 (block.kernel, block.bias), block.split(matrix, scale), strict=False
             ):
-                if index in given:
-                    given[index] = tf.cast(value, given[index].dtype)
-        apply_reduced(self.inner_optimizer, list(given.values()), variables)
+                if index in gradients:
+                    gradients[index] = tf.cast(value, gradients[index].dtype)
+        apply_reduced(self.inner_optimizer, list(gradients.values()), variables)
 
     def _update_curvature(
-        self, distribution: tf.distribute.Strategy, given: Collection[int]
+        self, distribution: tf.distribute.Strategy, indices: Collection[int]
     ) -> None:
         """Updates the factors and inverses that are due; called once, in cross-replica context."""
         call = current_call()
@@ -206,7 +212,7 @@ class KFAC(Wrapper):
         damping = self._current(self.damping)
         every_steps = self.factor_update_steps, self.inverse_update_steps
         self._curvature().update(
-            distribution, given, every_steps, self.factor_decay, damping, divisor
+            distribution, indices, every_steps, self.factor_decay, damping, divisor
         )
 
     def _microbatch_factors(self) -> MicrobatchFactors:
@@ -214,17 +220,13 @@ class KFAC(Wrapper):
 
     def _kl_scale(self, inner_product: tf.Tensor) -> tf.Tensor:
         rate = tf.cast(unwrap(self.learning_rate), tf.float32)
-        return tf.minimum(
-            1.0,
-            tf.sqrt(
-                tf.math.divide_no_nan(self._current(self.kl_clip), rate**2 * tf.abs(inner_product))
-            ),
-        )
+        ratio = tf.math.divide_no_nan(self._current(self.kl_clip), rate**2 * tf.abs(inner_product))
+        return tf.minimum(1.0, tf.sqrt(ratio))
 
     def _current(
         self, setting: float | keras.optimizers.schedules.LearningRateSchedule
     ) -> tf.Tensor:
-        """The value of a number or a schedule in this step."""
+        """Returns the value of a number or a schedule in this step."""
         step = first_copy(unwrap(self.iterations)).read_value()
         return tf.cast(setting(step) if callable(setting) else setting, tf.float32)
 
@@ -267,7 +269,9 @@ def _inner(
             inner=type(inner).__name__,
         )
     reasons = {
-        "it is a KFAC already": any(hasattr(each, "sees_layers") for each in nested(inner)),
+        "it is a KFAC already": any(
+            hasattr(optimizer, "sees_layers") for optimizer in nested(inner)
+        ),
         "it clips, which `kl_clip` is for": clips(inner),
         "put accumulation outside, as in GradientAccumulation(KFAC(...), steps)": accumulates(
             inner

@@ -16,13 +16,13 @@ from tfdist.optimizers.layer_adaptation import LayerAdaptation, refuse_exclusion
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class LARS(LayerAdaptation, Optimizer):
-    """Layer-wise adaptive rate scaling: momentum SGD whose update of each layer is proportional to
-    the norm of its weights.
+    """Layer-wise adaptive rate scaling: momentum SGD with updates proportional to weight norms.
 
     ```
     lambda = eta * |w| / (|g| + beta * |w| + epsilon)         1 where |w| or |g| is 0
     v      = m * v - gamma * lambda * (g + beta * w)
-    w      = w + v                                            with Nesterov:  w + m * v - gamma * lambda * (g + beta * w)
+    w      = w + v
+    w      = w + m * v - gamma * lambda * (g + beta * w)      instead, with Nesterov
 
     eta: trust_coefficient    beta: weight_decay    m: momentum    gamma: learning_rate
     ```
@@ -103,11 +103,11 @@ class LARS(LayerAdaptation, Optimizer):
         refuse_exclusion(var_names)
 
     def smoothed_update(self, variable: tf.Variable) -> tf.Tensor:
-        """The expected next update, from which `PipelineModel` predicts weights."""
+        """Returns the expected next update, from which `PipelineModel` predicts weights."""
         return first_copy(self.slot("velocity", variable)).read_value()
 
     def velocities(self) -> list[tf.Variable]:
-        """The velocity of each variable.
+        """Returns the velocity of each variable.
 
         It contains past learning rates, so callbacks apply momentum correction to it.
         """

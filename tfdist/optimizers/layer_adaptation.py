@@ -64,24 +64,23 @@ class LayerAdaptation:
         }
 
     def _rule(self, path: str) -> tuple[bool, float]:
-        """Whether a variable has a trust ratio, and its weight decay."""
-        patterns = (
-            _DEFAULT_EXCLUDED
-            if self.exclude_from_layer_adaptation is None
-            else self.exclude_from_layer_adaptation
-        )
+        """Returns whether a variable has a trust ratio, and its weight decay."""
+        patterns = self.exclude_from_layer_adaptation
+        if patterns is None:
+            patterns = _DEFAULT_EXCLUDED
         excluded = any(re.search(pattern, path) for pattern in patterns)
+        is_adapted = self.trust_coefficient is not None and not excluded
+
         multipliers = (
             number
             for pattern, number in self.weight_decay_multipliers.items()
             if re.search(pattern, path)
         )
-        return self.trust_coefficient is not None and not excluded, self._decay * next(
-            multipliers, 0.0 if excluded else 1.0
-        )
+        multiplier = next(multipliers, 0.0 if excluded else 1.0)
+        return is_adapted, self._decay * multiplier
 
     def _trust_ratio(self, weights: tf.Variable, gradient: tf.Tensor, decay: float) -> tf.Tensor:
-        """lambda, in the dtype of the weights; only the norm of `gradient` counts."""
+        """Computes lambda in the dtype of the weights; only the norm of `gradient` counts."""
         w_norm = _norm(weights)
         g_norm = _norm(gradient)
         trust = self.trust_coefficient * w_norm / (g_norm + decay * w_norm + self.epsilon)

@@ -1,6 +1,4 @@
-"""The sparse exchange of DGC: takes the largest elements out of each rank's residuals, and
-all-gathers them.
-"""
+"""DGC's sparse exchange, which all-gathers the largest elements of each rank's residuals."""
 
 from typing import NamedTuple
 
@@ -27,9 +25,7 @@ class Residual(NamedTuple):
     """The multiple of the velocity that is sent with a value; None if it is discarded."""
 
     def take(self, indices: tf.Tensor, is_sent: tf.Tensor, wire: tf.DType) -> tf.Tensor:
-        """Removes elements, and returns them in the wire's dtype; padding, for which `is_sent` is
-        false, gives zeros.
-        """
+        """Removes elements and returns them in the wire dtype, with 0 where `is_sent` is false."""
         exact = kept = tf.gather(self.values, indices)
         zeros = tf.zeros_like(kept)
         if self.velocity is not None:
@@ -57,8 +53,9 @@ def exchange_largest(
     steps: tf.Tensor,
     wire: tf.DType,
 ) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """The indices and float32 values that all ranks have taken from each residual; `select`
-    explains the arguments.
+    """Returns the indices and float32 values that all ranks have taken from each residual.
+
+    This is a collective: every rank must call it. See `select` for the arguments.
     """
     selected = []
     if runner.group.device:
@@ -82,12 +79,13 @@ def subtract_at(weights: tf.Variable, indices: tf.Tensor, change: tf.Tensor) -> 
     trailing = list[tf.Tensor]()
     for size in weights.shape.as_list()[:0:-1]:  # `tf.unravel_index` has no GPU kernel
         quotient = leading // size
-        leading, trailing = quotient, [leading - quotient * size, *trailing]
+        trailing = [leading - quotient * size, *trailing]
+        leading = quotient
     weights.scatter_nd_sub(tf.stack([leading, *trailing], 1), tf.cast(change, weights.dtype))
     _allow_dense_reads(weights)
 
 
 def _allow_dense_reads(variable: tf.Variable) -> None:
-    """After a gather or scatter, TensorFlow would copy the whole variable for every later read."""
+    """Keeps TensorFlow from copying a variable on every read after a gather or scatter."""
     if tf.__internal__.get_enclosing_xla_context() is None:
         tf.raw_ops.DisableCopyOnRead(resource=variable.handle)

@@ -15,8 +15,9 @@ from tfdist.integration.optimizers.optimizer import Optimizer
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class RMSpropToSGD(Optimizer):
-    """A transition from RMSprop, which is stable early in large-batch training, to momentum SGD,
-    which converges better.
+    """A gradual transition from RMSprop to momentum SGD.
+
+    RMSprop is stable early in large-batch training, and SGD converges better.
 
     ```
     m = mu_2 * m + (1 - mu_2) * g^2
@@ -94,9 +95,9 @@ class RMSpropToSGD(Optimizer):
     def update(self, gradient: Gradient, variable: tf.Variable, learning_rate: tf.Tensor) -> None:
         gradient = tf.convert_to_tensor(gradient)
         dtype = variable.dtype
-        mean_square, *velocities = (
-            self.slot(name, variable) for name in ("mean_square", "velocity", "rmsprop_velocity")
-        )
+        mean_square = self.slot("mean_square", variable)
+        velocities = [self.slot("velocity", variable), self.slot("rmsprop_velocity", variable)]
+
         mean_square.assign(self.rho * mean_square + (1 - self.rho) * tf.square(gradient))
         share = tf.cast(unwrap(self.sgd_share), dtype)
         adapted = tf.cast(self.rmsprop_rate, dtype) / (
@@ -110,7 +111,8 @@ class RMSpropToSGD(Optimizer):
     def get_config(self) -> dict[str, object]:
         return {
             **super().get_config(),
-            **{
-                name: getattr(self, name) for name in ("momentum", "rmsprop_rate", "rho", "epsilon")
-            },
+            "momentum": self.momentum,
+            "rmsprop_rate": self.rmsprop_rate,
+            "rho": self.rho,
+            "epsilon": self.epsilon,
         }

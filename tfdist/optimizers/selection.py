@@ -18,18 +18,20 @@ _STEP_BETWEEN_SAMPLES = 7919  # a prime, so that every position is sampled in tu
 def select(
     residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor
 ) -> tf.Tensor:
-    """Approximate top-k: the indices of the elements of largest magnitude.
+    """Returns the indices of the elements of largest magnitude, by an approximate top-k.
 
     ```
     threshold = the magnitude that a fraction `density` of a sample reaches
-    indices   = where |x| reaches the threshold; if these are more than 1.3 * density * n, the density * n largest of them
+    indices   = where |x| reaches the threshold;
+                if these are more than 1.3 * density * n, the density * n largest of them
     ```
 
     Zeros are never selected; NaN always is, up to the limit. `sparsity` is one minus the lowest
     density that will be requested; `offset` changes in every step, and moves the sample.
 
     Example:
-        >>> select(tf.constant([0.0, -3.0, 1.0, 2.0]), tf.constant(0.5), 0.5, tf.constant(0)).numpy().tolist()
+        >>> residual = tf.constant([0.0, -3.0, 1.0, 2.0])
+        >>> select(residual, tf.constant(0.5), 0.5, tf.constant(0)).numpy().tolist()
         [1, 3]
     """
     length = int(residual.shape[0])
@@ -52,8 +54,9 @@ def select(
 def select_padded(
     residual: tf.Tensor, density: tf.Tensor, sparsity: float, offset: tf.Tensor
 ) -> tuple[tf.Tensor, tf.Tensor]:
-    """`select` in shapes that only `density` decides, so that a GPU need not report any to the
-    host.
+    """Selects like `select`, with shapes that depend only on `density`.
+
+    A GPU then need not report shapes to the host.
 
     Returns the int64 indices of as many of the largest elements as could be selected, and whether
     each of them is.
@@ -69,9 +72,8 @@ def select_padded(
         tf.math.is_nan(residual), tf.constant(np.inf, residual.dtype), tf.abs(residual)
     )
     # TensorFlow computes with int32 on the host. The product wraps around as in `_threshold`.
-    start = ((offset * _STEP_BETWEEN_SAMPLES + 2**31) % 2**32 - 2**31) % (
-        length - stride * (count - 1)
-    )
+    wrapped = (offset * _STEP_BETWEEN_SAMPLES + 2**31) % 2**32 - 2**31
+    start = wrapped % (length - stride * (count - 1))
     sample = tf.gather(magnitude, start + stride * _range(count))
     threshold = tf.maximum(
         tf.reduce_min(tf.math.top_k(sample, in_sample, sorted=False).values),
@@ -87,9 +89,9 @@ def select_padded(
 def all_gather_padded(
     selected: list[tuple[tf.Tensor, tf.Tensor]], gather: Gather
 ) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """The indices and float32 values of all ranks for each array, in one message.
+    """All-gathers the indices and float32 values of each array, in one message.
 
-    All ranks have equally many.
+    This is a collective: every rank must call it, with equally many elements.
     """
     indices, values = (tf.concat(list(parts), 0) for parts in zip(*selected, strict=True))
     width = values.dtype.size
@@ -114,8 +116,7 @@ def all_gather_padded(
 
 
 def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
-    """Casts to the wire dtype; finite values saturate at its largest number, and infinities stay
-    infinite.
+    """Casts to the wire dtype; finite values saturate, and infinities stay infinite.
 
     Example:
         >>> to_wire(tf.constant([1.0, 1e5, float("inf")]), tf.float16).numpy().tolist()
@@ -130,8 +131,9 @@ def to_wire(values: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
 
 
 def join(selected: list[tuple[tf.Tensor, tf.Tensor]], lengths: list[int]) -> tf.Tensor:
-    """Packs the int32 indices and the values of several arrays into one message: a row of bytes per
-    element, value first.
+    """Packs the int32 indices and the values of several arrays into one message.
+
+    Each element becomes a row of bytes, with the value first.
     """
     starts = _starts(lengths)
     values = tf.concat([values for _, values in selected], 0)
@@ -144,9 +146,7 @@ def join(selected: list[tuple[tf.Tensor, tf.Tensor]], lengths: list[int]) -> tf.
 def split(
     message: tf.Tensor, dtype: tf.DType, lengths: list[int]
 ) -> list[tuple[tf.Tensor, tf.Tensor]]:
-    """Unpacks one or several concatenated messages of `join` into the indices and float32 values of
-    each array.
-    """
+    """Unpacks concatenated messages of `join` into each array's indices and float32 values."""
     values = tf.cast(tf.bitcast(message[:, : dtype.size], dtype), tf.float32)
     indices = tf.bitcast(message[:, dtype.size :], tf.int32)
     starts = _starts(lengths)
@@ -160,7 +160,7 @@ def split(
 
 
 def _range(limit: int | tf.Tensor) -> tf.Tensor:
-    """In int64; `tf.range` would cast its bounds on the GPU."""
+    """Returns an int64 range; `tf.range` would cast its bounds on the GPU."""
     return tf.raw_ops.Range(start=tf.constant(0, tf.int64), limit=limit, delta=1)
 
 
@@ -188,7 +188,7 @@ def _threshold(
 
 
 def sample_of(length: int, sparsity: float) -> tuple[int, int]:
-    """The size and stride of the sample from which the threshold is estimated.
+    """Returns the size and stride of the sample from which the threshold is estimated.
 
     It is 1% of the elements, but large enough that 40 of them are selected, which meets the target
     density to about a sixth.

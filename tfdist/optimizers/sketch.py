@@ -9,7 +9,7 @@ _BUCKETS = 127  # a prime, so that a column of a matrix spreads over the buckets
 
 
 def count_sketch(x: tf.Tensor) -> tf.Tensor:
-    """127 sums of elements with random signs.
+    """Computes 127 sums of the elements of `x`, with random signs.
 
     It is linear, and its norm is that of `x` with a standard error of 6 to 12 %.
 
@@ -23,13 +23,13 @@ def count_sketch(x: tf.Tensor) -> tf.Tensor:
         np.array([-1, 1], np.float32), (2, side, _BUCKETS)
     )
     flat = tf.reshape(tf.cast(x, tf.float32), [-1])
-    whole = (length - 1) // inner.size * inner.size
+    aligned = (length - 1) // inner.size * inner.size
     # Padding all of it would copy it.
-    last = tf.concat([flat[whole:], tf.zeros([whole + inner.size - length])], 0)
+    last = tf.concat([flat[aligned:], tf.zeros([aligned + inner.size - length])], 0)
     sums = tf.concat(
         [
             tf.reduce_sum(tf.reshape(part, [-1, *inner.shape]) * inner, 1)
-            for part in (flat[:whole], last)
+            for part in (flat[:aligned], last)
         ],
         0,
     )

@@ -14,12 +14,15 @@ from tfdist.optimizers.kronecker.layer_taps import Use, weight_of
 
 
 class Block:
-    """The block of a Dense layer, which computes s = W a at each location of a sample; locations
-    are the middle axes.
+    """The block of a Dense layer, which computes s = W a at each location of a sample.
+
+    Locations are the middle axes of the input.
 
     ```
     A = E[a a']     mean over samples, sum over the locations of a sample
-    G = E[g g']     mean over samples and locations; g is the gradient of a sample's loss with respect to s
+    G = E[g g']     mean over samples and locations
+
+    g: the gradient of a sample's loss with respect to s
     ```
 
     Both have a leading axis for channel groups, of size 1 for most layers.
@@ -39,31 +42,30 @@ class Block:
         self._kernel_shape = [int(size) for size in weight_of(layer).shape]
         *inputs, outputs = self._kernel_shape
         groups = int(getattr(layer, "groups", 1))
-        size = math.prod(inputs) + (self.bias is not None)
+        size = math.prod(inputs)
+        if self.bias is not None:
+            size += 1
         self.shapes = [groups, size, size], [groups, outputs // groups, outputs // groups]
 
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
-        """The input matrix, (groups, locations, n), without the 1 for the bias."""
+        """Returns the input matrix, (groups, locations, n), without the 1 for the bias."""
         return tf.reshape(inputs, [1, -1, inputs.shape[-1]])
 
     def by_group(self, values: tf.Tensor) -> tf.Tensor:
-        """Reshapes a channels-last tensor, such as a kernel or a gradient, to (groups, locations,
-        m).
-        """
+        """Reshapes a channels-last kernel or gradient to (groups, locations, m)."""
         groups, size = self.shapes[1][:2]
         return tf.transpose(tf.reshape(values, [-1, groups, size]), [1, 0, 2])
 
     def channels_last(self, values: tf.Tensor) -> tf.Tensor:
-        """The layer's input or output gradient, with channels as the last axis."""
-        return (
-            tf.transpose(values, [0, 2, 3, 1])
-            if getattr(self.layer, "data_format", "") == "channels_first"
-            else values
-        )
+        """Returns the layer's input or output gradient, with channels as the last axis."""
+        if getattr(self.layer, "data_format", "") == "channels_first":
+            return tf.transpose(values, [0, 2, 3, 1])
+        return values
 
     def sums(self, uses: list[Use], scale: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
-        """One replica's contributions to A and G, and its number of locations; `scale` multiplies
-        its gradients.
+        """Returns one replica's contributions to A and G, and its number of locations.
+
+        `scale` multiplies the replica's gradients.
 
         Repeated calls of the layer in a step count as further locations of the same samples.
         """
@@ -76,7 +78,7 @@ class Block:
         return sum(self.square_of_inputs(use.inputs) for use in uses), sum(squares), locations
 
     def square_of_inputs(self, inputs: tf.Tensor) -> tf.Tensor:
-        """One call's contribution to A."""
+        """Returns one call's contribution to A."""
         inputs = tf.cast(self.rows(inputs), tf.float32)
         if self.bias is not None:
             inputs = tf.concat([inputs, tf.ones_like(inputs[..., :1])], -1)
@@ -85,8 +87,9 @@ class Block:
     def precondition(
         self, gradients: list[Gradient], inverses: tuple[tf.Tensor, tf.Tensor]
     ) -> tuple[Gradient, tf.Tensor]:
-        """V = A^-1 (dL/dW) G^-1, with the bias as the last row of W, and its inner product with
-        dL/dW.
+        """Returns V = A^-1 (dL/dW) G^-1 and its inner product with dL/dW.
+
+        The bias is the last row of W.
         """
         parts = [
             self.by_group(tf.cast(tf.convert_to_tensor(gradient), tf.float32))
@@ -128,9 +131,7 @@ class Conv2DBlock(Block):
 
 
 class EmbeddingBlock(Block):
-    """The block of an Embedding layer, whose A is diagonal: how often each embedding is looked
-    up.
-    """
+    """The block of an Embedding layer, whose diagonal A counts the lookups of each embedding."""
 
     def __init__(self, layer: keras.layers.Layer, indices: Mapping[int, int]) -> None:
         super().__init__(layer, indices)
@@ -154,9 +155,8 @@ class EmbeddingBlock(Block):
             return result, tf.reduce_sum(result * values)
         values = tf.cast(gradient.values, tf.float32)
         result = tf.gather(scales, gradient.indices) * values @ inverses[1][0]
-        return tf.IndexedSlices(result, gradient.indices, gradient.dense_shape), tf.reduce_sum(
-            result * values
-        )
+        slices = tf.IndexedSlices(result, gradient.indices, gradient.dense_shape)
+        return slices, tf.reduce_sum(result * values)
 
     def split(self, matrix: Gradient, scale: tf.Tensor) -> list[Gradient]:
         if not isinstance(matrix, tf.IndexedSlices):
@@ -172,7 +172,5 @@ _BLOCKS = (
 
 
 def block_of(layer: keras.layers.Layer, indices: Mapping[int, int]) -> Block:
-    """Creates a layer's block; `indices` maps the `id` of each variable to its index in the
-    optimizer.
-    """
+    """Creates a layer's block; `indices` maps variable ids to their indices in the optimizer."""
     return next(block(layer, indices) for kind, block in _BLOCKS if isinstance(layer, kind))

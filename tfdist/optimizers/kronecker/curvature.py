@@ -42,14 +42,13 @@ class Curvature:
     def __init__(
         self, blocks: Sequence[Block], add_zeros: Callable[[list[int], str], tf.Variable]
     ) -> None:
-        self._variables = {
-            block: [
-                add_zeros(shape, f"{block.name}_{kind}")
-                for kind in ("factor", "inverse")
-                for shape in block.shapes
-            ]
-            for block in blocks
-        }
+        # For each block: A, G, and their inverses.
+        self._variables: dict[Block, list[tf.Variable]] = {}
+        for block in blocks:
+            factors = [add_zeros(shape, f"{block.name}_factor") for shape in block.shapes]
+            inverses = [add_zeros(shape, f"{block.name}_inverse") for shape in block.shapes]
+            self._variables[block] = factors + inverses
+
         for block, variables in self._variables.items():
             for variable in variables:
                 unwrap(variable).tfdist_slot_of = weight_of(block.layer)
@@ -61,27 +60,27 @@ class Curvature:
     def update(
         self,
         distribution: tf.distribute.Strategy,
-        given: Collection[int],
+        indices: Collection[int],
         every_steps: tuple[int, int],
         decay: float,
         damping: tf.Tensor,
         loss_scale: tf.Tensor,
     ) -> None:
-        """Updates the factors, and then the inverses, if they are due; called once per step, in
-        cross-replica context.
+        """Updates the factors, and then the inverses, if they are due.
 
-        `given` holds the indices of the variables that have gradients, and `every_steps` the
-        intervals of the two updates.
+        Call it once per step, in cross-replica context. `indices` identifies the variables that
+        have gradients, and `every_steps` holds the intervals of the two updates.
         """
         updater = _updater(distribution)
         staged = self.staged
-        blocks = [block for block in self.blocks if block.kernel in given]
-        uses = _recorded_uses(blocks) if staged is None else {}
-        seen = (
-            list(uses)
-            if staged is None
-            else [block for block in blocks if block.kernel in staged.sums]
-        )
+        blocks = [block for block in self.blocks if block.kernel in indices]
+        uses: Uses = {}
+        if staged is None:
+            uses = _recorded_uses(blocks)
+            seen = list(uses)
+        else:
+            seen = [block for block in blocks if block.kernel in staged.sums]
+
         unseen = ", ".join(block.name for block in blocks if block not in seen)
         if unseen:
             _log.warning(
@@ -100,16 +99,17 @@ class Curvature:
         stepped = [block.kernel for block in seen] if staged is None else staged.stepped
         if not stepped:
             return
-        with after_batch([calls[0].inputs for found in uses.values() for calls in found]):
+        with after_batch(
+            [calls[0].inputs for replica_uses in uses.values() for calls in replica_uses]
+        ):
             steps = self.steps()
         _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
         if not seen:
             return
         with tf.init_scope():
-            for variable in (
-                variable for variables in self._variables.values() for variable in variables
-            ):
-                updater.release_slot(unwrap(variable))
+            for variables in self._variables.values():
+                for variable in variables:
+                    updater.release_slot(unwrap(variable))
 
         def is_due(every: int) -> tf.Tensor:
             return tf.reduce_any((steps % every == 0) & [block in seen for block in self.blocks])
@@ -146,8 +146,7 @@ class Curvature:
     def precondition(
         self, gradients: Mapping[int, Gradient]
     ) -> tuple[dict[Block, Gradient], tf.Tensor]:
-        """Returns the preconditioned matrices of this rank's layers, and their total inner product
-        with the gradients.
+        """Returns this rank's preconditioned matrices and their inner product with the gradients.
 
         Called on each replica, with gradients by variable index.
         """
@@ -156,45 +155,39 @@ class Curvature:
         for block in self._owned:
             indices = [index for index in (block.kernel, block.bias) if index is not None]
             # A frozen bias has no gradient.
-            found = [
-                gradients[i]
-                if i in gradients
-                else tf.zeros(block.shapes[1][0] * block.shapes[1][1])
-                for i in indices
-            ]
+            units = block.shapes[1][0] * block.shapes[1][1]
+            block_gradients = [gradients[i] if i in gradients else tf.zeros(units) for i in indices]
             first, second = (
                 tf.convert_to_tensor(unwrap(inverse)) for inverse in self._variables[block][2:]
             )
-            new[block], product = block.precondition(found, (first, second))
+            new[block], product = block.precondition(block_gradients, (first, second))
             if self.staged is None or block.kernel not in self.staged.uncounted:
                 products.append(product)
         return new, tf.add_n(products)
 
     def factors(self, block: Block) -> list[tf.Tensor]:
-        """A and G of a layer."""
+        """Reads the factors A and G of a layer."""
         return [first_copy(unwrap(factor)).read_value() for factor in self._variables[block][:2]]
 
     def steps(self) -> tf.Tensor:
-        """The step count of each layer."""
-        return (
-            tf.zeros([0]) if self._steps is None else first_copy(unwrap(self._steps)).read_value()
-        )
+        """Returns the step count of each layer."""
+        if self._steps is None:
+            return tf.zeros([0])
+        return first_copy(unwrap(self._steps)).read_value()
 
     def sum_products(self, distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-        """Sums the inner product over the ranks that each preconditioned some layers; called in
-        cross-replica context.
+        """Sums the inner product over the ranks that preconditioned different layers.
+
+        This is a collective: all these ranks must call it, in cross-replica context.
         """
         if self.staged is None and not _updater(distribution).is_partitioned:
             return value
         # A rank without layers has a constant, which an all-reduce may overwrite.
-        own = distribution.experimental_local_results(value)[0] + tf.minimum(
-            tf.reduce_sum(self.steps()), 0
-        )
-        return (
-            _updater(distribution).sum_over_owners(own)
-            if self.staged is None
-            else self.staged.sum_products(own)
-        )
+        local = distribution.experimental_local_results(value)[0]
+        own = local + tf.minimum(tf.reduce_sum(self.steps()), 0)
+        if self.staged is None:
+            return _updater(distribution).sum_over_owners(own)
+        return self.staged.sum_products(own)
 
     def _totals(
         self,
@@ -203,8 +196,9 @@ class Curvature:
         uses: Uses,
         loss_scale: tf.Tensor,
     ) -> list[tf.Tensor]:
-        """The three sums of each layer over all replicas, which only its owner may get, and then
-        the number of samples.
+        """Returns the three sums of each layer over all replicas, followed by the sample count.
+
+        If a layer has an owner, other ranks may not receive its sums.
         """
         runner = runner_of(distribution)
         staged = self.staged
@@ -213,27 +207,26 @@ class Curvature:
             sums = [[term] for block in blocks for term in staged.sums[block.kernel]]
             counts = [staged.samples]
             if staged.owned is not None:
-                return [each[0] for each in (*sums, counts)]
+                return [term[0] for term in (*sums, counts)]
         else:
             for block in blocks:
                 pairs = zip(uses[block], runner.context.gradient_weights(), strict=True)
-                found = [
-                    [fold(each) for each in block.sums(calls, share / loss_scale)]
+                replica_sums = [
+                    [fold(term) for term in block.sums(calls, share / loss_scale)]
                     for calls, share in pairs
                 ]
-                sums += map(list, zip(*found, strict=True))
+                sums += map(list, zip(*replica_sums, strict=True))
             # Samples are counted at the last layer: others may have locations folded into their
             # first axis.
             counts = [
                 tf.cast(tf.shape(calls[0].inputs)[0], tf.float32) for calls in uses[blocks[-1]]
             ]
             *sums, counts = map(runner.context.mask_dummies, [*sums, counts])
-        owners = [
-            owner
-            for owner in _owners(blocks, _updater(distribution))
-            for _ in range(3)
-            if owner is not None
-        ]
+
+        owners: list[int] = []
+        for owner in _owners(blocks, _updater(distribution)):
+            if owner is not None:
+                owners.extend([owner] * 3)
         if owners and not runner.group.is_isolated:
             return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]
         return runner.all_reduce([*sums, counts])
@@ -280,11 +273,10 @@ class Curvature:
         )
         inverses: list[tf.Tensor] = []
         for block, owner in zip(blocks, owners, strict=True):
-            inverses += (
-                self._invert(block, damping)
-                if owner == runner.group.rank
-                else map(tf.zeros, block.shapes)
-            )
+            if owner == runner.group.rank:
+                inverses += self._invert(block, damping)
+            else:
+                inverses += map(tf.zeros, block.shapes)
         totals = runner.all_reduce([[fold(inverse)] for inverse in inverses])
         for number, block in enumerate(blocks):
             pair = totals[2 * number : 2 * number + 2]
@@ -312,10 +304,10 @@ class Curvature:
         weights = tf.reduce_sum(
             tf.cast(first_copy(weight_of(block.layer)).read_value(), tf.float32)
         )
-        given = [*self.factors(block), damping, weights]
+        arguments = [*self.factors(block), damping, weights]
         with outside_xla():
             inverses = tf.numpy_function(
-                invert, given, [tf.float32, tf.float32], name="tfdist_inverses"
+                invert, arguments, [tf.float32, tf.float32], name="tfdist_inverses"
             )
         return [
             tf.ensure_shape(inverse, shape)
@@ -324,21 +316,24 @@ class Curvature:
 
 
 def _updater(distribution: tf.distribute.Strategy) -> Updater:
-    """The updater in effect; in a custom training loop every rank updates all variables."""
+    """Returns the updater in effect; in a custom training loop every rank updates all variables."""
     return runner_of(distribution).updater if current_call() is not None else Updater()
 
 
 def _owners(blocks: Sequence[Block], updater: Updater) -> Sequence[int | None]:
-    """The rank that updates each layer; None if all do."""
+    """Returns the rank that updates each layer; None if all do."""
     return updater.owners([weight_of(block.layer) for block in blocks]) or [None] * len(blocks)
 
 
 def _is_per_sample(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:
-    """False for an embedding that is looked up once for the whole batch, as a position embedding
-    may be.
-    """
+    """Returns False for an embedding that is looked up once per batch, as for positions."""
     last = next(
-        (found for found in reversed(list(all_uses.values())) if found and all(found)), uses
+        (
+            block_uses
+            for block_uses in reversed(list(all_uses.values()))
+            if block_uses and all(block_uses)
+        ),
+        uses,
     )
     return len(block.shapes[0]) == 3 or uses[0][0].inputs.shape[0] == last[0][0].inputs.shape[0]
 
@@ -346,9 +341,9 @@ def _is_per_sample(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:
 def _recorded_uses(blocks: list[Block]) -> Uses:
     uses = {block: take_uses(block.layer) for block in blocks}
     seen = {
-        block: found
-        for block, found in uses.items()
-        if found and all(found) and _is_per_sample(block, found, uses)
+        block: block_uses
+        for block, block_uses in uses.items()
+        if block_uses and all(block_uses) and _is_per_sample(block, block_uses, uses)
     }
     if blocks and not seen:
         raise UnsupportedError(
@@ -366,12 +361,11 @@ def _assign(variable: tf.Variable, value: tf.Tensor) -> None:
 
 
 def fold(matrices: tf.Tensor) -> tf.Tensor:
-    """Packs the two triangles of a symmetric block matrix into one block, which halves the bytes to
-    send.
+    """Packs the two triangles of a symmetric block matrix together, halving the bytes to send.
 
     ```
-    | P  Q |        Q is sent whole; of P the upper triangle and of R the lower one, which fit together:
-    | Q' R |        P, with a row of zeros below  +  R, with a row of zeros above
+    | P  Q |     Q is sent in full. P's upper triangle and R's lower triangle fit together:
+    | Q' R |     P, with a row of zeros below  +  R, with a row of zeros above
     ```
 
     An odd n is padded with a row and a column of zeros. Small matrices and diagonals are returned
@@ -389,7 +383,7 @@ def fold(matrices: tf.Tensor) -> tf.Tensor:
 
 
 def unfold(folded: tf.Tensor, shape: Sequence[int]) -> tf.Tensor:
-    """The inverse of `fold`, given the original shape."""
+    """Returns the inverse of `fold`, given the original shape."""
     if not _is_worth_folding(shape):
         return folded
     half = folded.shape[-1]

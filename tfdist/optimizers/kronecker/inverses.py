@@ -21,7 +21,8 @@ def damped_inverses(
     A^-1 = (A + pi sqrt(lambda) I)^-1
     G^-1 = (G + sqrt(lambda) / pi I)^-1
 
-    A: inputs, (groups, n, n), or (1, n) for a diagonal one    G: gradients, (groups, m, m)    lambda: damping
+    A: inputs, (groups, n, n), or (1, n) for a diagonal one
+    G: gradients, (groups, m, m)    lambda: damping
     ```
 
     If a damped factor is not positive definite, the damping is raised tenfold, up to 3 times.
@@ -64,7 +65,7 @@ def _inverse(factor: np.ndarray, damping: float) -> np.ndarray:
     if factor.ndim == 2:
         return (1 / (factor + damping)).astype(np.float32)
     damped = factor.astype(np.float64) + damping * np.eye(factor.shape[-1])
-    # Which raises if it is not positive definite.
+    # `cholesky` raises if the matrix is not positive definite.
     if not np.isfinite(np.linalg.cholesky(damped)).all():
         raise np.linalg.LinAlgError
     return np.linalg.inv(damped).astype(np.float32)

@@ -29,10 +29,9 @@ class Use:
 
     inputs: tf.Tensor
     gradient: tf.Tensor | None = None
-    """Of the loss with respect to the pre-activation output, in the last backward pass.
+    """The loss gradient with respect to the pre-activation output, in the last backward pass.
 
-    An earlier pass may have been for a loss
-    that trains only other layers, such as that of a GAN's generator.
+    An earlier pass may have trained only other layers, such as those of a GAN's generator.
     """
 
 
@@ -41,17 +40,13 @@ class Use:
     "for the gradients of variables."
 )
 def patch_layer_calls(patch: Patch) -> None:
-    """Wraps `call` of the supported layers, so that it records uses in `fit` and in custom training
-    loops alike.
-    """
+    """Wraps `call` of the supported layers to record uses, in `fit` and in custom loops."""
     for kind in KINDS:
         patch.set(kind, "call", _recording(kind.call))
 
 
 def record_uses(reader: keras.optimizers.Optimizer) -> None:
-    """Records uses for as long as `reader` lives: of all layers, until `layers_of` narrows that to
-    its own.
-    """
+    """Records layer uses while `reader` lives: of all layers, until `layers_of` narrows them."""
     _unbuilt_readers.add(reader)
     patch_layer_calls()
 
@@ -59,8 +54,9 @@ def record_uses(reader: keras.optimizers.Optimizer) -> None:
 def layers_of(
     reader: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
 ) -> list[keras.layers.Layer]:
-    """The supported layers that own these variables, in their order; `reader` records only those
-    from now on.
+    """Returns the supported layers that own the variables, in the order of the variables.
+
+    From then on, only these layers are recorded for `reader`.
     """
     _unbuilt_readers.discard(reader)
     indices = {id(unwrap(variable)): index for index, variable in enumerate(variables)}
@@ -68,29 +64,31 @@ def layers_of(
     layers = [layer for layer in alive(*KINDS) if not isinstance(layer, _UNSUPPORTED)]
     # If layers share a weight, all ranks must pick the same one.
     layers.sort(key=lambda layer: str(layer.name))
-    found = {
-        indices[id(weight)]: layer for layer in layers if id(weight := weight_of(layer)) in indices
-    }
-    for layer in found.values():
+    by_index = {}
+    for layer in layers:
+        weight = weight_of(layer)
+        if id(weight) in indices:
+            by_index[indices[id(weight)]] = layer
+
+    for layer in by_index.values():
         vars(weight_of(layer)).setdefault("tfdist_readers", weakref.WeakSet()).add(reader)
-    return [found[index] for index in sorted(found)]
+    return [by_index[index] for index in sorted(by_index)]
 
 
 def alive(*classes: type[_T]) -> list[_T]:
-    """All live instances of some classes.
+    """Returns all live instances of some classes.
 
     It scans the heap: call it when building, not in each step.
     """
-    return [each for each in gc.get_objects() if issubclass(type(each), classes)]
+    return [instance for instance in gc.get_objects() if issubclass(type(instance), classes)]
 
 
 def weight_of(layer: keras.layers.Layer) -> tf.Variable:
-    """A layer's kernel, or its embeddings; None if it is not built."""
-    names = (
-        ("_embeddings", "embeddings")
-        if isinstance(layer, keras.layers.Embedding)
-        else ("_kernel", "kernel")
-    )
+    """Returns a layer's kernel, or its embeddings; None if it is not built."""
+    if isinstance(layer, keras.layers.Embedding):
+        names = ("_embeddings", "embeddings")
+    else:
+        names = ("_kernel", "kernel")
     weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
     if not KERAS_3:
         return getattr(weight, "tfdist_variable", weight)  # a pipeline substitutes tensors
@@ -99,8 +97,9 @@ def weight_of(layer: keras.layers.Layer) -> tf.Variable:
 
 
 def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:
-    """Removes and returns the layer's uses since its last forward pass, by replica, if the current
-    graph can read them.
+    """Removes and returns a layer's uses since its last forward pass, by replica.
+
+    Uses that the current graph cannot read are dropped.
     """
     recorded = vars(weight_of(layer)).pop("tfdist_uses", {})
     # Models are also called outside of replicas, when they are built.
@@ -137,11 +136,11 @@ def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
 
 
 def _current_uses(weight: tf.Variable) -> list[Use]:
-    """This replica's list of uses; a forward pass after a backward pass starts a new one."""
+    """Returns this replica's uses; a forward pass after a backward pass starts a new list."""
     context = tf.distribute.get_replica_context()
-    replica = (
-        0 if context is None else int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
-    )
+    replica = 0
+    if context is not None:
+        replica = int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
     recorded = vars(weight).setdefault("tfdist_uses", {})
     if recorded.get(replica):
         recorded[replica] = []
@@ -165,7 +164,7 @@ def _tap(values: tf.Tensor, inputs: tf.Tensor, uses: list[Use]) -> tf.Tensor:
 
 
 def _is_readable(use: Use) -> bool:
-    """False for a gradient that was computed in a loop, a branch or another function."""
+    """Returns False for a gradient that was computed in a loop, a branch or another function."""
     if tf.executing_eagerly():
         return hasattr(use.gradient, "numpy")
     graph = tf.compat.v1.get_default_graph()

@@ -24,7 +24,7 @@ class MicrobatchFactors:
         trained = {id(unwrap(variable)) for variable in variables}
         calls = LayerCalls()
         for index, block in self._blocks.items():
-            uses = [use for each in take_uses(block.layer) for use in each]
+            uses = [use for replica_uses in take_uses(block.layer) for use in replica_uses]
             if (
                 uses
                 and id(self.kernels[index]) in trained
@@ -43,12 +43,10 @@ class MicrobatchFactors:
         self, layer: int, calls: Sequence[tuple[tf.Tensor, tf.Tensor]], loss_scale: tf.Tensor
     ) -> list[tf.Tensor]:
         block = self._blocks[layer]
-        found = (
-            block.sums([Use(*call) for call in calls], 1 / loss_scale)
-            if calls
-            else map(tf.zeros, [*block.shapes, []])
-        )
-        return list(map(fold, found))
+        if not calls:
+            return [fold(tf.zeros(shape)) for shape in [*block.shapes, []]]
+        sums = block.sums([Use(*call) for call in calls], 1 / loss_scale)
+        return [fold(term) for term in sums]
 
     @contextlib.contextmanager
     def using(self, sums: FactorSums) -> Iterator[None]:
@@ -60,5 +58,5 @@ class MicrobatchFactors:
 
 
 def _is_per_sample(indices: tf.Tensor) -> bool:
-    """False for the positions of a position embedding. A stage is traced for any batch size."""
+    """Returns False for position indices; a stage is traced with an unknown batch size."""
     return indices.shape[0] is None and indices.op.type != "Range"
