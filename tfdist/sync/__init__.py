@@ -1,4 +1,8 @@
-"""Alternatives to an all-reduce in every step, given to a strategy as `sync`."""
+"""Alternatives to an all-reduce in every step, passed to a strategy as `sync`.
+
+The classes here hold and validate settings; start with `local_sgd`. The strategy looks up the
+policy that implements them in `policies.registry`.
+"""
 
 from tfdist.sync.bounded_staleness import BoundedStaleness as BoundedStaleness
 from tfdist.sync.diloco import DiLoCo as DiLoCo

@@ -10,8 +10,7 @@ _Value = TypeVar("_Value")
 
 
 class Deferred(Generic[_Value]):
-    """An attribute that may be set to a function, which is called for the value when that is first
-    read.
+    """An attribute that may be set to a function, which creates the value on the first read.
 
     Creating an optimizer or a dataset initializes TensorFlow, after which a strategy can neither
     assign GPUs nor connect them. `check` validates a value, and returns what to store.
@@ -24,7 +23,10 @@ class Deferred(Generic[_Value]):
         self._name = name
 
     def __set__(self, instance: object, value: _Value | Callable[[], _Value]) -> None:
-        vars(instance)[self._name] = value if callable(value) else self._check(value)
+        if callable(value):
+            vars(instance)[self._name] = value
+        else:
+            vars(instance)[self._name] = self._check(value)
 
     def __get__(self, instance: object, owner: type | None = None) -> _Value:
         if instance is None:
@@ -43,12 +45,10 @@ class Deferred(Generic[_Value]):
 
 
 class Sync:
-    """The settings of a sync policy; `tfdist.sync.policies.registry` says which policy runs
-    them.
-    """
+    """The settings of a sync policy, which `tfdist.sync.policies.registry` maps to the policy."""
 
     def get_config(self) -> dict[str, object]:
-        """The settings, which must be the same on all ranks."""
+        """Returns the settings, which must be the same on all ranks."""
         config = dict(vars(self))
         outer = getattr(self, "outer_optimizer", None)
         if outer is not None:  # Keras numbers optimizers in the order of creation
@@ -75,7 +75,7 @@ def _deferrable(sync: Sync) -> list[str]:
 
 
 def eager_arguments(sync: Sync) -> list[str]:
-    """The names of the arguments that hold objects of TensorFlow, and could have been functions."""
+    """Names the arguments that hold TensorFlow objects, and could have been functions."""
     values = vars(sync)
     return [
         name
@@ -96,7 +96,7 @@ def check_outer_optimizer(optimizer: _Value) -> _Value:
         raise InvalidArgumentError(
             "`outer_optimizer` must be a Keras optimizer, or return one.", outer_optimizer=optimizer
         )
-    # Keras 3, Keras 2.
+    # Keras 3 sets the first attribute when it builds an optimizer, and Keras 2 the second.
     if getattr(optimizer, "_trainable_variables", None) or getattr(optimizer, "_index_dict", None):
         raise InvalidArgumentError(
             "`outer_optimizer` is built for other variables: pass a new one.",

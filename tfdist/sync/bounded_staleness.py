@@ -14,11 +14,11 @@ _LAMBDA, _DECAY, _EPSILON = np.array([2.0, 0.95, 1e-7], np.float32)
 
 
 class BoundedStaleness(Sync):
-    """Stale-synchronous training: a rank may be some steps ahead of the slowest, while gradients
-    are all-reduced.
+    """Stale-synchronous training: ranks may run ahead while gradients are all-reduced.
 
     ```
-    step t of each rank k:    g_k(t) = gradient of its samples at w(t);   their all-reduce G(t) starts
+    step t of each rank k:    g_k(t) = gradient of its samples at w(t)
+                              their all-reduce G(t) starts
                               w(t + 1) = the optimizer's step from w(t) with G(t - s)
     ```
 
@@ -37,7 +37,8 @@ class BoundedStaleness(Sync):
         ValueError: If `staleness` is below 0, or the compensation is unknown.
 
     Example:
-        >>> strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.BoundedStaleness(3, compensation="delay"))
+        >>> sync = tfdist.sync.BoundedStaleness(3, compensation="delay")
+        >>> strategy = tfdist.HierarchicalStrategy(sync=sync)
 
     References:
         Ho et al. 2013, whose bound this is; a rank there sees what has arrived, so that no two runs
@@ -66,7 +67,8 @@ class BoundedStaleness(Sync):
         """Applies the compensation.
 
         ```
-        "delay"     m = 0.95 m + 0.05 g g;   g + 2 / sqrt(m + 1e-7) g g (w_now - w_then)        element by element
+        "delay"     m = 0.95 m + 0.05 g g
+                    g + 2 / sqrt(m + 1e-7) g g (w_now - w_then)        element by element
         "rate"      g / max(1, s)
         ```
 
@@ -84,12 +86,12 @@ class BoundedStaleness(Sync):
         if self.compensation is None or self.staleness == 0:
             return gradient, None
         squares = gradient * gradient
-        mean_square = (
-            squares if mean_square is None else _DECAY * mean_square + (1 - _DECAY) * squares
-        )
-        return gradient + _LAMBDA / np.sqrt(mean_square + _EPSILON) * squares * (
-            now - then
-        ), mean_square
+        if mean_square is None:
+            mean_square = squares
+        else:
+            mean_square = _DECAY * mean_square + (1 - _DECAY) * squares
+        correction = _LAMBDA / np.sqrt(mean_square + _EPSILON) * squares * (now - then)
+        return gradient + correction, mean_square
 
     @property
     def features(self) -> Features:

@@ -12,8 +12,7 @@ if TYPE_CHECKING:
 
 
 class DiLoCo(LocalSGD):
-    """`LocalSGD` for slow networks: hundreds of local steps, then one outer step of SGD with
-    Nesterov momentum.
+    """`LocalSGD` for slow networks: hundreds of local steps, then an outer Nesterov SGD step.
 
     ```
     D = mean over ranks of (w - w_k)      after H steps of AdamW on each rank k

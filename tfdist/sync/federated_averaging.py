@@ -29,8 +29,9 @@ def _check_clients(clients: Sequence[tf.data.Dataset] | None) -> Sequence[tf.dat
 
 
 class FederatedAveraging(Sync):
-    """Federated averaging: in each epoch of `fit`, clients train on private data, and all continue
-    from the weighted mean.
+    """Federated averaging of clients that train on private data.
+
+    Each epoch of `fit` is a round, after which all clients continue from the weighted mean.
 
     ```
     w = weights that all have
@@ -67,7 +68,8 @@ class FederatedAveraging(Sync):
 
     Example:
         >>> def clients():
-        ...     return [tf.data.Dataset.from_tensor_slices((x, y)).shard(4, k).batch(8) for k in range(4)]
+        ...     dataset = tf.data.Dataset.from_tensor_slices((x, y))
+        ...     return [dataset.shard(4, k).batch(8) for k in range(4)]
         >>> sync = tfdist.sync.FederatedAveraging(fraction=0.5, clients=clients)
         >>> strategy = tfdist.HierarchicalStrategy(sync=sync)        # then model.fit(epochs=100)
 

@@ -16,13 +16,12 @@ Scope = Literal["ranks", "hosts"]
 
 
 class LocalSGD(Sync):
-    """Local SGD: each rank takes some steps alone, after which all continue from the mean of their
-    weights.
+    """Local SGD: ranks take some steps alone, then continue from the mean of their weights.
 
     ```
     w = weights that all ranks have
     each rank k:   w_k = w;  H steps on its own shard of each batch, by the model's optimizer
-    all:           D = sum over k of (n_k / n) (w - w_k)             n_k of n samples were those of rank k
+    all:           D = sum over k of (n_k / n) (w - w_k)             rank k had n_k of n samples
                    w = w - D                                         without an outer optimizer
                    w = outer optimizer's step with the gradient D    with one
     ```

@@ -1,1 +1,6 @@
-"""Sync policies: what runs each of the public settings of `tfdist.sync`."""
+"""Sync policies, which implement the public settings of `tfdist.sync`.
+
+Start with `base`: ranks take local steps, and synchronize at the end of each round. `averaging`
+adds weight averaging, on which `periodic`, `streaming` and `federated` build. `stale` exchanges
+delayed gradients instead. `registry` maps settings to policies.
+"""

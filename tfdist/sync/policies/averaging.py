@@ -39,8 +39,9 @@ _Result = TypeVar("_Result")
 
 
 class WeightAveraging(LocalStepPolicy):
-    """Ends a round by applying the mean change of the weights to those of its start, directly or
-    through an outer optimizer.
+    """A policy that ends a round by applying the mean change of the weights.
+
+    The change is applied to the round's initial weights, directly or through an outer optimizer.
     """
 
     has_local_state = True
@@ -113,61 +114,53 @@ class WeightAveraging(LocalStepPolicy):
         self._localize_slots()
 
     def _slots(self) -> list[tf.Variable]:
-        """The state of all optimizers that rounds do not average."""
+        """Returns the state of all optimizers that rounds do not average."""
         averaged = set(map(id, self._moving_averages()))
-        found = [
-            slot
-            for each in optimizers_of(self._model)
-            for slot in (*optimizer_state(each), *_loss_scale_state(each))
-        ]
-        return [slot for slot in found if id(slot) not in averaged]
+        slots = []
+        for optimizer in optimizers_of(self._model):
+            slots.extend(optimizer_state(optimizer))
+            slots.extend(_loss_scale_state(optimizer))
+        return [slot for slot in slots if id(slot) not in averaged]
 
     def _moving_averages(self) -> list[tf.Variable]:
-        """Those of `use_ema`.
+        """Returns the moving averages of `use_ema`.
 
         They are linear in the weights, so their mean is the moving average of the mean weights.
         """
-        inner = [each for optimizer in optimizers_of(self._model) for each in nested(optimizer)]
-        found = [
-            average
-            for each in inner
-            for average in vars(each).get("_model_variables_moving_average", ())
-        ]
-        return [unwrap(average) for average in found if average is not None]
+        averages: list[tf.Variable] = []
+        for optimizer in optimizers_of(self._model):
+            for inner in nested(optimizer):
+                averages.extend(vars(inner).get("_model_variables_moving_average", ()))
+        return [unwrap(average) for average in averages if average is not None]
 
     def _statistics(self) -> list[tf.Variable]:
-        return list(
-            {id(each): each for each in (*super()._statistics(), *self._moving_averages())}.values()
-        )
+        variables = [*super()._statistics(), *self._moving_averages()]
+        return list({id(variable): variable for variable in variables}.values())
 
     def _localize_slots(self) -> None:
         for slot in self._slots():
-            if (
-                isinstance(placement := placement_of(slot), Owned)
-                and not self._runner.recovery.is_elastic
-            ):
+            placement = placement_of(slot)
+            if isinstance(placement, Owned) and not self._runner.recovery.is_elastic:
                 placement.key = PER_RANK.key  # its owners on different hosts have different values
             elif placement is REPLICATED:
                 set_placement([slot], PER_RANK)
         self._has_local_slots = True
 
     def _localize_weights(self) -> None:
-        """Marks what differs by rank after a round's first step, which may have built the
-        optimizer.
-        """
+        """Marks state as per-rank after a round's first step, which may build the optimizer."""
         if self.steps == 1 or placement_of(self._weights[0]).key != PER_RANK.key:
             self._place_weights(PER_RANK)
             self._localize_slots()
 
     def _place_weights(self, placement: Placement) -> None:
-        """Except those that a pipeline over ranks has placed."""
+        """Sets the placement of the weights, except those that a pipeline over ranks owns."""
         weights = [*self._weights, *self._moving_averages()]
         set_placement(
-            [each for each in weights if not isinstance(placement_of(each), Owned)], placement
+            [weight for weight in weights if not isinstance(placement_of(weight), Owned)], placement
         )
 
     def _fragments(self) -> list[slice]:
-        """The weights of each outer optimizer."""
+        """Returns the weights of each outer optimizer."""
         return [slice(0, len(self._model.trainable_weights))]
 
     def _end_round(self) -> None:
@@ -201,24 +194,29 @@ class WeightAveraging(LocalStepPolicy):
         return [*self._weights, *self._statistics(), *self.variables()]
 
     def _replicate_optimizer_state(self) -> None:
-        if self._has_local_slots:
-            weights = {id(unwrap(weight)) for weight in self._model.weights}
-            slots = [each for each in training_variables(self._model) if id(each) not in weights]
-            set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
-            self._runner.initial_values.broadcast(slots)
-            # There the updater knows the holders.
-            for slot in () if self._runner.recovery.is_elastic else slots:
-                # Also the owners on other hosts take the first host's.
-                if isinstance(placement := placement_of(slot), Owned):
+        if not self._has_local_slots:
+            return
+
+        weights = {id(unwrap(weight)) for weight in self._model.weights}
+        slots = [slot for slot in training_variables(self._model) if id(slot) not in weights]
+        set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
+        self._runner.initial_values.broadcast(slots)
+
+        # In an elastic job, the updater knows which ranks hold sharded state.
+        if not self._runner.recovery.is_elastic:
+            for slot in slots:
+                placement = placement_of(slot)
+                # Owners on other hosts take the first host's values too.
+                if isinstance(placement, Owned):
                     placement.gather_into(slot, self._group, copies(slot))
                     set_placement([slot], REPLICATED)
-            self._has_local_slots = False
+        self._has_local_slots = False
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
         slots = {f"outer{i}": slot.numpy() for i, slot in enumerate(self.variables())}
-        start = {
-            f"round{i}": value.numpy() for i, value in enumerate(self._start if self.steps else [])
-        }
+        start = {}
+        if self.steps:
+            start = {f"round{i}": value.numpy() for i, value in enumerate(self._start)}
         return {**super().state_dict(model), **start, **slots}
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
@@ -234,15 +232,18 @@ class WeightAveraging(LocalStepPolicy):
     def _checkpoint_tag(self) -> str:
         outer = self._sync.outer_optimizer
         fragments = getattr(self._sync, "fragments", 1)
-        parts = f" of {fragments} fragments" if fragments > 1 else ""
-        return f"{super()._checkpoint_tag()}{parts}" + (
-            f" with {type(outer).__name__}" if outer is not None else ""
-        )
+        tag = super()._checkpoint_tag()
+        if fragments > 1:
+            tag += f" of {fragments} fragments"
+        if outer is not None:
+            tag += f" with {type(outer).__name__}"
+        return tag
 
 
 class OuterOptimizer:
-    """A copy of the user's optimizer, outside of any strategy; its gradient is the mean change of
-    the weights in a round.
+    """A copy of the user's optimizer, outside of any strategy.
+
+    Its gradient is the mean change of the weights in a round.
     """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, start: list[tf.Tensor]) -> None:
@@ -263,36 +264,30 @@ class OuterOptimizer:
         return [tf.identity(variable) for variable in self._variables]
 
     def state(self) -> list[tf.Variable]:
-        for each in nested(self._optimizer):
-            without_strategy(functools.partial(build, each, self._variables))
+        for optimizer in nested(self._optimizer):
+            without_strategy(functools.partial(build, optimizer, self._variables))
         return optimizer_state(self._optimizer)
 
 
 def restored(own: tf.Tensor, saved: np.ndarray) -> tf.Tensor:
-    """The saved value, unless this rank has only a placeholder for it."""
+    """Returns the saved value, unless this rank has only a placeholder for it."""
     return tf.constant(saved) if own.shape.num_elements() else own
 
 
 def optimizer_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """An optimizer's variables without the learning rate, which callbacks set, and the loss
-    scale.
-    """
+    """Returns an optimizer's variables, except the loss scale and the rate that callbacks set."""
     rate = rate_variable(optimizer) if has_rate_variable(optimizer) else None
     others = {id(rate), *map(id, _loss_scale_state(optimizer))}
     return [slot for slot in optimizer_variables(optimizer) if id(slot) not in others]
 
 
 def _loss_scale_state(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    return (
-        [optimizer.scale_variable, optimizer.good_steps]
-        if hasattr(optimizer, "scale_variable")
-        else []
-    )
+    if not hasattr(optimizer, "scale_variable"):
+        return []
+    return [optimizer.scale_variable, optimizer.good_steps]
 
 
 def without_strategy(function: Callable[[], _Result]) -> _Result:
-    """Calls a function in a new thread, which is in no strategy's scope, so that it creates plain
-    variables.
-    """
+    """Calls a function in a new thread, outside any strategy, so it creates plain variables."""
     with concurrent.futures.ThreadPoolExecutor(1) as thread:
         return thread.submit(function).result()

@@ -95,7 +95,7 @@ class LocalStepPolicy(SyncPolicy):
 
     @property
     def samples(self) -> int:
-        """The samples of those steps."""
+        """The number of samples in this round's local steps."""
         return int(self._counts.numpy()[1])
 
     @property
@@ -115,7 +115,8 @@ class LocalStepPolicy(SyncPolicy):
         self._counts.assign_add(tf.stack([tf.constant(1, tf.int64), tf.cast(samples, tf.int64)]))
 
     def record_written(self, variables: list[tf.Variable]) -> None:
-        if (call := current_call()) is not None:
+        call = current_call()
+        if call is not None:
             if pipeline_features(call.model):  # its stages write to their own copies, unseen
                 variables = [*variables, *statistics_of(call.model)]
             self._written.setdefault(call.model, {}).update(
@@ -128,26 +129,25 @@ class LocalStepPolicy(SyncPolicy):
         _forget_shared_trace(arguments["self"])
 
     def _period(self, model: keras.Model) -> int:
-        """`end_steps` has work only after multiples of this many steps; 0 if it has none within an
-        epoch.
-        """
+        """Returns the interval in steps at which `end_steps` has work; 0 if never in an epoch."""
         return 0
 
     def _shorten_executions(self, model: keras.Model) -> None:
-        """Lowers `steps_per_execution` to a divisor of the period, since an execution cannot be
-        interrupted.
+        """Lowers `steps_per_execution` to a divisor of the period.
+
+        An execution cannot be interrupted to synchronize.
         """
-        given = (
-            1
-            if getattr(model, "steps_per_execution", None) is None
-            else int(model.steps_per_execution)
-        )
+        requested = 1
+        if getattr(model, "steps_per_execution", None) is not None:
+            requested = int(model.steps_per_execution)
         # A pipeline runs an execution as one step.
         period = 1 if pipeline_features(model) else self._period(model)
         if period and getattr(model, "autotune_steps_per_execution", False):  # Keras 2
             model.autotune_steps_per_execution = False
-        if period % given:
-            model.steps_per_execution = steps = max(n for n in range(1, given) if period % n == 0)
+        if period % requested:
+            model.steps_per_execution = steps = max(
+                n for n in range(1, requested) if period % n == 0
+            )
             # Keras 3 traces the number.
             model.train_function = model.test_function = model.predict_function = None
             if self._group.rank == 0:
@@ -155,7 +155,7 @@ class LocalStepPolicy(SyncPolicy):
                     _log,
                     "`sync` works between executions: steps_per_execution is lowered from %d to "
                     "%d.",
-                    given,
+                    requested,
                     steps,
                 )
 
@@ -192,8 +192,9 @@ class LocalStepPolicy(SyncPolicy):
         self.synchronize()
 
     def synchronize(self) -> None:
-        """Gives all ranks the same model, and metrics over all samples, if any local step is
-        pending.
+        """Makes the model equal on all ranks and totals the metrics, if local steps are pending.
+
+        This is a collective: every rank must call it.
         """
         if self.steps:
             self._drain()
@@ -201,7 +202,8 @@ class LocalStepPolicy(SyncPolicy):
 
     def _drain(self) -> None:
         """Lets all stages of an asynchronous pipeline apply the batches so far."""
-        getattr(self._model, "tfdist_drain", lambda: None)()
+        if hasattr(self._model, "tfdist_drain"):
+            self._model.tfdist_drain()
 
     def _end_round(self) -> None:
         start_s = time.perf_counter()
@@ -223,7 +225,10 @@ class LocalStepPolicy(SyncPolicy):
         totals = self._exchange_deltas(deltas, self._residuals)
         for variable, value in zip(written, self._runner.exchange_deltas(values), strict=True):
             total = total_of(variable)
-            assign(variable, value) if total is None else total.assign(value)
+            if total is None:
+                assign(variable, value)
+            else:
+                total.assign(value)
         self._peers.publish_metrics(written, ends_round=True)
         self._apply(totals)
 
@@ -243,7 +248,8 @@ class LocalStepPolicy(SyncPolicy):
 
     def _split_elastic(self, *, by_host: bool) -> ElasticSubgroup | None:
         subgroup = self._runner.recovery.split(by_host=by_host, repair=self._repair)
-        self._elastic_groups += [subgroup] if subgroup else []
+        if subgroup:
+            self._elastic_groups.append(subgroup)
         return subgroup
 
     @property
@@ -264,8 +270,9 @@ class LocalStepPolicy(SyncPolicy):
             self._residuals.rescale(0.0)
 
     def _statistics(self) -> list[tf.Variable]:
-        """The metrics and statistics that steps write, in the order of tracing, which is the same
-        on all ranks.
+        """Returns the metrics and statistics that steps write.
+
+        They are in tracing order, which is the same on all ranks.
         """
         if self._model is None:
             return []
@@ -281,23 +288,24 @@ class LocalStepPolicy(SyncPolicy):
         return f"exchange after {self.steps} steps"
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        """What this rank all-reduces at the end of a round, given its share of the round's
-        samples.
-        """
+        """Returns what this rank all-reduces after a round, given its share of the samples."""
         return []
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         """Updates the weights with the all-reduced deltas."""
 
     def _round_variables(self) -> list[tf.Variable]:
-        """The variables that the end of a round changes."""
+        """Returns the variables that the end of a round changes."""
         return []
 
     def _replicate_optimizer_state(self) -> None:
         """Makes the optimizer state equal on all ranks again."""
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        """The state that a checkpoint needs besides variables; all ranks must call it."""
+        """Returns the state that a checkpoint needs besides variables.
+
+        This is a collective: every rank must call it.
+        """
         saved = {
             "way": np.array(self._checkpoint_tag()),
             "round": self._peers.all_gather_stacked(self._counts.numpy()),
@@ -307,7 +315,9 @@ class LocalStepPolicy(SyncPolicy):
                 saved[f"statistic{index}"] = self._peers.all_gather_stacked(
                     first_copy(self._peers.held(statistic)).numpy()
                 )
-        return saved | ({"cut off": np.array(True)} if self._is_cut_off else {})
+        if self._is_cut_off:
+            saved["cut off"] = np.array(True)
+        return saved
 
     def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
         """Resumes from a checkpoint; that of another policy is accepted only between rounds."""
@@ -324,17 +334,20 @@ class LocalStepPolicy(SyncPolicy):
             raise CheckpointError(message, sync=tag, saved_with=str(saved["way"]))
 
     def _checkpoint_tag(self) -> str:
-        """Names the settings that must be the same to resume; stored in checkpoints, so it must
-        never change.
+        """Names the settings that must match to resume.
+
+        The tag is stored in checkpoints, so its format must never change.
         """
         return type(self._sync).__name__
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
-        """With another number of ranks, a new round starts."""
+        """Restores the saved round, or starts a new one if the number of ranks has changed."""
         # The round may end before any step.
         self._residuals = self._runner.compression_state.of_model(model).within("sync")
-        for subgroup in self._elastic_groups if "cut off" in saved else ():
-            subgroup.stop()
+        if "cut off" in saved:
+            for subgroup in self._elastic_groups:
+                subgroup.stop()
+
         counts = saved["round"]
         rank = self._peers.rank
         is_same_size = len(counts) == self._peers.size
@@ -349,18 +362,21 @@ class LocalStepPolicy(SyncPolicy):
 
 
 def _forget_shared_trace(model: keras.Model) -> None:
-    """Keras 2 and pipelines have one trace for the local steps of `fit` and the synchronous ones of
-    `train_on_batch`.
+    """Drops a train function that local and synchronous steps would otherwise share.
+
+    Keras 2 and pipelines use one trace for both `fit` and `train_on_batch`.
     """
     if not KERAS_3 or pipeline_features(model):
         model.train_function = None
         # Batches that an error has left in flight would keep the trace.
-        getattr(model, "tfdist_discard", lambda: None)()
+        if hasattr(model, "tfdist_discard"):
+            model.tfdist_discard()
 
 
 def statistics_of(model: keras.Model) -> list[tf.Variable]:
-    """The weights that layers update themselves, as batch normalization does; not those of frozen
-    layers.
+    """Returns the weights that layers update themselves, as batch normalization does.
+
+    Weights that are merely frozen are excluded.
     """
     return [weight for weight in _untrained_weights(model).values() if not weight.trainable]
 
@@ -371,7 +387,7 @@ def _untrained_weights(model: keras.Model | None) -> dict[int, tf.Variable]:
 
 
 def _contribution(variable: tf.Variable, share: float) -> tf.Tensor:
-    """This rank's term in the total of a metric, or in the mean of a statistic."""
+    """Returns this rank's term in the total of a metric, or in the mean of a statistic."""
     if total_of(variable) is not None:
         return tf.add_n([copy.read_value() for copy in copies(variable)])
     return share * first_copy(variable)

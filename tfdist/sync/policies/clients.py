@@ -22,7 +22,7 @@ from tfdist.sync.federated_averaging import FederatedAveraging
 class ClientInput(BatchSource):
     """The batch source of a round: this rank's clients, one after the other.
 
-    Unless they are simulated, `given` is the only one.
+    Unless clients are simulated, `dataset` is the data of the only one.
 
     A client's shuffle order depends only on how many rounds it has taken part in, on any rank and
     before any resumption.
@@ -36,13 +36,13 @@ class ClientInput(BatchSource):
     is_per_rank = True
 
     def __init__(
-        self, sync: FederatedAveraging, given: tf.data.Dataset, round_number: Callable[[], int]
+        self, sync: FederatedAveraging, dataset: tf.data.Dataset, round_number: Callable[[], int]
     ) -> None:
         self._sync = sync
         self._round = round_number
         self._is_simulated = sync.clients is not None
-        self._clients = list(sync.clients) if sync.clients is not None else [given]
-        self._spec = tf.nest.map_structure(with_unknown_batch_size, given.element_spec)
+        self._clients = list(sync.clients) if sync.clients is not None else [dataset]
+        self._spec = tf.nest.map_structure(with_unknown_batch_size, dataset.element_spec)
         self.rank: int | None = 0
         self.size = 1
         self._counted_rounds = round_number()
@@ -50,12 +50,16 @@ class ClientInput(BatchSource):
         self._missed: collections.Counter[int] = collections.Counter()
         self._replayed: set[int] = set()
         shuffles = list(map(reshuffles_of, self._clients))
-        users = collections.Counter(each for found in shuffles for each in found)
-        self._shuffled = {client for client, found in enumerate(shuffles) if found}
+        users = collections.Counter(
+            shuffle for client_shuffles in shuffles for shuffle in client_shuffles
+        )
+        self._shuffled = {
+            client for client, client_shuffles in enumerate(shuffles) if client_shuffles
+        }
         self._sharing = {
             client
-            for client, found in enumerate(shuffles)
-            if any(users[each] > 1 for each in found)
+            for client, client_shuffles in enumerate(shuffles)
+            if any(users[shuffle] > 1 for shuffle in client_shuffles)
         }
 
     @property
@@ -69,27 +73,30 @@ class ClientInput(BatchSource):
     @functools.cached_property
     def steps(self) -> list[int]:
         """The steps that each local client takes in a round."""
-        found = [self._sync.local_epochs * _count_batches(dataset) for dataset in self._clients]
-        if not all(found):
+        steps = [self._sync.local_epochs * _count_batches(dataset) for dataset in self._clients]
+        if not all(steps):
             raise InvalidArgumentError(
-                "Each client must have samples.", empty_client=found.index(0), rank=self.rank
+                "Each client must have samples.", empty_client=steps.index(0), rank=self.rank
             )
-        return found
+        return steps
 
     def sampled(self, round_number: int) -> list[int]:
-        """The indices of the local clients that take part in a round, on any rank."""
+        """Returns the indices of the local clients that take part in a round, on any rank."""
         count = len(self._clients) if self._is_simulated else self.size
         drawn = sample_clients(count, self._sync.fraction, self._sync.seed, round_number)
-        return drawn if self._is_simulated else [0] if self.rank in drawn else []
+        if self._is_simulated:
+            return drawn
+        return [0] if self.rank in drawn else []
 
     def clients(self, without: Iterable[int] = ()) -> list[int]:
-        """Those that this rank trains in this round."""
+        """Returns the clients that this rank trains in this round."""
         drawn = sorted(set(self.sampled(self._round())) - set(without))
-        if self.rank is None or not self._is_simulated:
-            return [] if self.rank is None else drawn
-        return assign_clients({client: self.steps[client] for client in drawn}, self.size)[
-            self.rank
-        ]
+        if self.rank is None:
+            return []
+        if not self._is_simulated:
+            return drawn
+        steps = {client: self.steps[client] for client in drawn}
+        return assign_clients(steps, self.size)[self.rank]
 
     def checksum(self) -> int:
         """Identifies these clients and their numbers of steps."""
@@ -100,7 +107,7 @@ class ClientInput(BatchSource):
         return self.batches_of(self.clients())
 
     def batches_of(self, clients: list[int]) -> tf.data.Dataset:
-        """The batches of some clients in a round; one empty batch if there is no client."""
+        """Returns the batches of some clients in a round; one empty batch if there is no client."""
         datasets = [self._clients[client] for client in clients]
         epochs = self._sync.local_epochs
         if epochs > 1:  # the options keep tf.data from fusing a shuffle with the repeat
@@ -109,28 +116,23 @@ class ClientInput(BatchSource):
             ]
         # With an empty first part, the iterators that Keras creates and never reads reshuffle
         # nothing.
-        datasets.insert(
-            0,
-            tf.data.Dataset.from_tensors(tf.nest.map_structure(empty_like, self._spec)).take(
-                0 if clients else 1
-            ),
-        )
+        empty = tf.data.Dataset.from_tensors(tf.nest.map_structure(empty_like, self._spec))
+        datasets.insert(0, empty.take(0 if clients else 1))
         # The spec has no batch size, which avoids a retrace for a client's last batch.
         parts = [
-            tf.data.experimental.from_variant(tf.data.experimental.to_variant(each), self._spec)
-            for each in datasets
+            tf.data.experimental.from_variant(tf.data.experimental.to_variant(dataset), self._spec)
+            for dataset in datasets
         ]
         return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
 
     def fast_forward(self, clients: Iterable[int]) -> None:
-        """Reshuffles some clients' data as the earlier rounds did that this process has not
-        read.
-        """
+        """Replays the clients' reshuffles of earlier rounds that this process has not read."""
         # Counting may read the data, which comes first in any run.
         _ = self.steps
         epochs = int(self._sync.local_epochs)
-        for number in range(self._counted_rounds, self._round()) if self._shuffled else ():
-            self._missed.update(self.sampled(number))
+        if self._shuffled:
+            for number in range(self._counted_rounds, self._round()):
+                self._missed.update(self.sampled(number))
         self._counted_rounds = self._round()
         for client in sorted(self._shuffled & {*clients, *self._sharing}):
             dataset = self._clients[client]
@@ -148,14 +150,12 @@ class ClientInput(BatchSource):
                         uncounted_iterator(dataset)
 
     def begin_reading(self, clients: list[int]) -> None:
-        """Called before `batches_of` these clients are read."""
+        """Brings the clients' shuffles up to date; call it before reading `batches_of` them."""
         self.fast_forward(clients)
         self._missed.subtract(clients)
 
     def end_reading(self, iterator: tf.data.Iterator) -> None:
-        """Reads past the last batch, which may reshuffle, and would otherwise depend on
-        prefetching.
-        """
+        """Reads past the last batch, so that a reshuffle there does not depend on prefetching."""
         if self._shuffled:
             iterator.get_next_as_optional()
 

@@ -80,11 +80,9 @@ class FederatedRounds(WeightAveraging):
         return self.steps if self._is_stepping or self.steps else None
 
     def variables(self) -> list[tf.Variable]:
-        return (
-            [*super().variables(), self._rounds]
-            if self._runner.recovery.is_elastic
-            else super().variables()
-        )
+        if self._runner.recovery.is_elastic:
+            return [*super().variables(), self._rounds]
+        return super().variables()
 
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
@@ -105,10 +103,8 @@ class FederatedRounds(WeightAveraging):
 
         A joining worker takes part from its second round on.
         """
-        self._input.rank, self._input.size = (
-            None if self._runner.recovery.is_joining else self._peers.rank,
-            self._peers.size,
-        )
+        self._input.rank = None if self._runner.recovery.is_joining else self._peers.rank
+        self._input.size = self._peers.size
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
@@ -118,12 +114,14 @@ class FederatedRounds(WeightAveraging):
             raise UnsupportedError(
                 "FederatedAveraging without `clients` needs Keras 3.", keras=keras.__version__
             )
-        if (split := arguments.get("validation_split")) and self._has_own_data:
+        split = arguments.get("validation_split")
+        if split and self._has_own_data:
             raise InvalidArgumentError(
                 "All ranks must validate the same samples: use `validation_data`.",
                 validation_split=split,
             )
-        if (steps := arguments.get("steps_per_epoch")) is not None:
+        steps = arguments.get("steps_per_epoch")
+        if steps is not None:
             raise InvalidArgumentError(
                 "Each client reads all its samples: omit `steps_per_epoch`.", steps_per_epoch=steps
             )
@@ -139,9 +137,9 @@ class FederatedRounds(WeightAveraging):
         arguments |= {"x": self._sync.clients[0], "shuffle": False}
 
     def _period(self, model: keras.Model) -> int:
-        return self._sync.local_epochs * math.gcd(
-            *(max(int(client.cardinality()), 1) for client in self._sync.clients or ())
-        )
+        clients = self._sync.clients or ()
+        lengths = [max(int(client.cardinality()), 1) for client in clients]
+        return self._sync.local_epochs * math.gcd(*lengths)
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._is_in_round = False
@@ -165,11 +163,12 @@ class FederatedRounds(WeightAveraging):
     def record_written(self, variables: list[tf.Variable]) -> None:
         super().record_written(variables)
         averaged = {id(weight) for weight in (*self._weights, *self._moving_averages())}
-        if others := [
-            each.name
-            for each in variables
-            if isinstance(each, MirroredVariable) and id(each) not in averaged
-        ]:
+        others = [
+            variable.name
+            for variable in variables
+            if isinstance(variable, MirroredVariable) and id(variable) not in averaged
+        ]
+        if others:
             raise UnsupportedStepError(
                 "`train_step` must not write frozen weights: they would leak between clients.",
                 written=others,
@@ -180,7 +179,8 @@ class FederatedRounds(WeightAveraging):
             raise UnsupportedError(
                 "Clients start from the model's weights: build it before `fit`.", built=model.built
             )
-        if others := extra_optimizers(model):
+        others = extra_optimizers(model)
+        if others:
             raise UnsupportedError(
                 "FederatedAveraging resets only the compiled optimizer: use no other.",
                 optimizers=len(others) + 1,
@@ -200,10 +200,9 @@ class FederatedRounds(WeightAveraging):
 
     def _begin_clients(self, clients: list[int]) -> None:
         self._input.begin_reading(clients)
-        self._client_ends = [
-            self.steps + end
-            for end in itertools.accumulate([self._input.steps[each] for each in clients] or [1])
-        ]
+        # A rank without clients takes one step on an empty batch.
+        lengths = [self._input.steps[client] for client in clients] or [1]
+        self._client_ends = [self.steps + end for end in itertools.accumulate(lengths)]
         if self._taken is not None:
             self._taken += clients
 
@@ -217,7 +216,8 @@ class FederatedRounds(WeightAveraging):
         is_taken = self._group.all_gather_stacked(
             np.isin(range(len(self._input.steps)), taken).astype(np.int8), self._purpose()
         )
-        if clients := self._input.clients(without=np.flatnonzero(is_taken.any(0)).tolist()):
+        clients = self._input.clients(without=np.flatnonzero(is_taken.any(0)).tolist())
+        if clients:
             self._begin_clients(clients)
             with tf.device("CPU:0"):
                 iterator = iter(self._input.batches_of(clients))
@@ -262,7 +262,8 @@ class FederatedRounds(WeightAveraging):
         if self._taken is not None:
             self._retrain_lost_clients(self._taken)
         # Ranks take different numbers of steps, and a checkpoint has one state for all.
-        if seeds := self._seeds():
+        seeds = self._seeds()
+        if seeds:
             states = self._peers.all_gather_stacked(
                 np.stack([first_copy(seed).numpy() for seed in seeds]), self._purpose()
             )
@@ -272,7 +273,9 @@ class FederatedRounds(WeightAveraging):
 
     def _seeds(self) -> list[tf.Variable]:
         seeds = [
-            unwrap(each) for each in self._model.variables if each.name == "seed_generator_state"
+            unwrap(variable)
+            for variable in self._model.variables
+            if variable.name == "seed_generator_state"
         ]
         return [seed for seed in seeds if self._peers.held(seed) is seed]
 
@@ -281,7 +284,7 @@ class FederatedRounds(WeightAveraging):
 
     def _statistics(self) -> list[tf.Variable]:
         averages = set(map(id, self._moving_averages()))
-        return [each for each in super()._statistics() if id(each) not in averages]
+        return [variable for variable in super()._statistics() if id(variable) not in averages]
 
     def exchange(
         self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None
@@ -304,16 +307,16 @@ class FederatedRounds(WeightAveraging):
             saved["clients"] = gather(
                 np.array([self._input.checksum(), self._finished_samples], np.int64)
             )
-            saved |= {
-                f"total{i}": gather(total.numpy())
-                for i, total in enumerate(self._totals)
-                if saved["clients"][:, 1].any()
-            }
+            if saved["clients"][:, 1].any():  # some rank has finished a client
+                for index, total in enumerate(self._totals):
+                    saved[f"total{index}"] = gather(total.numpy())
             saved |= {f"average{i}": average.numpy() for i, average in enumerate(self._averages)}
         return saved
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
-        """Within a round it is called twice: callbacks begin the epoch with the common weights, and
+        """Restores the state of the round and of this rank's clients.
+
+        Within a round it is called twice: callbacks begin the epoch with the common weights, and
         then the clients continue.
         """
         self._rounds.assign(int(saved["rounds"]))
@@ -323,18 +326,23 @@ class FederatedRounds(WeightAveraging):
             super()._restore(model, saved)
             return
         rank = self._peers.rank
-        rows = saved["clients"]
+        progress = saved["clients"]
         if not self._is_in_round:
-            differs = len(rows) != self._peers.size or rows[rank, 0] != self._input.checksum()
-            self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
-            self._client_state = (
-                [] if self.repeats_round else self._runner.state.snapshot(training_variables(model))
+            differs = (
+                len(progress) != self._peers.size or progress[rank, 0] != self._input.checksum()
             )
-        for index, weight in enumerate(
-            [*map(unwrap, model.trainable_weights), *statistics_of(model)]
-        ):
-            assign(held := self._peers.held(weight), restored(held, saved[f"round{index}"]))
-        # Without any rank's own state.
+            self.repeats_round = bool(self._group.barrier(lambda: "resume a round", int(differs)))
+            if self.repeats_round:
+                self._client_state = []
+            else:
+                self._client_state = self._runner.state.snapshot(training_variables(model))
+
+        weights = [*map(unwrap, model.trainable_weights), *statistics_of(model)]
+        for index, weight in enumerate(weights):
+            held = self._peers.held(weight)
+            assign(held, restored(held, saved[f"round{index}"]))
+
+        # With empty counts, no rank's own state is restored.
         super()._restore(model, {**saved, "round": saved["round"][:0]})
         self._averages = [
             restored(own, saved[f"average{i}"])
@@ -346,7 +354,7 @@ class FederatedRounds(WeightAveraging):
             self._runner.state.restore(self._client_state)
             self._counts.assign(saved["round"][rank])
             self._client_state = []
-            self._finished_samples = int(rows[rank, 1])
+            self._finished_samples = int(progress[rank, 1])
             self._client_ends = [end for end in self._client_ends if end > self.steps]
             if self._finished_samples:
                 self._totals = [

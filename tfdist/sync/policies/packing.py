@@ -16,7 +16,7 @@ class InFlight(NamedTuple):
 
 
 def resolved(total: np.ndarray) -> Future[np.ndarray]:
-    """The future of an all-reduce whose result comes from a checkpoint."""
+    """Returns the future of an all-reduce whose result comes from a checkpoint."""
     future = Future[np.ndarray]()
     future.set_result(total)
     return future

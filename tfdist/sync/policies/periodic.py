@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
@@ -33,16 +33,12 @@ class PeriodicAveraging(WeightAveraging):
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        hosts = (
-            self._peers.within(self._group.global_world.topology.groups)
-            if sync.scope == "hosts"
-            else ()
-        )
-        self._host_group = (
-            (self._split_elastic(by_host=True) or self._group.split(hosts))
-            if sync.scope == "hosts"
-            else None
-        )
+        hosts: Sequence[Sequence[int]] = ()
+        self._host_group: Subgroup | ElasticSubgroup | None = None
+        if sync.scope == "hosts":
+            hosts = self._peers.within(self._group.global_world.topology.groups)
+            self._host_group = self._split_elastic(by_host=True) or self._group.split(hosts)
+
         may_use_devices = (
             isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
         )
@@ -98,10 +94,13 @@ class PeriodicAveraging(WeightAveraging):
         )
 
     def _in_order(self, collective: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only
+        """Runs a collective, in order with those of K-FAC.
+
+        K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only
         through a variable.
         """
-        if not any(Feature.KFAC in optimizer_features(each) for each in optimizers_of(self._model)):
+        optimizers = optimizers_of(self._model)
+        if not any(Feature.KFAC in optimizer_features(optimizer) for optimizer in optimizers):
             return collective()
         with outside_xla(), tf.device("CPU:0"):
             token = self._token.read_value()
@@ -112,7 +111,7 @@ class PeriodicAveraging(WeightAveraging):
         return result
 
     def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
-        """This rank's share of its host's samples.
+        """Returns this rank's share of its host's samples.
 
         It is the step's barrier too: waiting here for a busy rank has no time-out.
         """

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from tfdist.errors import InvalidArgumentError
+from tfdist.step.runner import StepRunner
 from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD
 from tfdist.sync.base import Sync
 from tfdist.sync.policies.base import LocalStepPolicy
@@ -11,10 +12,15 @@ from tfdist.sync.policies.periodic import PeriodicAveraging
 from tfdist.sync.policies.stale import StaleGradients
 from tfdist.sync.policies.streaming import StreamingRounds
 
+
+def _local_sgd_policy(sync: LocalSGD, runner: StepRunner) -> LocalStepPolicy:
+    if sync.fragments > 1:
+        return StreamingRounds(sync, runner)
+    return PeriodicAveraging(sync, runner)
+
+
 POLICIES: dict[type[Sync], Callable[..., LocalStepPolicy]] = {
-    LocalSGD: lambda sync, runner: (StreamingRounds if sync.fragments > 1 else PeriodicAveraging)(
-        sync, runner
-    ),
+    LocalSGD: _local_sgd_policy,
     FederatedAveraging: FederatedRounds,
     BoundedStaleness: StaleGradients,
 }
@@ -22,9 +28,7 @@ POLICIES: dict[type[Sync], Callable[..., LocalStepPolicy]] = {
 
 
 def policy_for(sync: Sync) -> Callable[..., LocalStepPolicy]:
-    """The policy that is registered for the class of some settings, or for its nearest base
-    class.
-    """
+    """Returns the policy registered for the class of `sync`, or for its nearest base class."""
     for cls in type(sync).__mro__:
         if cls in POLICIES:
             return POLICIES[cls]

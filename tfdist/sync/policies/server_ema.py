@@ -1,6 +1,4 @@
-"""`use_ema` under federated averaging: a moving average of the common weights, with one update for
-each round.
-"""
+"""`use_ema` in federated averaging: an average of the common weights, updated once per round."""
 
 from __future__ import annotations
 
@@ -17,10 +15,11 @@ from tfdist.step.data_parallel import DataParallelGroup
 
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
     """Refuses to overwrite weights within a round."""
-    for each in nested(optimizer):
-        if getattr(each, "use_ema", False) and (
-            frequency := getattr(each, "ema_overwrite_frequency", None)
-        ):
+    for inner in nested(optimizer):
+        if not getattr(inner, "use_ema", False):
+            continue
+        frequency = getattr(inner, "ema_overwrite_frequency", None)
+        if frequency:
             raise UnsupportedError(
                 "FederatedAveraging averages over rounds, but `ema_overwrite_frequency` counts a "
                 "client's steps: omit it.",
@@ -31,16 +30,14 @@ def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
 def update_ema(model: keras.Model, peers: DataParallelGroup) -> None:
     """Moves the averages toward the weights, as one step of Keras does."""
     for optimizer in nested(model.optimizer):
-        if averages := vars(optimizer).get("_model_variables_moving_average"):
-            found = [
-                (averages[index_of(optimizer, weight)], weight)
-                for weight in model.trainable_weights
-            ]
-            pairs = [
-                (peers.held(unwrap(average)), peers.held(unwrap(weight)))
-                for average, weight in found
-                if average is not None
-            ]
+        averages = vars(optimizer).get("_model_variables_moving_average")
+        if averages:
+            pairs = []
+            for weight in model.trainable_weights:
+                average = averages[index_of(optimizer, weight)]
+                if average is not None:
+                    pairs.append((peers.held(unwrap(average)), peers.held(unwrap(weight))))
+
             # Keras 3 starts them at zero, and knows their first update by the step count, which
             # each client resets.
             is_first = KERAS_3 and not any(

@@ -21,8 +21,9 @@ _PACKED = re.compile(r"sums|weights|(sent|then|square)[\d.]+")
 
 
 class StageState:
-    """Saves what one rank for each pipeline would, so any cut can resume; only all-reduces in
-    flight need the same cut.
+    """A policy's state, saved as if each pipeline were one rank, so that any cut can resume.
+
+    Only all-reduces in flight need the same cut.
     """
 
     has_local_steps = True
@@ -33,17 +34,19 @@ class StageState:
         self.has_local_state = policy.has_local_state
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
-        """Each array comes from the first stage that has more than a placeholder."""
+        """Returns each array from the first stage that has more than a placeholder for it.
+
+        This is a collective: every rank must call it.
+        """
         prefix = self._prefix(model)
         state = {}
         own = {
-            (prefix + key if _PACKED.fullmatch(key) else key): each
-            for key, each in self._policy.state_dict(model).items()
+            (prefix + key if _PACKED.fullmatch(key) else key): array
+            for key, array in self._policy.state_dict(model).items()
         }
-        specs = {key: (each.shape, each.dtype.str) for key, each in own.items()}
-        stages = all_gather_json(self._group, specs, "save the state of `sync`")[
-            : self._group.ranks_per_model
-        ]
+        specs = {key: (array.shape, array.dtype.str) for key, array in own.items()}
+        all_specs = all_gather_json(self._group, specs, "save the state of `sync`")
+        stages = all_specs[: self._group.ranks_per_model]
         for key in {key for stage in stages for key in stage}:
             source = int(
                 np.argmax([math.prod(stage[key][0]) if key in stage else -1 for stage in stages])
@@ -58,8 +61,8 @@ class StageState:
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
         prefix = self._prefix(model)
         own = {
-            key.removeprefix(prefix): each
-            for key, each in state.items()
+            key.removeprefix(prefix): array
+            for key, array in state.items()
             if not _PACKED.fullmatch(key)
         }
         self._policy.load_state_dict(model, own)

@@ -29,9 +29,7 @@ _CHECK_STEPS = 32  # between the barriers of an elastic job, in which all ranks 
 
 
 class StaleGradients(LocalStepPolicy):
-    """Starts the all-reduce of a step's gradients, and gives the optimizer the result of an earlier
-    one.
-    """
+    """A policy that starts each step's all-reduce, and applies the result of an earlier one."""
 
     _sync: BoundedStaleness
 
@@ -50,7 +48,7 @@ class StaleGradients(LocalStepPolicy):
         # Its thread must not write residuals after `fit`, or run at exit.
         if completed and self._background is not None:
             concurrent.futures.wait(
-                [each.total for sent in self._in_flight.values() for each in sent]
+                [pending.total for sent in self._in_flight.values() for pending in sent]
             )
         super().on_fit_end(model, completed=completed)
 
@@ -58,11 +56,10 @@ class StaleGradients(LocalStepPolicy):
         self, gradients: list[tf.Tensor], variables: list[tf.Variable], samples: tf.Tensor | None
     ) -> list[tf.Tensor]:
         packed = pack_weighted(gradients, samples)
-        weights = (
-            pack([first_copy(variable) for variable in variables])
-            if self._sync.compensation == "delay"
-            else tf.zeros([0])
-        )
+        if self._sync.compensation == "delay":
+            weights = pack([first_copy(variable) for variable in variables])
+        else:
+            weights = tf.zeros([0])
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
         # Each stage has a queue, which no other cut may resume.
         if pipeline_features(self._model).get(Feature.ASYNC_PIPELINE):
@@ -127,14 +124,18 @@ class StaleGradients(LocalStepPolicy):
         self._in_flight = {}
         self._mean_squares = {}
         trained = list(map(unwrap, self._model.trainable_weights))
-        weights = {id(unwrap(each)) for each in self._model.weights}
+        weights = {id(unwrap(variable)) for variable in self._model.weights}
         means = self._runner.exchange_deltas(
             [first_copy(weight) / self._group.size for weight in trained]
         )
         for weight, mean in zip(trained, means, strict=True):
             assign(weight, mean)
         self._runner.initial_values.broadcast(
-            [each for each in training_variables(self._model) if id(each) not in weights]
+            [
+                variable
+                for variable in training_variables(self._model)
+                if id(variable) not in weights
+            ]
         )
 
     def end_epoch(self) -> None:
@@ -155,18 +156,16 @@ class StaleGradients(LocalStepPolicy):
             )
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        in_flight = [
-            (f"{number}.{index}", each)
-            for number, sent in self._in_flight.items()
-            for index, each in enumerate(sent)
-        ]
-        saved = {f"sent{key}": each.total.result() for key, each in in_flight}
-        saved |= {f"then{key}": each.weights for key, each in in_flight}
-        saved |= {
-            f"square{number}": each
-            for number, each in self._mean_squares.items()
-            if each is not None
-        }
+        in_flight = []
+        for number, sent in self._in_flight.items():
+            for index, pending in enumerate(sent):
+                in_flight.append((f"{number}.{index}", pending))
+
+        saved = {f"sent{key}": pending.total.result() for key, pending in in_flight}
+        saved |= {f"then{key}": pending.weights for key, pending in in_flight}
+        for number, mean_square in self._mean_squares.items():
+            if mean_square is not None:
+                saved[f"square{number}"] = mean_square
         return {**super().state_dict(model), **saved}
 
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:

@@ -1,6 +1,4 @@
-"""The sync policy of `LocalSGD(fragments=)`: streaming synchronization, which overlaps with the
-steps.
-"""
+"""The sync policy of `LocalSGD(fragments=)`, which overlaps synchronization with steps."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ from tfdist.sync.policies.periodic import PeriodicAveraging
 
 
 class StreamingRounds(PeriodicAveraging):
-    """Starts the all-reduce of one fragment of the weights, and applies its result when the next
-    fragment is due.
-    """
+    """A policy that all-reduces one weight fragment, and applies it when the next is due."""
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
@@ -40,9 +36,9 @@ class StreamingRounds(PeriodicAveraging):
 
     def _period(self, model: keras.Model) -> int:
         count = min(self._sync.fragments, len(model.trainable_weights)) if model.built else 0
-        return (
-            self._sync.every_steps // count if count and self._sync.every_steps % count == 0 else 1
-        )
+        if count and self._sync.every_steps % count == 0:
+            return self._sync.every_steps // count
+        return 1
 
     def _after_steps(self) -> None:
         while self._turns < count_fragment_syncs(
@@ -61,8 +57,9 @@ class StreamingRounds(PeriodicAveraging):
         self._reset_turns()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        """Nothing is left to send, unless ranks were cut off; then some may have applied one
-        fragment more than others.
+        """Returns the changes left to send, which are none unless ranks were cut off.
+
+        In that case some ranks may have applied one more fragment than others.
         """
         if not self._has_diverged:
             return []
@@ -97,13 +94,14 @@ class StreamingRounds(PeriodicAveraging):
         super()._restore(model, saved)
         if not self.steps:
             return
-        self._turns, rank = int(saved["turns"]), self._peers.rank
+        self._turns = int(saved["turns"])
+        rank = self._peers.rank
         self._sent_at = [(int(steps), int(samples)) for steps, samples in saved["before"][rank]]
         if "sums" in saved:
             self._in_flight = InFlight(
                 resolved(saved["sums"]), saved["weights"][rank], int(saved["sent"])
             )
-        # By stages with another cut; the fragment's next turn includes these changes.
+        # Stages with another cut sent it; the fragment's next turn includes these changes.
         elif "sent" in saved:
             self._sent_at[int(saved["sent"])] = 0, 0
 
@@ -142,9 +140,7 @@ class StreamingRounds(PeriodicAveraging):
         self._in_flight = InFlight(self._begin_exchange(packed, index), weights.numpy(), index)
 
     def _receive(self) -> None:
-        """Applies the fragment in flight, keeping on top of it what this rank has changed since
-        sending it.
-        """
+        """Applies the fragment in flight, keeping this rank's changes since it was sent."""
         if self._in_flight is None:
             return
         start_s = time.perf_counter()
@@ -156,7 +152,8 @@ class StreamingRounds(PeriodicAveraging):
             return
         part = self._slices[index]
         mean = total[:-1] / max(total[-1], 1)
-        deltas, before = (unpack(tf.constant(packed), self._start[part]) for packed in (mean, sent))
+        deltas = unpack(tf.constant(mean), self._start[part])
+        before = unpack(tf.constant(sent), self._start[part])
         self._start[part] = self._outer_step(index, deltas)
         for variable, weight, value in zip(
             self._held[part], before, self._start[part], strict=True

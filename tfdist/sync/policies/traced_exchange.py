@@ -1,5 +1,6 @@
-"""The compressed all-reduce at the end of a round, as a graph: eagerly, a codec's many small
-operations take most of its time.
+"""The compressed all-reduce at the end of a round, as a graph.
+
+Run eagerly, a codec's many small operations would take most of the time.
 """
 
 import tensorflow as tf
@@ -11,9 +12,7 @@ from tfdist.step.runner import StepRunner
 
 
 class TracedExchange:
-    """`StepRunner.exchange_deltas`, traced again when the ranks, the residuals or the shapes
-    change.
-    """
+    """`StepRunner.exchange_deltas`, retraced when the ranks, residuals or shapes change."""
 
     def __init__(self, runner: StepRunner) -> None:
         self._runner = runner
@@ -30,7 +29,7 @@ class TracedExchange:
             return self._runner.exchange_deltas(values, state)
 
         world = self._runner.group.global_world
-        key = (id(state.variables), [(each.shape, each.dtype) for each in deltas])
+        key = (id(state.variables), [(delta.shape, delta.dtype) for delta in deltas])
         if world is not self._world or key != self._key:
             self._world = world
             self._key = key
