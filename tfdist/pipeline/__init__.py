@@ -1,5 +1,11 @@
-"""Pipeline parallelism: a model is partitioned into stages, which work on several minibatches at
-once.
+"""Pipeline parallelism: the stages of a model work on several minibatches at once.
+
+Start with `pipeline_model`. When a model is created, `balance` chooses the stage boundaries,
+`placement` copies the layers to their devices, and `cut` finds the tensors that cross stages. In
+`fit`, `microbatch_runner` (synchronous) or `async_runner` follows a `schedule`. It traces each pass
+through `passes`, `stages` and `compiled_stage`, and each update through `stage_update`. If a
+pipeline spans ranks, `stage_ranks` tracks which rank holds each variable, and `links` carries
+activations and gradients.
 """
 
 import importlib

@@ -33,8 +33,9 @@ Rounds = tuple[tuple[Pass, ...], ...]
 
 
 class AsyncRunner:
-    """Runs "spectrain", "stale" and "stash": a stage updates after a batch's last backward pass,
-    while later ones are in flight.
+    """The runner of the "spectrain", "stale" and "stash" schedules.
+
+    A stage updates after a batch's last backward pass, while later batches are in flight.
     """
 
     def __init__(
@@ -48,10 +49,8 @@ class AsyncRunner:
         self._counters = Counters(optimizer)
         self._count = microbatches
         self._optimizer = optimizer
-        self._is_stash, self._accumulates = (
-            schedule == "stash",
-            microbatches > 1 or self._counters.accumulates,
-        )
+        self._is_stash = schedule == "stash"
+        self._accumulates = microbatches > 1 or self._counters.accumulates
         self._staleness = count_staleness(one_forward_one_backward, len(stages))
         self._update = smoothed_update(optimizer) if schedule == "spectrain" else None
         self._compiled: dict[Rounds, Callable[..., State]] = {}
@@ -87,18 +86,21 @@ class AsyncRunner:
 
     @property
     def waiting_weight_bytes(self) -> int:
-        versions = {
-            (k, batches_applied(len(self._stages), self._count, k, number)): entry["weights"]
-            for k, entries in enumerate(self._in_flight.state["saved"] if self._is_stash else ())
-            for number, entry in enumerate(
-                entries, self._number * self._count - k // 2 - len(entries)
-            )
-        }
-        return sum(
-            weight.dtype.size * weight.shape.num_elements()
-            for weights in versions.values()
-            for weight in weights
-        )
+        if not self._is_stash:
+            return 0
+
+        # Micro-batches between the same two updates share one version of the weights.
+        versions = {}
+        for k, entries in enumerate(self._in_flight.state["saved"]):
+            oldest = self._number * self._count - k // 2 - len(entries)
+            for number, entry in enumerate(entries, oldest):
+                applied = batches_applied(len(self._stages), self._count, k, number)
+                versions[k, applied] = entry["weights"]
+
+        total = 0
+        for weights in versions.values():
+            total += sum(weight.dtype.size * weight.shape.num_elements() for weight in weights)
+        return total
 
     def _advance(self, batches: list[Batch]) -> None:
         if self._number == 0:
@@ -107,12 +109,11 @@ class AsyncRunner:
             len(self._stages), self._count, self.minibatches_under_way, len(batches)
         )
         if self._stages.neighbors is not None:
-            first_own = [
-                each.direction
-                for active in passes
-                for each in active
-                if each.stage == self._stages.own.start
-            ]
+            first_own = []
+            for active in passes:
+                for stage_pass in active:
+                    if stage_pass.stage == self._stages.own.start:
+                        first_own.append(stage_pass.direction)
             self._stages.neighbors.expect(first_own.count(FORWARD), first_own.count(BACKWARD))
         # One function for filling the pipeline, one for the steady state, and so on.
         if passes not in self._compiled:
@@ -133,9 +134,7 @@ class AsyncRunner:
     def _rounds(
         self, passes: Rounds, state: State, batches: list[Batch], start: tf.Tensor, first: tf.Tensor
     ) -> State:
-        """Traces several rounds, so that a stage may start the next while others are still in this
-        one.
-        """
+        """Traces several rounds into one graph, so that a stage can run ahead of the others."""
         state = {name: [list(queue) for queue in queues] for name, queues in state.items()}
         stages = self._stages
         running = Passes(self._stages, state)
@@ -162,33 +161,34 @@ class AsyncRunner:
         for number, active in enumerate(passes):
             if shards:
                 batch, share = shards[number // self._count]
-                batch, part = (
-                    shard_of(batch, number % self._count, self._count)
-                    if self._count > 1
-                    else (batch, 1.0)
-                )
+                part = 1.0
+                if self._count > 1:
+                    batch, part = shard_of(batch, number % self._count, self._count)
                 running.enter(batch, share, part)
-            for each in (each for each in active if each.stage in own):
-                k = each.stage
-                is_forward = each.direction == FORWARD
-                weights = (
-                    weights_of(k, each.applied, self._horizon(each))
-                    if is_forward or not self._is_stash
-                    else []
-                )
+
+            for stage_pass in active:
+                k = stage_pass.stage
+                if k not in own:
+                    continue
+                is_forward = stage_pass.direction == FORWARD
+                weights = []
+                if is_forward or not self._is_stash:
+                    weights = weights_of(k, stage_pass.applied, self._horizon(stage_pass))
                 if is_forward:
                     running.forward(k, weights, weights if self._is_stash else ())
                     continue
                 running.backward(k, weights)
-                if each.ends_batch:
+                if stage_pass.ends_batch:
                     if local_step:
-                        local_step.samples = samples[len(earlier) + each.batch]
+                        local_step.samples = samples[len(earlier) + stage_pass.batch]
                     with stages.device(k):
                         running.update(
-                            [k], functools.partial(self._counters.set, start, first + each.batch)
+                            [k],
+                            functools.partial(self._counters.set, start, first + stage_pass.batch),
                         )
             if last not in own and any(
-                each.stage == last and each.direction == FORWARD for each in active
+                stage_pass.stage == last and stage_pass.direction == FORWARD
+                for stage_pass in active
             ):
                 # Once for each loss, which may all-reduce its divisor.
                 with running.after_last(own.start):
@@ -199,15 +199,15 @@ class AsyncRunner:
         stages.average_statistics()
         return state
 
-    def _horizon(self, each: Pass) -> int:
-        """How many batches ahead the weights of a pass are predicted."""
+    def _horizon(self, stage_pass: Pass) -> int:
+        """Returns how many batches ahead the weights of a pass are predicted."""
         if self._update is None:
             return 0
         if self._accumulates:  # to those that its gradient will update
-            return each.batch - each.applied
-        return (self._staleness.forward if each.direction == FORWARD else self._staleness.backward)[
-            each.stage
-        ]
+            return stage_pass.batch - stage_pass.applied
+        if stage_pass.direction == FORWARD:
+            return self._staleness.forward[stage_pass.stage]
+        return self._staleness.backward[stage_pass.stage]
 
     def _updates(
         self,
@@ -217,8 +217,9 @@ class AsyncRunner:
         k: int,
         applied: int,
     ) -> list[tf.Tensor]:
-        """The updates that stage k is about to repeat; if its optimizer state is sharded, they are
-        all-gathered.
+        """Returns the updates that stage k is about to repeat.
+
+        With sharded optimizer state this is a collective: all ranks that share it must call it.
         """
         updater = runner_of(tf.distribute.get_strategy()).updater
         self._counters.set(start, first + applied)  # Adam's bias correction reads the step count
@@ -231,7 +232,7 @@ class AsyncRunner:
         # would run concurrently.
         with tf.control_dependencies([step_number(self._optimizer)]):
             updates = updater.from_owners(
-                list(map(unwrap, variables.values())), lambda each: update(variables[id(each)])
+                list(map(unwrap, variables.values())), lambda weight: update(variables[id(weight)])
             )
         with tf.control_dependencies(updates):
             self._counters.set(start, first + applied)

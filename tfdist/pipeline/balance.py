@@ -28,8 +28,9 @@ _GUESSES = ((2, 64), (8, 16), (32, 4), (1, 256))
 
 
 def cuts_nested_models(model: keras.Model, balance: str | Sequence[int]) -> bool:
-    """Whether the layers of nested models count one by one: always, except in a list that adds up
-    to the top-level layers.
+    """Returns whether the layers of nested models are counted individually.
+
+    They are, unless `balance` is a list that adds up to the number of top-level layers.
     """
     return isinstance(balance, str) or sum(balance) != len(graph_of(model).calls)
 
@@ -41,8 +42,7 @@ def stage_starts(
     may_tie: bool = False,
     must_train: bool = False,
 ) -> list[int]:
-    """The first layer of each stage, by "time", "parameters", or the number of layers of each
-    stage.
+    """Returns each stage's first layer, by "time", "parameters" or a list of layer counts.
 
     `may_tie` lets stages share trainable weights; with `must_train` each gets some, if that is
     possible.
@@ -74,18 +74,17 @@ def stage_starts(
 
 def _allowed(graph: Graph, may_tie: bool, must_train: bool) -> Callable[[int, int], bool]:
     spans = set(inseparable(graph.calls, may_tie))
-    local = {
-        edge: index
-        for index, call in enumerate(graph.calls)
-        for edge in call.outputs
-        if not _can_cross(edge)
-    }
-    spans |= {
-        (local[edge], index)
-        for index, call in enumerate(graph.calls)
-        for edge in call.inputs
-        if edge in local
-    }
+    # A tensor that cannot cross stages keeps its producer and its consumers together.
+    producers = {}
+    for index, call in enumerate(graph.calls):
+        for edge in call.outputs:
+            if not _can_cross(edge):
+                producers[edge] = index
+    for index, call in enumerate(graph.calls):
+        for edge in call.inputs:
+            if edge in producers:
+                spans.add((producers[edge], index))
+
     inside = {index for first, last in spans for index in range(first + 1, last + 1)}
     trained = [
         0,
@@ -128,8 +127,9 @@ def _guessed_times(graph: Graph) -> list[float]:
 
 
 def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list[float]:
-    """The seconds of a forward and a backward pass of each layer, with `length` for unknown
-    dimensions of the inputs.
+    """Measures the seconds of a forward and a backward pass of each layer.
+
+    `length` replaces unknown dimensions of the inputs.
     """
     tensors = {edge: _sample(edge.symbolic, batch_size, length) for edge in graph.inputs}
     times_s = []
@@ -147,18 +147,16 @@ def layer_times(graph: Graph, batch_size: int = _BATCH, length: int = 0) -> list
 
 
 def time_passes(graph: Graph, batch_size: int) -> float:
-    """The median seconds of a forward and a backward pass of a whole graph."""
+    """Returns the median seconds of a forward and a backward pass of a whole graph."""
     return _time(graph, [_sample(edge.symbolic, batch_size, 0) for edge in graph.inputs])[0]
 
 
 def _time(
-    graph: Graph, given: list[tf.Tensor], *, has_loss: bool = True
+    graph: Graph, sample_inputs: list[tf.Tensor], *, has_loss: bool = True
 ) -> tuple[float, list[tf.Tensor]]:
     part = LayerGroup(graph)
-    weights, state = (
-        [first_copy(unwrap(each)) for each in found]
-        for found in (part.trainable_variables, state_of(part))
-    )
+    weights = [first_copy(unwrap(variable)) for variable in part.trainable_variables]
+    state = [first_copy(unwrap(variable)) for variable in state_of(part)]
 
     @tf.function
     def step(inputs: list[tf.Tensor], masks: list[tf.Tensor | None]) -> tuple[list[tf.Tensor], ...]:
@@ -168,30 +166,31 @@ def _time(
             # The loss is not known before `compile`. A softmax stands in for it: over a vocabulary,
             # it costs as much as a layer.
             ends = [
-                tf.nn.log_softmax(each) if has_loss and each.shape.rank else each
-                for each in _floats(outputs)
+                tf.nn.log_softmax(tensor) if has_loss and tensor.shape.rank else tensor
+                for tensor in _floats(outputs)
             ]
         gradients = tape.gradient(ends, [*_floats(inputs), *weights]) if ends else []
         return (
             outputs,
             list(map(mask_of, outputs)),
-            [tf.convert_to_tensor(each) for each in gradients if each is not None],
+            [tf.convert_to_tensor(tensor) for tensor in gradients if tensor is not None],
         )
 
     before = [variable.numpy() for variable in state]
-    masks = list(map(mask_of, given))
+    masks = list(map(mask_of, sample_inputs))
     try:
-        outputs = _with_masks(*step(given, masks)[:2])  # this call traces
-        return statistics.median(
-            timeit.repeat(lambda: step(given, masks), number=1, repeat=_REPEATS)
-        ), outputs
+        outputs = _with_masks(*step(sample_inputs, masks)[:2])  # this call traces
+        times_s = timeit.repeat(lambda: step(sample_inputs, masks), number=1, repeat=_REPEATS)
+        return statistics.median(times_s), outputs
     finally:
         for variable, value in zip(state, before, strict=True):
             variable.assign(value)
 
 
 def _floats(tensors: list[tf.Tensor]) -> list[tf.Tensor]:
-    return [each for each in tensors if isinstance(each, tf.Tensor) and each.dtype.is_floating]
+    return [
+        tensor for tensor in tensors if isinstance(tensor, tf.Tensor) and tensor.dtype.is_floating
+    ]
 
 
 def _with_masks(tensors: list[tf.Tensor], masks: list[tf.Tensor | None]) -> list[tf.Tensor]:
@@ -209,8 +208,6 @@ def _sample(tensor: keras.KerasTensor, batch_size: int, length: int) -> tf.Tenso
         )
     shape = (batch_size, *(length if size is None else size for size in tensor.shape[1:]))
     dtype = tf.as_dtype(tensor.dtype)
-    return (
-        tf.fill(shape, "a")
-        if dtype == tf.string
-        else tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)
-    )
+    if dtype == tf.string:
+        return tf.fill(shape, "a")
+    return tf.cast(np.random.default_rng(0).uniform(0, 1, shape), dtype)

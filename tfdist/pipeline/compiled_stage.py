@@ -21,8 +21,9 @@ RunPass: TypeAlias = Callable[[Callable[[], list[tf.Tensor]]], list[tf.Tensor]]
 
 
 class CompiledStage:
-    """Runs a part of a model forward and, at any later time, backward, with weights that are
-    arguments.
+    """A stage's forward and backward functions, which take the weights as arguments.
+
+    The backward pass may run at any time after the forward pass.
 
     ```
     forward(x, W)           -> y, saved           activations and dropout masks, not the weights
@@ -59,21 +60,18 @@ class CompiledStage:
         self._model = model
         self._wants_input_gradients = stage > 0
         self._recompute = recompute
-        self._input_specs, self._output_specs = (
-            [cut.specs[i] for i in ends] for ends in (self._part.takes, self._part.gives)
-        )
+        self._input_specs = [cut.specs[i] for i in self._part.takes]
+        self._output_specs = [cut.specs[i] for i in self._part.gives]
         self._trace()
 
     def forward(
         self, inputs: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
     ) -> tuple[list[tf.Tensor], tf.Tensor, list[tf.Tensor]]:
-        """Returns the outputs, the sum of the layers' losses, such as regularization, and the
-        tensors saved for `backward`.
-        """
+        """Returns the outputs, the sum of the layers' losses, and the tensors for `backward`."""
         with tf.device(self.device):
-            found = list(self._forward(*inputs, *weights))
+            results = list(self._forward(*inputs, *weights))
         ends = len(self._output_specs)
-        return found[:ends], found[ends], found[ends + 1 : ends + 1 + self._num_saved]
+        return results[:ends], results[ends], results[ends + 1 : ends + 1 + self._num_saved]
 
     def backward(
         self,
@@ -82,16 +80,17 @@ class CompiledStage:
         weights: Sequence[tf.Tensor],
         share: tf.Tensor,
     ) -> tuple[list[tf.Tensor], list[tf.Tensor], LayerCalls]:
-        """The gradients of the inputs and of the variables, None for those that have none, and what
-        K-FAC needs.
+        """Returns the gradients of the inputs and variables, and the layer calls for K-FAC.
+
+        A gradient that does not exist is None.
 
         `gradients` leaves out integer outputs; `share` is the weight of the layers' losses.
         """
         with tf.device(self.device):
-            found = iter(self._backward(*gradients, share, *saved, *weights))
-        made = [next(found) if has else None for has in self._has_gradient]
+            results = iter(self._backward(*gradients, share, *saved, *weights))
+        grads = [next(results) if has else None for has in self._has_gradient]
         count = len(self._input_specs)
-        return made[:count], made[count:], tf.nest.pack_sequence_as(self.calls, list(found))
+        return grads[:count], grads[count:], tf.nest.pack_sequence_as(self.calls, list(results))
 
     def _trace(self) -> None:
         weights = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.variables]
@@ -100,7 +99,7 @@ class CompiledStage:
         specs = [*self._input_specs, *weights, *gradients, tf.TensorSpec([], tf.float32)]
         notes: dict[str, Any] = {}
         graph = tf.compat.v1.wrap_function(
-            lambda *given: self._forward_and_backward(notes, *given), specs
+            lambda *args: self._forward_and_backward(notes, *args), specs
         )
         self._check_uses(graph)
         tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
@@ -126,14 +125,16 @@ class CompiledStage:
         saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
         self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
-        self._has_gradient = [each is not None for each in notes["made"]]
+        self._has_gradient = [value is not None for value in notes["made"]]
         results = [*notes["outputs"], notes["loss"], *saved, *updates]
         self._forward = _not_inlined(self._run, graph.prune([*inputs, *weights], results))
-        made = [each for each in notes["made"] if each is not None] + tf.nest.flatten(self.calls)
-        self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], made))
+        grads = [value for value in notes["made"] if value is not None] + tf.nest.flatten(
+            self.calls
+        )
+        self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], grads))
 
-    def _forward_and_backward(self, notes: dict[str, Any], *given: tf.Tensor) -> list[tf.Tensor]:
-        inputs, weights, gradients = _split(given, len(self._input_specs), len(self.variables))
+    def _forward_and_backward(self, notes: dict[str, Any], *args: tf.Tensor) -> list[tf.Tensor]:
+        inputs, weights, gradients = _split(args, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
             if self._factors is None:  # K-FAC would count the dummy
                 outputs, losses = with_dummy_sample(
@@ -141,41 +142,39 @@ class CompiledStage:
                 )
             else:
                 outputs, losses = self._call(inputs, weights)
-            loss = tf.add_n([tf.cast(each, tf.float32) for each in losses] or [tf.zeros([])])
+            loss = tf.add_n([tf.cast(value, tf.float32) for value in losses] or [tf.zeros([])])
             notes["operations"] = len(tf.compat.v1.get_default_graph().get_operations())
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
-            ends = [each for each in outputs if each.dtype.is_floating]
-            made = tf.gradients([*ends, loss], wanted, grad_ys=gradients) if wanted else []
-        made = [None if each is None else tf.convert_to_tensor(each) for each in made]
+            ends = [value for value in outputs if value.dtype.is_floating]
+            grads = tf.gradients([*ends, loss], wanted, grad_ys=gradients) if wanted else []
+        grads = [None if value is None else tf.convert_to_tensor(value) for value in grads]
         if self._wants_input_gradients:  # the previous stage expects a gradient for each output
             for index, tensor in enumerate(inputs):
-                if made[index] is None and tensor.dtype.is_floating:
-                    made[index] = tf.zeros_like(tensor)
+                if grads[index] is None and tensor.dtype.is_floating:
+                    grads[index] = tf.zeros_like(tensor)
         else:
-            made[:0] = [None] * len(inputs)
+            grads[:0] = [None] * len(inputs)
         for index, variable in enumerate(self.variables, len(inputs)):
             # Keras may list it as trainable, but a tape does not watch it.
             if not variable.trainable:
-                made[index] = None
+                grads[index] = None
         if self._factors is not None:
-            pairs = zip(self._model.trainable_variables, made[len(inputs) :], strict=True)
+            pairs = zip(self._model.trainable_variables, grads[len(inputs) :], strict=True)
             calls = self._factors.take_calls(
                 [variable for variable, gradient in pairs if gradient is not None]
             )
             # As operations of the backward pass, whose inputs are saved or recomputed.
             with tf.device(self.device):
                 self.calls = tf.nest.map_structure(
-                    lambda each: tf.identity(tf.convert_to_tensor(each)), calls
+                    lambda value: tf.identity(tf.convert_to_tensor(value)), calls
                 )
-        notes |= {"outputs": outputs, "loss": loss, "made": made}
+        notes |= {"outputs": outputs, "loss": loss, "made": grads}
         return outputs
 
     def _call(
         self, inputs: list[tf.Tensor], weights: list[tf.Tensor]
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """The outputs and the losses of the layers; masks are among inputs and outputs as tensors
-        of their own.
-        """
+        """Returns the layers' outputs and losses; masks enter and leave as separate tensors."""
         part = self._part
         tensors = dict(zip(self._part.takes, inputs, strict=True))
         for tensor, mask in part.masks_used.items():
@@ -207,41 +206,39 @@ def _not_inlined(
     TensorFlow would lose the dependency of the update on that read.
     """
     return tf.function(
-        lambda *given: run(lambda: part(*given)),
+        lambda *args: run(lambda: part(*args)),
         autograph=False,
         experimental_attributes={"_noinline": True},
     )
 
 
 def _needed(
-    operations: Sequence[tf.Operation], given: set[str], is_saved: Callable[[tf.Tensor], bool]
+    operations: Sequence[tf.Operation], fed_names: set[str], is_saved: Callable[[tf.Tensor], bool]
 ) -> list[tf.Tensor]:
-    """The tensors that must be saved to run some operations, each once, without those that are
-    given.
-    """
-    found: dict[str, tf.Tensor] = {}
+    """Returns the distinct tensors that must be saved to run operations, except `fed_names`."""
+    saved: dict[str, tf.Tensor] = {}
     waiting = list(operations)
     seen = set(operations)
     while waiting:
         for tensor in waiting.pop().inputs:
             if (
-                tensor.name in given
-                or tensor.name in found
+                tensor.name in fed_names
+                or tensor.name in saved
                 or tensor.dtype == tf.resource
-                or _is_weight(tensor, given)
+                or _is_weight(tensor, fed_names)
             ):
                 continue
             if is_saved(tensor):
-                found[tensor.name] = tensor
+                saved[tensor.name] = tensor
             elif tensor.op not in seen:
                 seen.add(tensor.op)
                 waiting.append(tensor.op)
-    return list(found.values())
+    return list(saved.values())
 
 
-def _is_weight(tensor: tf.Tensor, given: set[str]) -> bool:
+def _is_weight(tensor: tf.Tensor, fed_names: set[str]) -> bool:
     return tensor.op.type in _VIEWS and (
-        tensor.op.inputs[0].name in given or _is_weight(tensor.op.inputs[0], given)
+        tensor.op.inputs[0].name in fed_names or _is_weight(tensor.op.inputs[0], fed_names)
     )
 
 

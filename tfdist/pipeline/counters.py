@@ -1,6 +1,4 @@
-"""The counters of an optimizer that the stages of an asynchronous pipeline use in turn, each at
-another batch.
-"""
+"""Optimizer counters for asynchronous stages, each of which is at a different batch."""
 
 from __future__ import annotations
 
@@ -14,9 +12,7 @@ from tfdist.pipeline.layers.keras_versions import step_number
 
 
 class Counters:
-    """Computes the step count and the number of accumulated batches from a `start`, at which all
-    stages agree.
-    """
+    """The step count and the accumulated batches, relative to a `start` common to all stages."""
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
         self._optimizer = optimizer
@@ -24,7 +20,7 @@ class Counters:
         self.accumulates = accumulates(optimizer)
 
     def read(self) -> tf.Tensor:
-        """The start: the step count, the accumulated batches, and the batches of an update."""
+        """Reads a `start`: the step count, the accumulated batches and the batches per update."""
         return tf.constant(
             [int(step_number(self._optimizer)), *batches_of_update(self._optimizer)], tf.int64
         )
@@ -42,16 +38,17 @@ class Counters:
     def updates_within(
         self, start: tf.Tensor, batches: tf.Tensor, following: int
     ) -> int | tf.Tensor:
-        """How many of the batches that follow some others end with an update."""
-        return (
-            (_position(start, batches) % start[2] + following) // start[2]
-            if self.accumulates
-            else following
-        )
+        """Counts the updates in the `following` batches after the first `batches`."""
+        if not self.accumulates:
+            return following
+        return (_position(start, batches) % start[2] + following) // start[2]
 
 
 def _position(start: tf.Tensor, batches: tf.Tensor) -> tf.Tensor:
-    """If `steps` was lowered below the accumulated batches, the next one updates."""
+    """Counts the batches since the last update before `start`.
+
+    If `steps` was lowered below the accumulated batches, the next batch updates.
+    """
     return tf.minimum(start[1], start[2] - 1) + batches
 
 

@@ -52,15 +52,16 @@ class Cut(NamedTuple):
     output_masks: dict[int, int]  # output -> the mask that the loss and metrics get with it
 
     def crossing(self, stage: int) -> list[int]:
-        """The tensors that a stage passes to the next."""
+        """Returns the tensors that a stage passes to the next."""
         return [*self.parts[stage].carries, *self.parts[stage].gives]
 
 
 def cut(
     model: keras.Model, starts: Sequence[int], *, inline: bool = False, may_tie: bool = False
 ) -> Cut:
-    """Cuts a model into stages that share its layers; `starts` has each stage's first index in the
-    calls of `graph_of`.
+    """Cuts a model into stages that share its layers.
+
+    `starts` holds the index of each stage's first call in `graph_of(model)`.
     """
     calls, inputs, outputs = graph_of(model, inline=inline)
     stage_of = [bisect.bisect_right(starts, index) - 1 for index in range(len(calls))]
@@ -68,9 +69,10 @@ def cut(
     tensors = [*inputs, *(tensor for call in calls for tensor in call.outputs)]
     number = {id(tensor): index for index, tensor in enumerate(tensors)}
     # An input is made before the first stage, and an output is used after the last one.
-    made_in = [-1] * len(inputs) + [
-        stage for call, stage in zip(calls, stage_of, strict=True) for _ in call.outputs
-    ]
+    made_in = [-1] * len(inputs)
+    for call, stage in zip(calls, stage_of, strict=True):
+        made_in += [stage] * len(call.outputs)
+
     used_in: list[set[int]] = [set() for _ in tensors]
     for taken, stage in zip(
         [*(call.inputs for call in calls), outputs], [*stage_of, len(starts)], strict=True
@@ -85,19 +87,22 @@ def cut(
         ]
         makes = [index for index in later if made_in[index] == stage]
         carries = [index for index in later if made_in[index] < stage]
-        own = [call for call, each in zip(calls, stage_of, strict=True) if each == stage]
+        own = [
+            call for call, call_stage in zip(calls, stage_of, strict=True) if call_stage == stage
+        ]
         part = LayerGroup(
             Graph(own, [tensors[i] for i in uses], [tensors[i] for i in makes]),
-            [each.model for each in parts],
+            [earlier.model for earlier in parts],
         )
         parts.append(Part(part, uses, makes, carries, {}, {}))
-    first, last = ([number[id(tensor)] for tensor in ends] for ends in (inputs, outputs))
-    found = Cut(parts, first, last, {i: spec_of(tensors[i].symbolic) for i in first}, {})
-    _add_specs_and_masks(found, tensors)
-    return found
+    first = [number[id(tensor)] for tensor in inputs]
+    last = [number[id(tensor)] for tensor in outputs]
+    model_cut = Cut(parts, first, last, {i: spec_of(tensors[i].symbolic) for i in first}, {})
+    _add_specs_and_masks(model_cut, tensors)
+    return model_cut
 
 
-def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
+def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
     """Adds the specs and masks of what crosses stages, by tracing a forward pass.
 
     The symbolic graph does not tell: KerasHub's layers attach masks only inside `call`, and a dtype
@@ -110,15 +115,17 @@ def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
 
     def masks_of(used: list[int]) -> Iterator[tuple[int, int]]:
         for i in used:
-            if (mask := mask_of(tensors[i])) is not None:
+            mask = mask_of(tensors[i])
+            if mask is not None:
                 number = numbers.setdefault(id(mask), len(edges) + len(numbers))
                 maker, tensor, _ = origins[id(mask)]
-                found.specs[number], maker.masks_made[number] = _dense_spec(mask), tensor
+                model_cut.specs[number] = _dense_spec(mask)
+                maker.masks_made[number] = tensor
                 yield i, number
 
-    def forward(*given: tf.Tensor) -> None:
-        tensors.update(zip(found.inputs, given, strict=True))
-        for part in found.parts:
+    def forward(*inputs: tf.Tensor) -> None:
+        tensors.update(zip(model_cut.inputs, inputs, strict=True))
+        for part in model_cut.parts:
             part.masks_used.update(masks_of(part.uses))
             weights = [
                 first_copy(unwrap(variable)).read_value()
@@ -129,21 +136,21 @@ def _add_specs_and_masks(found: Cut, edges: Sequence[Edge]) -> None:
                 declared = spec_of(edges[i].symbolic).shape
                 if isinstance(output, tf.Tensor) and output.shape.is_compatible_with(declared):
                     output.set_shape(declared)
-                tensors[i], found.specs[i] = output, _dense_spec(output)
+                tensors[i] = output
+                model_cut.specs[i] = _dense_spec(output)
             for i in (*part.makes, *part.uses):  # a layer may attach one to its input
-                if (mask := mask_of(tensors[i])) is not None:
+                mask = mask_of(tensors[i])
+                if mask is not None:
                     origins.setdefault(id(mask), (part, i, mask))
-        found.output_masks.update(masks_of(found.outputs))
+        model_cut.output_masks.update(masks_of(model_cut.outputs))
 
-    trace(forward, [edges[i].symbolic for i in found.inputs])
-    for stage, part in enumerate(found.parts):
-        needed = {
-            *found.output_masks.values(),
-            *(mask for later in found.parts[stage + 1 :] for mask in later.masks_used.values()),
-        }
-        part.carries.extend(
-            mask for earlier in found.parts[:stage] for mask in earlier.masks_made if mask in needed
-        )
+    trace(forward, [edges[i].symbolic for i in model_cut.inputs])
+    for stage, part in enumerate(model_cut.parts):
+        needed = set(model_cut.output_masks.values())
+        for later in model_cut.parts[stage + 1 :]:
+            needed.update(later.masks_used.values())
+        for earlier in model_cut.parts[:stage]:
+            part.carries.extend(mask for mask in earlier.masks_made if mask in needed)
 
 
 def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:
@@ -157,15 +164,16 @@ def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:
 
 
 def inseparable(calls: Sequence[LayerCall], may_tie: bool) -> Iterator[tuple[int, int]]:
-    """The pairs of calls that must be in one stage: they share state or, unless stages `may_tie`
-    them, trainable weights.
+    """Yields the pairs of calls that must be in one stage.
+
+    They share state or, unless `may_tie` is set, trainable weights.
     """
     first: dict[int, int] = {}
     for index, call in enumerate(calls):
-        for variable in (
-            *map(id, state_of(call.layer)),
-            *(() if may_tie else ids_of([call.layer], "trainable_weights")),
-        ):
+        variable_ids = list(map(id, state_of(call.layer)))
+        if not may_tie:
+            variable_ids.extend(ids_of([call.layer], "trainable_weights"))
+        for variable in variable_ids:
             if first.setdefault(variable, index) != index:
                 yield first[variable], index
 

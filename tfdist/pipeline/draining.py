@@ -1,5 +1,6 @@
-"""Starts, drains and restores a `PipelineModel` within an epoch; what callbacks call does nothing
-with any other model.
+"""Starts, drains and restores a `PipelineModel` within an epoch.
+
+The functions that callbacks use do nothing for other models.
 """
 
 from __future__ import annotations
@@ -38,9 +39,7 @@ def drain(model: keras.Model) -> None:
 
 
 def discard(model: keras.Model) -> None:
-    """Forgets the batches that an interrupted `fit` has left in flight, which `drain` would train
-    on.
-    """
+    """Drops the batches that an interrupted `fit` left in flight, so that `drain` skips them."""
     if _has_run(model):
         model._hidden.iterator = None
         model._hidden.runner.begin()
@@ -48,8 +47,9 @@ def discard(model: keras.Model) -> None:
 
 @contextlib.contextmanager
 def restoring(model: keras.Model) -> Iterator[None]:
-    """The context in which all ranks restore a snapshot, which may or may not hold the stages of
-    other ranks.
+    """Drains the pipeline before all ranks restore a snapshot, and restarts it afterwards.
+
+    The snapshot may or may not hold the stages of other ranks.
     """
     drain(model)
     yield
@@ -60,14 +60,12 @@ def restoring(model: keras.Model) -> Iterator[None]:
 
 
 def loss_lag(model: keras.Model) -> float:
-    """How many of the batches so far are missing from the metrics."""
+    """Returns how many of the batches so far are missing from the metrics."""
     return float(model._hidden.runner.loss_lag) if _has_run(model) else 0.0
 
 
 def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
-    """Returns a function that puts back the batch that was read ahead by now, for when the data are
-    rewound.
-    """
+    """Returns a function that restores the current read-ahead batch after the data is rewound."""
     if not hasattr(model, "tfdist_end_epoch"):
         return lambda: None
     reader = model._hidden.reader

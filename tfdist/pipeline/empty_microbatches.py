@@ -17,8 +17,9 @@ OutputsAndLosses = tuple[list[tf.Tensor], list[tf.Tensor]]
 def with_dummy_sample(
     stage: keras.Model, inputs: list[tf.Tensor], call: Callable[[list[tf.Tensor]], OutputsAndLosses]
 ) -> OutputsAndLosses:
-    """Calls a stage on one sample of ones if its inputs are empty, and drops that from its outputs;
-    other inputs are not copied.
+    """Calls a stage, replacing empty inputs by a dummy sample of ones.
+
+    The dummy is dropped from the outputs. Inputs that are not empty are not copied.
 
     The dummy's gradient is zero, and so is the weight of the layers' losses.
     """
@@ -33,8 +34,10 @@ def with_dummy_sample(
 
 
 def _accepts_dummy(stage: keras.Model, inputs: list[tf.Tensor]) -> bool:
-    """The batch axis and the valid inputs of a user's layer are unknown, and synchronized
-    statistics would count the dummy.
+    """Returns whether a stage can safely run on a dummy sample.
+
+    The batch axis and valid inputs of a user's layer are unknown, and synchronized statistics would
+    count the dummy.
     """
     if has_user_code(stage) or not inputs or not is_numeric(inputs):
         return False

@@ -14,8 +14,9 @@ from tfdist.pipeline.stages import Batch
 
 
 class BatchReader:
-    """Reads one batch ahead where the length of an epoch is unknown, since the pipeline drains with
-    the last.
+    """A reader that stays one batch ahead if the length of an epoch is unknown.
+
+    The pipeline must recognize the last batch in order to drain.
 
     Attributes:
         has_own_data: Whether the last batches were those of one pipeline over ranks, and not global
@@ -31,7 +32,7 @@ class BatchReader:
     def read(
         self, iterator: Iterator[object], strategy: tf.distribute.Strategy
     ) -> tuple[list[Batch], bool]:
-        """The batches of one execution, and whether the epoch ends with them."""
+        """Returns the batches of one execution, and whether the epoch ends with them."""
         if self._owners is not None:
             elements = getattr(iterator, "_elements", None)
             self._joins = elements == "replica batches"
@@ -41,12 +42,12 @@ class BatchReader:
         count, is_last = steps_of_execution()
         if is_last is not None:
             return [self._unpack(next(iterator), strategy) for _ in range(count)], is_last
-        found = self.ahead[1] if self.ahead[0] is iterator else []
-        found = [*found, *itertools.islice(iterator, count + 1 - len(found))]
-        self.ahead = iterator, found[count:]
-        if not found:
+        batches = self.ahead[1] if self.ahead[0] is iterator else []
+        batches = [*batches, *itertools.islice(iterator, count + 1 - len(batches))]
+        self.ahead = iterator, batches[count:]
+        if not batches:
             raise StopIteration
-        return [self._unpack(batch, strategy) for batch in found[:count]], len(found) <= count
+        return [self._unpack(batch, strategy) for batch in batches[:count]], len(batches) <= count
 
     def _unpack(self, batch: object, strategy: tf.distribute.Strategy) -> Batch:
         local = strategy.experimental_local_results

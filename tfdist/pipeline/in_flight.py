@@ -6,8 +6,9 @@ from tfdist.pipeline.passes import State
 
 
 class InFlight:
-    """Keeps a state flat between graphs: `tf.function` takes over 10 ms to match and pack the
-    queues of 8 stages.
+    """The pipeline's queues, kept as a flat list of tensors between steps.
+
+    `tf.function` would take over 10 ms to match and pack the queues of 8 stages.
     """
 
     def __init__(self, state: State) -> None:
@@ -24,11 +25,9 @@ class InFlight:
 
     @property
     def state(self) -> State:
-        return (
-            self._initial
-            if self._graph is None
-            else self._graph.function_type.pack_output(self._tensors)
-        )
+        if self._graph is None:
+            return self._initial
+        return self._graph.function_type.pack_output(self._tensors)
 
     def advance(self, step: tf.types.experimental.PolymorphicFunction, *arguments: object) -> None:
         """Replaces the state by `step(state, *arguments)`."""
@@ -36,10 +35,12 @@ class InFlight:
             lambda x: x if x is None else tf.convert_to_tensor(x), arguments, expand_composites=True
         )
         inputs = self._tensors + [
-            each for each in tf.nest.flatten(arguments, expand_composites=True) if each is not None
+            tensor
+            for tensor in tf.nest.flatten(arguments, expand_composites=True)
+            if tensor is not None
         ]
-        structure = tf.nest.map_structure(lambda each: getattr(each, "dtype", None), arguments)
-        signature = structure, [each.shape.as_list() for each in inputs]
+        structure = tf.nest.map_structure(lambda tensor: getattr(tensor, "dtype", None), arguments)
+        signature = structure, [tensor.shape.as_list() for tensor in inputs]
         known, graph = self._successors.get((self._graph, step), (None, None))
         if signature != known:
             graph = step.get_concrete_function(self.state, *arguments)

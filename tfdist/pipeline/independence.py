@@ -22,12 +22,14 @@ _log = logging.getLogger(__name__)
 
 
 def warn_of_batch_dependence(model: keras.Model) -> None:
-    """Warns, and does not refuse: a mask may cancel padding, and statistics of a micro-batch may be
-    meant.
+    """Warns if a sample's result depends on the rest of its batch.
+
+    This is not an error: a mask may cancel padding, and micro-batch statistics may be intended.
     """
-    if reason := _padding(model) or (
-        has_user_code(model) and _traced(model, leaves_scope=tf.distribute.has_strategy())
-    ):
+    reason = _padding(model)
+    if not reason and has_user_code(model):
+        reason = _traced(model, leaves_scope=tf.distribute.has_strategy())
+    if reason:
         _log.warning(
             "A pipeline runs layers on part of a batch at a time, so %s may train differently "
             "from the plain model: %s.",
@@ -50,9 +52,7 @@ def _padding(model: keras.Model) -> str:
 
 @contextlib.contextmanager
 def _without_strategy() -> Iterator[None]:
-    """Leaves the strategy's scope, where losses such as `tf.nn.compute_average_loss` cannot be
-    computed.
-    """
+    """Leaves the strategy's scope, in which losses like `tf.nn.compute_average_loss` fail."""
     was_inlining = tf.config.functions_run_eagerly()
     # Or a layer's `tf.function` would reuse this trace in training, on this rank alone.
     tf.config.run_functions_eagerly(True)
@@ -66,12 +66,11 @@ def _without_strategy() -> Iterator[None]:
 
 def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
-    found: list[str] = []
-    structure = (
-        model.inputs[0]
-        if len(model.inputs) == 1 and isinstance(model, keras.Sequential)
-        else model.input
-    )
+    reasons: list[str] = []
+    if len(model.inputs) == 1 and isinstance(model, keras.Sequential):
+        structure = model.inputs[0]
+    else:
+        structure = model.input
 
     def forward(*inputs: tf.Tensor) -> None:
         for tensor in inputs:
@@ -80,7 +79,7 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
             outputs = tf.nest.flatten(
                 model(tf.nest.pack_sequence_as(structure, inputs), training=False)
             )
-        analysis = Analysis(Sources(), found.append)
+        analysis = Analysis(Sources(), reasons.append)
         for output in outputs:
             analysis.resolve(output)
         if any(
@@ -88,7 +87,7 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
             for loss in model.losses
             if isinstance(loss, tf.Tensor) and not loss.shape.rank
         ):
-            found.append("a layer adds a sum over the samples to the loss")
+            reasons.append("a layer adds a sum over the samples to the loss")
 
     try:
         for_any_batch_size(forward, model.inputs).get_concrete_function()
@@ -98,4 +97,4 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
         _log.debug("The model cannot be traced with a dynamic batch size.", exc_info=True)
         if leaves_scope:  # an inlined function lacks AutoGraph
             return _traced(model, leaves_scope=False)
-    return found[0] if found else ""
+    return reasons[0] if reasons else ""

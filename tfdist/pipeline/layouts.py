@@ -1,6 +1,4 @@
-"""The cost model of pipelines: the ways to divide ranks into pipelines, and their predicted step
-times.
-"""
+"""A cost model that predicts the step time of each way to divide ranks into pipelines."""
 
 from __future__ import annotations
 
@@ -57,15 +55,14 @@ def predict_layouts(
     *,
     share_cores: bool = True,
 ) -> list[Layout]:
-    """All ways to divide the ranks into pipelines, and the number of micro-batches that is the
-    fastest for each.
+    """Returns every division of the ranks into pipelines, with its fastest micro-batch count.
 
     It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for
     `passes_s`.
     """
     ranks = hosts * ranks_per_host
     host_of = [rank // ranks_per_host for rank in range(ranks)]
-    found = []
+    fastest = []
     for stages in range(1, min(ranks, len(profile.layer_s)) + 1):
         if ranks % stages == 0 and batch * stages >= ranks:
             samples = batch * stages / ranks
@@ -75,8 +72,8 @@ def predict_layouts(
                 _predict(profile, samples, stages, count, host_of, network, share_cores)
                 for count in counts or [1]
             ]
-            found.append(min(layouts, key=lambda layout: layout.step_s))
-    return found
+            fastest.append(min(layouts, key=lambda layout: layout.step_s))
+    return fastest
 
 
 def _predict(
@@ -89,10 +86,10 @@ def _predict(
     share_cores: bool,
 ) -> Layout:
     parts = list(itertools.pairwise([*partition(profile.layer_s, stages), len(profile.layer_s)]))
-    whole_s = profile.fixed_s + profile.sample_s * samples / microbatches
+    model_s = profile.fixed_s + profile.sample_s * samples / microbatches
     costs = []
     for start, end in parts:
-        time_s = whole_s * sum(profile.layer_s[start:end]) / sum(profile.layer_s)
+        time_s = model_s * sum(profile.layer_s[start:end]) / sum(profile.layer_s)
         sent_bytes = profile.activation_bytes[end - 1] * samples / microbatches
         costs.append(StageCost((1 - BACKWARD) * time_s, BACKWARD * time_s, sent_bytes))
     pipelines = pipelines_of(len(host_of), stages)
@@ -111,21 +108,20 @@ def _predict(
     )
     # A pipeline all-reduces after all passes; without stages, the all-reduce overlaps with the
     # backward pass.
-    step_s = (
-        step_s + all_reduce_s
-        if stages > 1
-        else mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
-    )
+    if stages > 1:
+        step_s += all_reduce_s
+    else:
+        step_s = mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
     return Layout(len(pipelines), stages, microbatches, step_s, weight_bytes)
 
 
 def _all_reduce_s(
     ranks: Sequence[int], host_of: Sequence[int], size_bytes: float, network: Network
 ) -> float:
-    """The time of an all-reduce over the ranks that have the same stage."""
+    """Returns the time of an all-reduce over the ranks that have the same stage."""
     rank_hosts = [host_of[rank] for rank in ranks]
     hosts = [
-        [number for number, each in enumerate(rank_hosts) if each == host]
+        [number for number, rank_host in enumerate(rank_hosts) if rank_host == host]
         for host in sorted(set(rank_hosts))
     ]
     return min(predict_s(hosts, math.ceil(size_bytes), network).values())
@@ -148,8 +144,7 @@ def passes_s(
     *,
     share_cores: bool = True,
 ) -> float:
-    """Simulates a step: each rank runs the passes of its stage in order, as soon as their inputs
-    arrive.
+    """Simulates a step in which each rank runs its passes in order, as their inputs arrive.
 
     Messages from one host to another go one after the other. With `share_cores`, ranks of a host
     that compute at the same time are slower by as much; those on GPUs of their own are not.
@@ -164,12 +159,13 @@ def passes_s(
     of_stage = [
         [slot for slot in sorted(slots) if slot.stage == stage] for stage in range(len(costs))
     ]
-    left = {
-        rank: collections.deque(of_stage[stage])
-        for ranks in pipelines
-        for stage, rank in enumerate(ranks)
-    }
-    pipeline_of = {rank: ranks for ranks in pipelines for rank in ranks}
+    left = {}
+    pipeline_of = {}
+    for ranks in pipelines:
+        for stage, rank in enumerate(ranks):
+            left[rank] = collections.deque(of_stage[stage])
+            pipeline_of[rank] = ranks
+
     simulation = _Simulation(left, pipeline_of, costs, host_of, network, share_cores)
     while simulation.advance():
         pass
@@ -228,7 +224,7 @@ class _Simulation:
         return True
 
     def _is_ready(self, rank: int, slot: Slot) -> bool:
-        """Whether a pass has its input from another stage.
+        """Returns whether a pass has its input from another stage.
 
         The passes of its own stage are in order anyway.
         """

@@ -33,17 +33,15 @@ class Backward(TypedDict):
 
 
 class Neighbors:
-    """Sends to and receives from the adjacent ranks of a pipeline, as operations of a
-    `tf.function`.
+    """Graph operations that send to and receive from the adjacent ranks of a pipeline.
 
     Labels come from the first rank, with the inputs: if each rank read its own, random
     preprocessing would mismatch them.
     """
 
     def __init__(self, owners: StageRanks, cut: Cut, own: range) -> None:
-        self._made, self._used = (
-            cut.crossing(k) if k >= 0 else [] for k in (own.stop - 1, own.start - 1)
-        )
+        self._made = cut.crossing(own.stop - 1) if own.stop > 0 else []
+        self._used = cut.crossing(own.start - 1) if own.start > 0 else []
         self._specs = cut.specs
         self._owners = owners
         self._has_gradient = {
@@ -68,11 +66,11 @@ class Neighbors:
         """
         targets = _targets(minibatch)
         specs = [self._specs[i] for i in self._used]
-        loss, *found = _receive(self._owners.before, [_SCALAR, *specs, *map(spec_of, targets)])
-        tensors = dict(zip(self._used, found, strict=False))
-        given = iter(found[len(specs) :])
+        loss, *received = _receive(self._owners.before, [_SCALAR, *specs, *map(spec_of, targets)])
+        tensors = dict(zip(self._used, received, strict=False))
+        received_targets = iter(received[len(specs) :])
         targets = tf.nest.map_structure(
-            lambda each: None if each is None else next(given), minibatch["targets"]
+            lambda target: None if target is None else next(received_targets), minibatch["targets"]
         )
         return {**minibatch, "tensors": tensors, "targets": targets, "loss": loss}
 
@@ -82,10 +80,14 @@ class Neighbors:
 
     def receive_backward(self) -> Backward:
         indices = [i for i in self._made if self._has_gradient[i]]
-        share, scale, *found = _receive(
+        share, scale, *received = _receive(
             self._owners.after, [_SCALAR, _SCALAR, *(self._specs[i] for i in indices)]
         )
-        return {"tensors": dict(zip(indices, found, strict=True)), "share": share, "scale": scale}
+        return {
+            "tensors": dict(zip(indices, received, strict=True)),
+            "share": share,
+            "scale": scale,
+        }
 
     def _send(self, link: Link | None, tensors: list[tf.Tensor]) -> tf.Operation:
         def put(*arrays: np.ndarray) -> np.int64:
@@ -96,7 +98,7 @@ class Neighbors:
 
 
 def _targets(minibatch: Minibatch) -> list[tf.Tensor]:
-    return [each for each in tf.nest.flatten(minibatch["targets"]) if each is not None]
+    return [target for target in tf.nest.flatten(minibatch["targets"]) if target is not None]
 
 
 def _receive(link: Link | None, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
@@ -105,7 +107,7 @@ def _receive(link: Link | None, specs: Sequence[tf.TensorSpec]) -> list[tf.Tenso
     def get() -> list[np.ndarray]:
         return link.inbox.get(kinds)  # type: ignore[union-attr]
 
-    found = tf.numpy_function(get, [], [spec.dtype for spec in specs], name="from_a_stage")
-    for tensor, spec in zip(found, specs, strict=True):
+    received = tf.numpy_function(get, [], [spec.dtype for spec in specs], name="from_a_stage")
+    for tensor, spec in zip(received, specs, strict=True):
         tensor.set_shape(spec.shape)
-    return list(found)
+    return list(received)

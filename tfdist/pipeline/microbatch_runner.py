@@ -15,8 +15,7 @@ PLANS: dict[str, Callable[[int, int], list[Slot]]] = {"gpipe": gpipe, "1f1b": ea
 
 
 class MicrobatchRunner:
-    """Runs all micro-batches forward and backward, then updates all stages once, as the plain model
-    would.
+    """A runner that updates all stages once after all micro-batches, like the plain model.
 
     With "gpipe", one loss is computed over the whole batch.
     """

@@ -16,50 +16,45 @@ def join_batches(batch: object, owners: StageRanks, group: ProcessGroup) -> obje
     the others get zeros.
     """
     parts = tf.nest.flatten(batch)
-    tensors = [each for each in parts if each is not None]
-    if others := [
-        each for each in tensors if not (isinstance(each, tf.Tensor) and each.shape.rank)
-    ]:
+    tensors = [part for part in parts if part is not None]
+    others = [part for part in tensors if not (isinstance(part, tf.Tensor) and part.shape.rank)]
+    if others:
         message = (
             "In a pipeline over ranks, per-rank data must be dense and batched: convert it, or "
             "use AutoShardPolicy.AUTO."
         )
         raise UnsupportedError(message, component=tf.type_spec_from_value(others[0]))
-    table = group.all_gather_stacked(np.concatenate([each.shape.as_list() for each in tensors]))
-    columns = np.split(table, np.cumsum([each.shape.rank for each in tensors])[:-1], 1)
+    table = group.all_gather_stacked(np.concatenate([part.shape.as_list() for part in tensors]))
+    columns = np.split(table, np.cumsum([part.shape.rank for part in tensors])[:-1], 1)
     with tf.device("CPU:0"):
         joined = iter(
             [_join(tensor, shapes, owners) for tensor, shapes in zip(tensors, columns, strict=True)]
         )
     return tf.nest.pack_sequence_as(
-        batch, [None if each is None else next(joined) for each in parts]
+        batch, [None if part is None else next(joined) for part in parts]
     )
 
 
 def _join(tensor: tf.Tensor, shapes: np.ndarray, owners: StageRanks) -> tf.Tensor:
-    """One component, given its shape on each rank."""
+    """Returns one component, given its shape on each rank."""
     for ranks in owners.pipelines:
-        if (
-            len(
-                found := {tuple(sample) for count, *sample in shapes[list(ranks)].tolist() if count}
-            )
-            > 1
-        ):
+        sample_shapes = {tuple(sample) for count, *sample in shapes[list(ranks)].tolist() if count}
+        if len(sample_shapes) > 1:
             message = (
                 "The ranks of a pipeline join their batches: pad samples to one shape, or give "
                 "data to its first rank only."
             )
-            raise UnsupportedError(message, sample_shapes=sorted(found), ranks=ranks)
+            raise UnsupportedError(message, sample_shapes=sorted(sample_shapes), ranks=ranks)
     own = shapes[list(owners.pipelines[owners.pipeline])]
     if own[1:, 0].any():
-        return tf.concat([each for each in _all_gather(tensor, owners.along) if len(each)], 0)
+        return tf.concat([part for part in _all_gather(tensor, owners.along) if len(part)], 0)
     if not own[0, 0]:  # an empty batch has 0 for each unknown length, which a layer may refuse
         return tf.zeros([0, *shapes[shapes[:, 0].argmax(), 1:].tolist()], tensor.dtype)
     return tf.zeros(own[0], tensor.dtype) if owners.place else tensor
 
 
 def _all_gather(tensor: tf.Tensor, ranks: Subgroup) -> list[tf.Tensor]:
-    """Serialized, since lengths differ and the dtype may be string."""
+    """All-gathers a tensor in serialized form, since lengths differ and it may hold strings."""
     data = tf.io.decode_raw(tf.io.serialize_tensor(tensor), tf.uint8)
     lengths = np.array(ranks.all_gather(tf.shape(data), "tfdist.stage.lengths"))
     padded = tf.pad(data, [[0, lengths.max() - len(data)]])

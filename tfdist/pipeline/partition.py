@@ -51,7 +51,7 @@ def partition(
 
 
 def _extend(
-    found: tuple[float, float, list[int]], cost: float, start: int
+    solution: tuple[float, float, list[int]], cost: float, start: int
 ) -> tuple[float, float, list[int]]:
-    slowest, squares, starts = found
+    slowest, squares, starts = solution
     return max(slowest, cost), squares + cost**2, [*starts, start]

@@ -14,7 +14,7 @@ State = dict[str, list[list[Any]]]
 
 
 def no_minibatches(stages: int) -> State:
-    """The queues of an empty pipeline."""
+    """Returns the queues of an empty pipeline."""
     return {
         name: [[] for _ in range(stages)]
         for name in ("waiting", "saved", "back", "sums", "factors")
@@ -43,7 +43,7 @@ class Passes:
         self._ended: list[Minibatch] = []
 
     def after_last(self, k: int) -> AbstractContextManager[None]:
-        """A context whose operations run after the last pass that occupied stage k."""
+        """Returns a context whose operations run after the last pass that occupied stage k."""
         return tf.control_dependencies(self._done.get(self._busy(k), []))
 
     def enter(self, batch: Batch, share: tf.Tensor, part: float | tf.Tensor = 1.0) -> None:
@@ -55,9 +55,7 @@ class Passes:
     def forward(
         self, k: int, weights: Sequence[tf.Tensor], stashed_weights: Sequence[tf.Tensor] = ()
     ) -> None:
-        """Runs the next minibatch through stage k; `stashed_weights` are stashed for its backward
-        pass.
-        """
+        """Runs the next minibatch through stage k, keeping `stashed_weights` for `backward`."""
         stages = self._stages
         minibatch = self._state["waiting"][k].pop(0)
         if k == stages.own.start and k:
@@ -82,17 +80,14 @@ class Passes:
             self._done[self._busy(k)] = [stages.neighbors.send_forward(minibatch)]
 
     def backward(self, k: int, weights: Sequence[tf.Tensor]) -> None:
-        """Runs the oldest minibatch backward through stage k, and adds up the gradients of its
-        variables.
-        """
+        """Runs the oldest minibatch backward through stage k, and accumulates its gradients."""
         stages = self._stages
         entry = self._state["saved"][k].pop(0)
         stashed = list(map(stages.weights.unstash, stages.variables[k], entry["weights"]))
-        back = (
-            self._state["back"][k].pop(0)
-            if k + 1 in stages.own or k + 1 == len(stages)
-            else stages.neighbors.receive_backward()
-        )
+        if k + 1 in stages.own or k + 1 == len(stages):
+            back = self._state["back"][k].pop(0)
+        else:
+            back = stages.neighbors.receive_backward()
         with self.after_last(k):
             back, gradients, calls = stages.backward(k, back, entry["saved"], stashed or weights)
         self._done[self._busy(k)] = [gradient.op for gradient in gradients if gradient is not None]
@@ -101,7 +96,8 @@ class Passes:
         elif k:
             self._done[self._busy(k)] = [stages.neighbors.send_backward(back)]
         # Added at once, so that at most two sets of gradients exist at a time.
-        if sums := self._state["sums"][k]:
+        sums = self._state["sums"][k]
+        if sums:
             with stages.device(k):
                 gradients = [
                     None if one is None else one + other
@@ -119,17 +115,21 @@ class Passes:
         """Updates some stages with those sums, and starts new ones; see `Stages.apply`."""
         state = self._state
         factors = self._stages.factors
-        with (
-            nullcontext()
-            if factors is None
-            else factors.updating({k: state["factors"][k].pop() for k in which})
-        ):
-            self._stages.apply(which, [each for k in which for each in state["sums"][k]], before)
+        context: AbstractContextManager[None] = nullcontext()
+        if factors is not None:
+            context = factors.updating({k: state["factors"][k].pop() for k in which})
+        with context:
+            gradients = []
+            for k in which:
+                gradients.extend(state["sums"][k])
+            self._stages.apply(which, gradients, before)
         for k in which:
             state["sums"][k] = []
 
     def _busy(self, k: int) -> int:
-        """The unit whose passes run in order: a stage, or a whole rank, since other ranks wait for
-        its first message.
+        """Returns the key under which the passes of stage k are ordered.
+
+        In a pipeline over ranks, a rank's stages share a key: other ranks wait for its first
+        message.
         """
         return k if self._stages.neighbors is None else self._stages.own.start

@@ -48,17 +48,19 @@ SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
 
 @keras.saving.register_keras_serializable(package="tfdist")
 class PipelineModel(keras.Model):
-    """Pipeline parallelism: splits a model into stages, one per device, and streams minibatches
-    through them.
+    """A model split into stages, one per device, with minibatches streaming through them.
 
     ```
-    "gpipe"      the micro-batches of one batch forward, then backward, then one update     the plain model's weights
-    "1f1b"       the same, with early backward passes to store fewer activations; the loss sees one micro-batch at a time
-    others       a forward pass of a new minibatch and a backward pass of an old one in turns; each stage updates W after each
-                 batch, while later ones are in flight:
+    "gpipe"      the micro-batches of one batch forward, then backward, then one update;
+                 gives the plain model's weights
+    "1f1b"       the same, with early backward passes to store fewer activations;
+                 the loss sees one micro-batch at a time
+    others       a forward pass of a new minibatch and a backward pass of an old one in turns;
+                 each stage updates W after each batch, while later ones are in flight:
     "stale"      all passes with the current W
-    "stash"      the backward pass with the W of its forward pass                           N - k copies of W on stage k of N
-    "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends    s: updates until then; v: momentum
+    "stash"      the backward pass with the W of its forward pass; N - k copies on stage k of N
+    "spectrain"  all passes with W - s * eta * v, what W will be when the minibatch ends
+                 s: updates until then    v: momentum
     ```
 
     An epoch begins with empty stages and ends when the last minibatch has left them: none is lost
@@ -94,7 +96,8 @@ class PipelineModel(keras.Model):
 
     Example:
         >>> layers = [keras.layers.Dense(4, activation="relu") for _ in range(4)]
-        >>> model = PipelineModel(keras.Sequential([keras.Input((4,)), *layers]), devices=1, balance="parameters")
+        >>> sequential = keras.Sequential([keras.Input((4,)), *layers])
+        >>> model = PipelineModel(sequential, devices=1, balance="parameters")
         >>> model.compile(keras.optimizers.SGD(0.1, momentum=0.9), "mse", steps_per_execution=2)
         >>> history = model.fit(np.ones((8, 4)), np.ones((8, 4)), batch_size=2, verbose=0)
         >>> plain = model.unpipelined()
@@ -118,39 +121,11 @@ class PipelineModel(keras.Model):
         **kwargs: object,
     ) -> None:
         super().__init__(**kwargs)
-        check_known("schedule", schedule, SCHEDULES)
-        if microbatches is not None and microbatches < 1:
-            raise InvalidArgumentError(
-                "`microbatches` must be 1 or more.", microbatches=microbatches
-            )
-        check_number(
-            "async_microbatches",
-            async_microbatches,
-            lambda n: isinstance(n, int) and n >= 1,
-            "an integer of 1 or more",
-        )
-        if schedule in PLANS and async_microbatches > 1:
-            message = "A synchronous schedule takes `microbatches`, not `async_microbatches`."
-            raise InvalidArgumentError(
-                message, schedule=schedule, async_microbatches=async_microbatches
-            )
+        _check_schedule(schedule, microbatches, async_microbatches)
         patch_model_methods()
         strategy = tf.distribute.get_strategy()
-        if (replicas := strategy.num_replicas_in_sync // getattr(strategy, "size", 1)) > 1:
-            message = (
-                "A process holds one pipeline, not several replicas: use "
-                "tfdist.HierarchicalStrategy(pipelined=True)."
-            )
-            raise UnsupportedError(
-                message, strategy=type(strategy).__name__, local_replicas=replicas
-            )
-        is_custom = (
-            type(model).train_step is not keras.Model.train_step
-            or type(model).compute_loss is not keras.Model.compute_loss
-        )
-        check_compatible(
-            {Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__}
-        )
+        _check_supported(model, strategy)
+
         self.schedule = schedule
         self.recompute = recompute
         group = group_of(strategy)
@@ -165,33 +140,34 @@ class PipelineModel(keras.Model):
         if owners is not None:
             placement = placement * len(owners.pipelines[0])
         if len(placement) == 1 and group.rank == 0:
+            hint = ""
+            if group.size > 1:
+                hint = " HierarchicalStrategy(pipelined=2) places stages on separate processes."
             notice(
                 _log,
                 "A pipeline needs two devices: with %s alone, PipelineModel trains as the plain "
                 "model does.%s",
                 placement[0],
-                " HierarchicalStrategy(pipelined=2) places stages on separate processes."
-                if group.size > 1
-                else "",
+                hint,
             )
+
         self.microbatches = microbatches or len(placement)
         self.async_microbatches = async_microbatches
-        if (
-            schedule not in PLANS
-            and (microbatches or 1) > async_microbatches == 1
-            and group.rank == 0
-        ):
+        has_only_microbatches = (microbatches or 1) > 1 and async_microbatches == 1
+        if schedule not in PLANS and has_only_microbatches and group.rank == 0:
             _log.warning(
                 "schedule=%r ignores microbatches=%d: use `async_microbatches` to split batches.",
                 schedule,
                 microbatches,
             )
+
         splits = (self.microbatches if schedule in PLANS else async_microbatches) > 1
         source = as_functional(model)
         may_tie = schedule in PLANS
         inline = cuts_nested_models(source, balance)
         if group.rank == 0 and (splits or group.size > 1):
             warn_of_batch_dependence(source)
+
         # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it
         # down.
         measures = balance != "time" or group.rank == 0
@@ -202,9 +178,9 @@ class PipelineModel(keras.Model):
             may_tie,
             owners is not None,
         )
-        starts = json.loads(
-            runner_of(strategy).recovery.share(group.broadcast_bytes(json.dumps(starts).encode()))
-        )
+        encoded_starts = group.broadcast_bytes(json.dumps(starts).encode())
+        starts = json.loads(runner_of(strategy).recovery.share(encoded_starts))
+
         self.model, parts, sizes = place_stages(
             source, starts, placement, owners, inline=inline, may_tie=may_tie
         )
@@ -223,16 +199,15 @@ class PipelineModel(keras.Model):
                 masked_output=parts.outputs.index(min(parts.output_masks)),
                 schedule=schedule,
             )
+
         add_preprocessing(self, model)
         # Keras would count the weights and losses of what it finds in attributes twice.
         self._hidden = SimpleNamespace(
             plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes
         )
         self._hidden.runner = self._hidden.iterator = None
-        self._hidden.reader, self._hidden.trained = (
-            BatchReader(owners),
-            set(map(id, model.trainable_weights)),
-        )
+        self._hidden.reader = BatchReader(owners)
+        self._hidden.trained = set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
         self.built = True
 
@@ -240,8 +215,8 @@ class PipelineModel(keras.Model):
         tensors = dict(zip(self._hidden.cut.inputs, inputs_of(self.model, inputs), strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
             with tf.device(device), as_stage():
-                found = part.model([tensors[i] for i in part.uses], training=training)
-            tensors.update(zip(part.makes, found, strict=True))
+                outputs = part.model([tensors[i] for i in part.uses], training=training)
+            tensors.update(zip(part.makes, outputs, strict=True))
         return outputs_like(self.model, [tensors[i] for i in self._hidden.cut.outputs])
 
     @property
@@ -249,7 +224,7 @@ class PipelineModel(keras.Model):
         return super().losses if self._extra_losses is None else self._extra_losses
 
     def tfdist_features(self) -> Features:
-        """What this model is in the table of `tfdist.compatibility`."""
+        """Returns this model's features for the table in `tfdist.compatibility`."""
         is_over_ranks = self._hidden.owners is not None
         is_asynchronous = self.schedule not in PLANS
         return {
@@ -267,9 +242,7 @@ class PipelineModel(keras.Model):
 
     @property
     def waiting_weight_bytes(self) -> int:
-        """The size of the weights that are stashed for backward passes; 0 unless the schedule is
-        "stash".
-        """
+        """The size of the weights stashed for backward passes; 0 except with "stash"."""
         return 0 if self._hidden.runner is None else int(self._hidden.runner.waiting_weight_bytes)
 
     def compile(
@@ -290,10 +263,10 @@ class PipelineModel(keras.Model):
         self._compile_config.config["jit_compile"] = jit
         if self._hidden.owners is not None and Feature.KFAC in optimizer_features(self.optimizer):
             shard_by_layer(self.model)
-        self._hidden.runner, self._hidden.jit = (
-            None,
-            jit_compile.resolve_jit(self.model, jit) if KERAS_3 else jit,
-        )
+        if KERAS_3:
+            jit = jit_compile.resolve_jit(self.model, jit)
+        self._hidden.runner = None
+        self._hidden.jit = jit
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))
@@ -361,11 +334,14 @@ class PipelineModel(keras.Model):
             self.tfdist_end_epoch()
         return self.get_metrics_result()
 
-    tfdist_drain, tfdist_discard = drain, discard  # for the sync policy
+    # The sync policy calls these.
+    tfdist_drain = drain
+    tfdist_discard = discard
 
     def tfdist_end_epoch(self) -> None:
-        """Drains the pipeline, and gathers all weights on all ranks; `fit` calls it however an
-        epoch ends.
+        """Drains the pipeline, and gathers all weights on all ranks.
+
+        This is a collective: every rank must call it. `fit` does so however an epoch ends.
         """
         drain(self)
         self._hidden.iterator = None
@@ -403,3 +379,37 @@ class PipelineModel(keras.Model):
             self._hidden.runner = AsyncRunner(
                 stages, self.optimizer, self.async_microbatches, self.schedule
             )
+
+
+def _check_schedule(schedule: str, microbatches: int | None, async_microbatches: int) -> None:
+    check_known("schedule", schedule, SCHEDULES)
+    if microbatches is not None and microbatches < 1:
+        raise InvalidArgumentError("`microbatches` must be 1 or more.", microbatches=microbatches)
+    check_number(
+        "async_microbatches",
+        async_microbatches,
+        lambda n: isinstance(n, int) and n >= 1,
+        "an integer of 1 or more",
+    )
+    if schedule in PLANS and async_microbatches > 1:
+        message = "A synchronous schedule takes `microbatches`, not `async_microbatches`."
+        raise InvalidArgumentError(
+            message, schedule=schedule, async_microbatches=async_microbatches
+        )
+
+
+def _check_supported(model: keras.Model, strategy: tf.distribute.Strategy) -> None:
+    replicas = strategy.num_replicas_in_sync // getattr(strategy, "size", 1)
+    if replicas > 1:
+        message = (
+            "A process holds one pipeline, not several replicas: use "
+            "tfdist.HierarchicalStrategy(pipelined=True)."
+        )
+        raise UnsupportedError(message, strategy=type(strategy).__name__, local_replicas=replicas)
+    is_custom = (
+        type(model).train_step is not keras.Model.train_step
+        or type(model).compute_loss is not keras.Model.compute_loss
+    )
+    check_compatible(
+        {Feature.PIPELINE: True, Feature.CUSTOM_STEP: is_custom and type(model).__name__}
+    )

@@ -44,11 +44,11 @@ def place_stages(
     own = range(len(devices)) if owners is None else owners.stages(len(devices))
     # Then large variables are empty, and cannot be moved.
     is_sharded = Feature.WEIGHT_SHARDING in weights.features
-    homes = [
-        device if k in own or is_sharded else "CPU:0"
-        for k, device in enumerate(devices)
-        for _ in range(sizes[k])
-    ]
+    homes = []
+    for k, device in enumerate(devices):
+        home = device if k in own or is_sharded else "CPU:0"
+        homes.extend([home] * sizes[k])
+
     device_of: dict[str, str] = {}
     for call, home in zip(calls, homes, strict=True):
         if device_of.setdefault(call.outer, home) != home:
@@ -58,17 +58,18 @@ def place_stages(
     copied = copy_on_devices(
         model, device_of, getattr(tf.distribute.get_strategy().extended, "placing_on", tf.device)
     )
-    found = cut(copied, starts, inline=inline, may_tie=may_tie)
-    first_use = {
-        id(each): (each, devices[k])
-        for k in reversed(own)
-        for each in found.parts[k].model.variables
-    }
+    model_cut = cut(copied, starts, inline=inline, may_tie=may_tie)
+
+    # The order is reversed so that a tied variable ends up on its first stage.
+    first_use = {}
+    for k in reversed(own):
+        for variable in model_cut.parts[k].model.variables:
+            first_use[id(variable)] = (variable, devices[k])
     for variable, device in first_use.values():
         if hasattr(variable, "assign"):  # Keras 2 lists lookup tables too
             move(variable, device)
     if owners is not None:
-        for stage, part in enumerate(found.parts):
+        for stage, part in enumerate(model_cut.parts):
             if not part.model.trainable_variables:
                 message = (
                     "Each stage of a pipeline over ranks needs trainable weights: use fewer, or "
@@ -77,6 +78,6 @@ def place_stages(
                 raise UnsupportedError(
                     message, stage=stage, layers=[layer.name for layer in part.model.layers]
                 )
-        owners.assign([part.model.variables for part in found.parts])
+        owners.assign([part.model.variables for part in model_cut.parts])
         weights.on_pipeline_created(model, copied)
-    return copied, found, sizes
+    return copied, model_cut, sizes

@@ -39,8 +39,9 @@ def predict_weights(
 def smoothed_update(
     optimizer: keras.optimizers.Optimizer,
 ) -> Callable[[tf.Variable], tf.Tensor] | None:
-    """A function that gives, for a variable, the update that an optimizer is about to repeat; None
-    if it repeats none.
+    """Returns a function from a variable to the update that the optimizer is about to repeat.
+
+    Returns None if the optimizer does not repeat its updates.
 
     A custom optimizer may define a method `smoothed_update(variable)`.
     """
@@ -63,7 +64,7 @@ def smoothed_update(
 
 
 def _adam(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> tf.Tensor:
-    """-eta * m_hat / (sqrt(v_hat) + epsilon), with the counts of the last step."""
+    """Computes -eta * m_hat / (sqrt(v_hat) + epsilon), with the counts of the last step."""
     first, second = (_slot(optimizer, name, variable) for name in ("momentums", "velocities"))
     updates = step_number(optimizer) // (
         getattr(optimizer, "gradient_accumulation_steps", None) or 1

@@ -1,6 +1,4 @@
-"""Applies the preprocessor of a KerasHub task, which is no part of its graph, to the data of a
-pipeline.
-"""
+"""Applies a KerasHub task's preprocessor, which is outside its graph, to a pipeline's data."""
 
 from __future__ import annotations
 
@@ -40,27 +38,29 @@ def _preprocessing(
         if getattr(task, "preprocessor", None) is None or kwargs.get("_use_cached_eval_dataset"):
             return method(*args, **kwargs)
         names = inspect.signature(method).parameters
-        given = dict(**dict(zip(names, args, strict=False)), **kwargs)
-        if (validation := given.get("validation_data")) is not None:
-            size = given.get("validation_batch_size") or given.get("batch_size")
-            if _is_raw(task, (data := keras.utils.unpack_x_y_sample_weight(validation))[0]):
-                given["validation_data"] = _dataset(task, data, size)
-        if _is_raw(task, given.get("x")):
-            data = tuple(given.pop(name, None) for name in _DATA)
+        arguments = dict(**dict(zip(names, args, strict=False)), **kwargs)
+        validation = arguments.get("validation_data")
+        if validation is not None:
+            size = arguments.get("validation_batch_size") or arguments.get("batch_size")
+            data = keras.utils.unpack_x_y_sample_weight(validation)
+            if _is_raw(task, data[0]):
+                arguments["validation_data"] = _dataset(task, data, size)
+        if _is_raw(task, arguments.get("x")):
+            data = tuple(arguments.pop(name, None) for name in _DATA)
             if takes_batch:
                 batch = keras.utils.unpack_x_y_sample_weight(task.preprocess_samples(*data))
-                given |= {
-                    name: each for name, each in zip(_DATA, batch, strict=True) if name in names
+                arguments |= {
+                    name: value for name, value in zip(_DATA, batch, strict=True) if name in names
                 }
             else:
-                given["x"] = _dataset(task, data, given.pop("batch_size", None))
-        return method(**given)
+                arguments["x"] = _dataset(task, data, arguments.pop("batch_size", None))
+        return method(**arguments)
 
     return call
 
 
 def _is_raw(task: keras.Model, x: object) -> bool:
-    """Data with the keys of the model's inputs, such as "token_ids", has been preprocessed."""
+    """Returns whether data lacks the model's input keys, such as "token_ids"."""
     if isinstance(x, tf.data.Dataset):
         x = keras.utils.unpack_x_y_sample_weight(x.element_spec)[0]
     return not (
@@ -71,7 +71,7 @@ def _is_raw(task: keras.Model, x: object) -> bool:
 def _dataset(task: keras.Model, data: tuple[object, ...], batch_size: object) -> tf.data.Dataset:
     x = data[0]
     if isinstance(x, Iterator | keras.utils.Sequence) or (
-        isinstance(x, tf.data.Dataset) and any(each is not None for each in data[1:])
+        isinstance(x, tf.data.Dataset) and any(value is not None for value in data[1:])
     ):
         message = (
             "A task's preprocessor needs arrays, or one `tf.data.Dataset` with the labels; or "

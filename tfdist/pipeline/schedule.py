@@ -24,8 +24,7 @@ class Slot(NamedTuple):
 
 
 class Staleness(NamedTuple):
-    """How many updates of other minibatches land on each stage between its pass and the end of the
-    minibatch, by stage.
+    """The updates of each stage by other minibatches between a pass and its minibatch's end.
 
     A minibatch ends with the backward pass of stage 0: that is the moment whose weights every pass
     should use, the same for all.
@@ -36,8 +35,7 @@ class Staleness(NamedTuple):
 
 
 def gpipe(stages: int, minibatches: int) -> list[Slot]:
-    """GPipe: all forward passes of a batch's micro-batches, then all backward passes, then one
-    update.
+    """Schedules GPipe: all forward passes of a batch, all backward passes, then one update.
 
     ```
     3 stages, 2 minibatches        clock  0   1   2   3   4   5   6   7
@@ -57,17 +55,17 @@ def gpipe(stages: int, minibatches: int) -> list[Slot]:
     """
     forward = [Slot(m + k, k, FORWARD, m) for m in range(minibatches) for k in range(stages)]
     start = minibatches + stages - 1
-    backward = [
-        Slot(start + m + stages - 1 - k, k, BACKWARD, m)
-        for m in range(minibatches)
-        for k in range(stages)
-    ]
+    backward = []
+    for m in range(minibatches):
+        for k in range(stages):
+            backward.append(Slot(start + m + stages - 1 - k, k, BACKWARD, m))
     return sorted(forward + backward)
 
 
 def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
-    """Asynchronous 1F1B: each stage alternates a new minibatch's forward pass with an old one's
-    backward pass and update.
+    """Schedules asynchronous 1F1B.
+
+    Each stage alternates a new minibatch's forward pass with an old one's backward pass and update.
 
     ```
     forward of minibatch i on stage k     at clock 2 i + k
@@ -92,8 +90,9 @@ def one_forward_one_backward(stages: int, minibatches: int) -> list[Slot]:
 
 
 def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
-    """Synchronous 1F1B: passes alternate after enough forward passes to hide the communication;
-    then one update.
+    """Schedules synchronous 1F1B, which has one update at the end.
+
+    Passes alternate after enough forward passes to hide the communication.
 
     ```
     stage k begins with 2 (N - k) - 1 forward passes        N: stages
@@ -124,7 +123,7 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
 
 
 def _in_turns(first: int, minibatches: int) -> Iterator[tuple[str, int]]:
-    """The passes of a stage that begins with some forward passes."""
+    """Returns the passes of a stage that begins with some forward passes."""
     yield from ((FORWARD, m) for m in range(min(first, minibatches)))
     for m in range(minibatches):
         yield BACKWARD, m
@@ -133,14 +132,13 @@ def _in_turns(first: int, minibatches: int) -> Iterator[tuple[str, int]]:
 
 
 def _needs(stage: int, direction: str, minibatch: int, stages: int) -> set[tuple[int, str, int]]:
-    """The pass of another stage on which this one depends."""
+    """Returns the pass of another stage on which this one depends."""
     before = stage - 1 if direction == FORWARD else stage + 1
     return {(before, direction, minibatch)} if 0 <= before < stages else set()
 
 
 def count_staleness(plan: Callable[[int, int], Sequence[Slot]], stages: int) -> Staleness:
-    """Counts, for a minibatch in the middle of many, the updates between each of its passes and its
-    end.
+    """Counts the updates between each pass of a minibatch and its end, in the steady state.
 
     `plan` returns the slots for a number of stages and minibatches; each backward pass ends with an
     update of its stage.
@@ -167,18 +165,14 @@ def count_staleness(plan: Callable[[int, int], Sequence[Slot]], stages: int) -> 
         )
         return sum(start <= slot.clock <= end for slot in others)
 
-    return Staleness(
-        *(
-            tuple(updates(stage, direction) for stage in range(stages))
-            for direction in (FORWARD, BACKWARD)
-        )
-    )
+    forward = tuple(updates(stage, FORWARD) for stage in range(stages))
+    backward = tuple(updates(stage, BACKWARD) for stage in range(stages))
+    return Staleness(forward, backward)
 
 
 @functools.cache
 def round_passes(stages: int) -> tuple[Slot, ...]:
-    """The passes of a round, which is two clocks of `one_forward_one_backward`, in an order in
-    which each finds what it needs.
+    """Returns a round, two clocks of `one_forward_one_backward`, in dependency order.
 
     ```
     clock 2 r        even stages forward, odd ones backward
@@ -198,8 +192,9 @@ def round_passes(stages: int) -> tuple[Slot, ...]:
 
 
 def active_passes(stages: int, number: int, last: int | None) -> tuple[Slot, ...]:
-    """The passes of round `number` that have a minibatch; `last` is the final minibatch, once the
-    pipeline drains.
+    """Returns the passes of round `number` that have a minibatch.
+
+    `last` is the final minibatch, or None until the pipeline drains.
     """
     return tuple(
         slot
@@ -222,7 +217,7 @@ class Pass(NamedTuple):
 
 
 def batches_applied(stages: int, microbatches: int, stage: int, number: int) -> int:
-    """How many batches have updated a stage before the forward pass of micro-batch `number`.
+    """Counts the batches that update a stage before the forward pass of micro-batch `number`.
 
     Example:
         >>> [batches_applied(4, 4, 0, number) for number in range(12)]
@@ -235,8 +230,9 @@ def batches_applied(stages: int, microbatches: int, stage: int, number: int) -> 
 def step_passes(
     stages: int, microbatches: int, entered: int, batches: int
 ) -> tuple[tuple[Pass, ...], ...]:
-    """The rounds in which some batches follow `entered` others, one for each micro-batch; for 0
-    batches, those that drain.
+    """Returns one round per micro-batch for `batches` batches that follow `entered` others.
+
+    For 0 batches, returns the rounds that drain the pipeline.
 
     Reference:
         Narayanan et al. 2021 (PipeDream-2BW), arXiv 2006.09503. Here a forward pass takes the
@@ -245,11 +241,9 @@ def step_passes(
 
     def describe(slot: Slot, number: int) -> Pass:
         batch, index = divmod(number, microbatches)
-        applied = (
-            batches_applied(stages, microbatches, slot.stage, number)
-            if slot.direction == FORWARD
-            else batch
-        )
+        applied = batch
+        if slot.direction == FORWARD:
+            applied = batches_applied(stages, microbatches, slot.stage, number)
         return Pass(
             slot.stage,
             slot.direction,
@@ -268,7 +262,7 @@ def step_passes(
 
 
 def draw(slots: Iterable[Slot]) -> str:
-    """A table: a row for each stage, a column for each clock."""
+    """Returns a table: a row for each stage, a column for each clock."""
     slots = list(slots)
     cells = {(slot.stage, slot.clock): f"{slot.direction}{slot.minibatch}" for slot in slots}
     width = max(map(len, cells.values()))

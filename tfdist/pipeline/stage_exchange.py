@@ -23,8 +23,10 @@ class ReplicaExchange:
         self._reductions = 0
 
     def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """That of a tied weight is summed exactly, over all ranks that hold it, so that its copies
-        stay equal.
+        """Sums gradients over the replicas of a stage.
+
+        This is a collective: every rank that holds the variables must call it. A tied weight's
+        gradient is summed exactly over all its holders, so that its copies stay equal.
         """
         pairs = zip(gradients, self._variables, strict=True)
         others = {
@@ -37,13 +39,14 @@ class ReplicaExchange:
             for index in others
             if placement_of(self._variables[index]).is_sharded and self._owners.reducer is None
         ]
-        totals = {
-            index: total
-            for index in sharded
-            if (total := self._reduce_scatter(index, others[index])) is not None
-        }
-        whole = {index: gradient for index, gradient in others.items() if index not in totals}
-        totals.update(zip(whole, self.exchange_dense(list(whole.values())), strict=True))
+        totals = {}
+        for index in sharded:
+            total = self._reduce_scatter(index, others[index])
+            if total is not None:
+                totals[index] = total
+
+        unsharded = {index: gradient for index, gradient in others.items() if index not in totals}
+        totals.update(zip(unsharded, self.exchange_dense(list(unsharded.values())), strict=True))
         for index, variable in sorted(
             enumerate(self._variables), key=lambda item: item[1].tfdist_order
         ):
@@ -57,10 +60,10 @@ class ReplicaExchange:
         step = self._runner.context.step
         if not (runner.group.is_isolated and sums and step):
             return sums
-        found = runner.sync.exchange(
+        exchanged = runner.sync.exchange(
             sums, self._variables, None if step.is_accumulated else step.samples
         )
-        return sums if found is sums else runner.data_parallel.tie(self._variables, found)
+        return sums if exchanged is sums else runner.data_parallel.tie(self._variables, exchanged)
 
     def _reduce_scatter(self, index: int, gradient: tf.Tensor) -> tf.Tensor | None:
         gradient.set_shape(self._variables[index].shape)
@@ -97,8 +100,8 @@ class ReplicaExchange:
         # Each stage that has a tied weight counts a part of it.
         squares = tf.add_n(
             [
-                2 * tf.nn.l2_loss(tf.cast(each, tf.float32)) / len(variable.tfdist_places)
-                for each, variable in pairs
+                2 * tf.nn.l2_loss(tf.cast(gradient, tf.float32)) / len(variable.tfdist_places)
+                for gradient, variable in pairs
             ]
         )
         (total,) = self._runner.exchange_dense([squares], self._owners.along)

@@ -21,7 +21,7 @@ _ByLayer: TypeAlias = dict[int, list[tf.Tensor]]
 
 
 class Sums(NamedTuple):
-    """Those of a batch so far."""
+    """The factor sums and sample count of a batch so far."""
 
     layers: _ByLayer
     samples: tf.Tensor
@@ -59,7 +59,7 @@ class StageFactors:
             seen = {
                 index for index, flag in zip(itertools.cycle(self._kernels), flags.numpy()) if flag
             }
-        held = {k: {id(unwrap(variable)) for variable in each} for k, each in variables.items()}
+        held = {k: {id(unwrap(variable)) for variable in stage} for k, stage in variables.items()}
         self._layers = {
             k: [index for index in sorted(seen) if id(self._kernels[index]) in held[k]]
             for k in held
@@ -96,10 +96,10 @@ class StageFactors:
         )
 
     def updating(self, stages: Mapping[int, Sums]) -> AbstractContextManager[None]:
-        """The context in which the optimizer updates some stages."""
+        """Returns the context in which the optimizer updates some stages."""
         layers = _ByLayer()
         owners = self._owners
-        for index, terms in (item for each in stages.values() for item in each.layers.items()):
+        for index, terms in (item for stage in stages.values() for item in stage.layers.items()):
             layers[index] = list(map(tf.add, layers[index], terms)) if index in layers else terms
         sums = local = Sums(layers, stages[min(stages)].samples)
         if owners is None:
@@ -113,19 +113,19 @@ class StageFactors:
                 lambda: local,
             )
         # Step counts are replicated, so each rank also advances those of the others.
-        others = (
-            self._seen.difference(*self._layers.values()) if min(self._layers) in stages else ()
-        )
+        others: set[int] = set()
+        if min(self._layers) in stages:
+            others = self._seen.difference(*self._layers.values())
         owned = [
             index
             for index in layers
             if self._runner.group.global_world.rank in self._kernels[index].tfdist_updaters
         ]
-        place = None if owners.is_sharded and owners.shards.rank else owners.place
+        group_rank = None if owners.is_sharded and owners.shards.rank else owners.place
         uncounted = [
             index
             for index in owned
-            if is_tied(self._kernels[index]) and self._kernels[index].tfdist_owner != place
+            if is_tied(self._kernels[index]) and self._kernels[index].tfdist_owner != group_rank
         ]
         return self._factors.using(
             FactorSums(*sums, {*layers, *others}, self._sum_products, owned, uncounted)
@@ -153,10 +153,13 @@ class StageFactors:
         return totals
 
     def _sum_products(self, product: tf.Tensor) -> tf.Tensor:
-        """Stages that update separately get equal parts of `kl_clip`, so the bound holds for their
+        """Sums K-FAC's inner product over the ranks that update together; all must call it.
+
+        Stages that update separately get equal parts of `kl_clip`, so the bound holds for their
         sum.
         """
-        if (owners := self._owners) is None:
+        owners = self._owners
+        if owners is None:
             return self._runner.updater.sum_over_owners(product) * self._updates
         for ranks, is_needed in (
             (owners.shards, owners.is_sharded),
@@ -170,15 +173,14 @@ class StageFactors:
 
 
 def shard_by_layer(model: keras.Model) -> None:
-    """Has the ranks that update a kernel update its bias too, since K-FAC preconditions them as one
-    matrix.
-    """
+    """Assigns each bias to its kernel's ranks, since K-FAC preconditions both as one matrix."""
     for layer in model._flatten_layers():
         if (
             isinstance(layer, keras.layers.Dense | keras.layers.Conv2D)
             and getattr(layer, "bias", None) is not None
         ):
-            kernel = (
-                layer._kernel if "_kernel" in vars(layer) else getattr(layer, "kernel", layer.bias)
-            )
+            if "_kernel" in vars(layer):
+                kernel = layer._kernel
+            else:
+                kernel = getattr(layer, "kernel", layer.bias)
             unwrap(layer.bias).tfdist_updaters = unwrap(kernel).tfdist_updaters

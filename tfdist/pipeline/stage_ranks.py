@@ -84,21 +84,21 @@ class StageRanks(PartitionedUpdater):
         super().__init__(runner, self.pipelines)
         runner.inputs.first_stages = [ranks[0] for ranks in self.pipelines]
         self.pipeline = next(
-            number for number, each in enumerate(self.pipelines) if runner.group.rank in each
+            number for number, ranks in enumerate(self.pipelines) if runner.group.rank in ranks
         )
         replicas = list(zip(*self.pipelines, strict=True))
-        self.peers, self.along = runner.group.split(replicas), runner.group.split(self.pipelines)
-        self.reducer = (
-            runner.group.split_reducer(replicas)
-            if runner.group.compresses and len(self.pipelines) > 1
-            else None
-        )
-        self._shard_groups = [
-            found
-            for ranks in replicas
-            for each in shard_groups
-            if (found := sorted(set(ranks) & set(each)))
-        ]
+        self.peers = runner.group.split(replicas)
+        self.along = runner.group.split(self.pipelines)
+        self.reducer = None
+        if runner.group.compresses and len(self.pipelines) > 1:
+            self.reducer = runner.group.split_reducer(replicas)
+
+        self._shard_groups: list[list[int]] = []
+        for stage_replicas in replicas:
+            for shard_group in shard_groups:
+                common = sorted(set(stage_replicas) & set(shard_group))
+                if common:
+                    self._shard_groups.append(common)
         self._sharers = next(
             (ranks for ranks in self._shard_groups if runner.group.rank in ranks), []
         )
@@ -124,9 +124,7 @@ class StageRanks(PartitionedUpdater):
 
     @property
     def tied(self) -> dict[tuple[int, ...], Subgroup]:
-        """The ranks that sum a tied weight's gradient in this step, by the places in a pipeline
-        that share it.
-        """
+        """The groups that sum tied gradients in this step, by their ranks within a pipeline."""
         return self.tied_in_pipeline if self._group.is_isolated else self._tied
 
     @property
@@ -148,9 +146,9 @@ class StageRanks(PartitionedUpdater):
             )
         # The round that has just ended averaged only this rank's stages.
         if self._has_loaded and pipeline_features(call.model):
-            for weight in (
-                each for each in map(unwrap, call.model.weights) if hasattr(each, "tfdist_holders")
-            ):
+            for weight in map(unwrap, call.model.weights):
+                if not hasattr(weight, "tfdist_holders"):
+                    continue
                 set_placement(
                     [weight],
                     Owned(weight.tfdist_holders[0], is_mine=self._rank in weight.tfdist_holders),
@@ -160,9 +158,9 @@ class StageRanks(PartitionedUpdater):
         self.end_epoch()
 
     def stages(self, count: int) -> range:
-        """This rank's stages, out of `count`."""
-        each = count // len(self.pipelines[0])
-        return range(self.place * each, (self.place + 1) * each)
+        """Returns this rank's stages, out of `count`."""
+        per_rank = count // len(self.pipelines[0])
+        return range(self.place * per_rank, (self.place + 1) * per_rank)
 
     def assign(self, stages: Sequence[Sequence[tf.Variable]]) -> None:
         """Gives each variable to the ranks whose stages use it, and connects those that share one.
@@ -175,26 +173,32 @@ class StageRanks(PartitionedUpdater):
                 users.setdefault(id(variable), (variable, set()))[1].add(
                     stage * len(self.pipelines[0]) // len(stages)
                 )
-        for index, (variable, found) in enumerate(users.values()):
-            places = tuple(sorted(found))
-            variable.tfdist_owner = places[0]
-            variable.tfdist_places = places
+        for index, (variable, used_by) in enumerate(users.values()):
+            group_ranks = tuple(sorted(used_by))
+            variable.tfdist_owner = group_ranks[0]
+            variable.tfdist_places = group_ranks
             variable.tfdist_order = index
-            ranks = sorted(pipeline[place] for pipeline in self.pipelines for place in places)
+            ranks = sorted(
+                pipeline[group_rank] for pipeline in self.pipelines for group_rank in group_ranks
+            )
             variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
-            if len(places) > 1 and places not in self._tied:
+            if len(group_ranks) > 1 and group_ranks not in self._tied:
                 others = [[rank] for rank in range(self._group.size) if rank not in ranks]
-                self._tied[places] = self._group.split([ranks, *others])
+                self._tied[group_ranks] = self._group.split([ranks, *others])
                 if self._runner.sync.has_local_steps:
-                    inside = [[pipeline[place] for place in places] for pipeline in self.pipelines]
-                    self.tied_in_pipeline[places] = self._group.split([*inside, *others])
-        for place, replicas in (
-            enumerate(zip(*self.pipelines, strict=True)) if self._shard_groups else ()
-        ):
+                    inside = [
+                        [pipeline[group_rank] for group_rank in group_ranks]
+                        for pipeline in self.pipelines
+                    ]
+                    self.tied_in_pipeline[group_ranks] = self._group.split([*inside, *others])
+
+        if not self._shard_groups:
+            return
+        for group_rank, replicas in enumerate(zip(*self.pipelines, strict=True)):
             trained = [
-                each
-                for each, found in users.values()
-                if found == {place} and getattr(each, "trainable", False)
+                weight
+                for weight, used_by in users.values()
+                if used_by == {group_rank} and getattr(weight, "trainable", False)
             ]
             self._assign_shards(
                 trained, [group for group in self._shard_groups if group[0] in replicas]
@@ -203,12 +207,12 @@ class StageRanks(PartitionedUpdater):
     def _assign_shards(self, variables: list[tf.Variable], groups: Sequence[Sequence[int]]) -> None:
         """Has one rank of each group update each variable."""
         owners = [
-            assign_to_ranks([each.shape.num_elements() for each in variables], len(ranks))
+            assign_to_ranks([weight.shape.num_elements() for weight in variables], len(ranks))
             for ranks in groups
         ]
         for index, variable in enumerate(variables):
             variable.tfdist_updaters = tuple(
-                ranks[found[index]] for ranks, found in zip(groups, owners, strict=True)
+                ranks[assignment[index]] for ranks, assignment in zip(groups, owners, strict=True)
             )
 
     def begin_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
@@ -218,21 +222,24 @@ class StageRanks(PartitionedUpdater):
         self.continue_epoch(model, stages)
 
     def continue_epoch(self, model: keras.Model, stages: Iterable[Sequence[tf.Variable]]) -> None:
-        """Frees the weights and optimizer state of other ranks' stages, if they are gathered, as by
-        a callback's `evaluate`.
+        """Frees the weights and optimizer state of other ranks' stages, if they are gathered.
+
+        A callback's `evaluate` gathers them, for example.
         """
         if self._weights:
             return
-        self._trained = {id(unwrap(each)) for each in model.trainable_weights}
+        self._trained = {id(unwrap(weight)) for weight in model.trainable_weights}
         self._has_loaded = False
         if self._runner.sync.has_client_data:  # a client's statistics are saved as its weights are
             self._trained |= {
-                id(each)
-                for each in map(unwrap, model.weights)
-                if each.dtype.is_floating and not each.trainable
+                id(weight)
+                for weight in map(unwrap, model.weights)
+                if weight.dtype.is_floating and not weight.trainable
             }
         self._weights = {
-            id(each): (each, each) for variables in stages for each in map(unwrap, variables)
+            id(weight): (weight, weight)
+            for variables in stages
+            for weight in map(unwrap, variables)
         }
         # The step does so for this rank's stages only.
         set_placement(accumulators_of(model.optimizer), ACCUMULATED)
@@ -245,8 +252,10 @@ class StageRanks(PartitionedUpdater):
         self.release(model.optimizer)
 
     def _move_to_stage(self, slot: tf.Variable, variable: tf.Variable) -> None:
-        """Pending gradients are saved by rank, so with another cut they resume on a rank that would
-        never apply them.
+        """Moves pending gradients to the rank that holds their variable.
+
+        They are saved by rank, so with another cut they resume on a rank that would never apply
+        them. This is a collective: every rank must call it.
         """
         copy = first_copy(slot)
         is_mine = self.place in variable.tfdist_places
@@ -273,23 +282,24 @@ class StageRanks(PartitionedUpdater):
         # Then optimizer state differs by pipeline, also between epochs.
         is_local = self._runner.sync.has_local_state
         self._has_loaded = is_local and not self._weights
-        for held, variable in self._held(optimizer) if self._weights or is_local else ():
+        if not self._weights and not is_local:
+            return
+
+        for held, variable in self._held(optimizer):
             # K-FAC has yet to change the updaters.
             is_loading = not self._weights and id(variable) not in self._trained
-            ranks = (
-                variable.tfdist_holders
-                if id(held) in self._weights or is_loading
-                else variable.tfdist_updaters
-            )
+            if id(held) in self._weights or is_loading:
+                ranks = variable.tfdist_holders
+            else:
+                ranks = variable.tfdist_updaters
             if self._rank not in ranks and held.shape.rank:
                 with tf.device(first_copy(held).device):
                     fill(first_copy(held), tf.zeros([0, *held.shape[1:]], held.dtype))
-            set_placement([held], placement := Owned(ranks[0], is_mine=self._rank in ranks))
+            placement = Owned(ranks[0], is_mine=self._rank in ranks)
+            set_placement([held], placement)
             if is_local and (held is not variable or id(held) in self._trained):
-                placement.key, placement.is_by_host = (
-                    PER_RANK.key,
-                    bool(self._shard_groups) and id(held) not in self._weights,
-                )
+                placement.key = PER_RANK.key
+                placement.is_by_host = bool(self._shard_groups) and id(held) not in self._weights
 
     def _held(self, optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, tf.Variable]]:
         slots = [pair for pair in super()._held(optimizer) if placement_of(pair[0]) is not PARTIAL]
@@ -309,7 +319,7 @@ class StageRanks(PartitionedUpdater):
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         for variable, value in zip(
             variables,
-            self.from_owners(variables, lambda each: first_copy(each).read_value()),
+            self.from_owners(variables, lambda weight: first_copy(weight).read_value()),
             strict=True,
         ):
             if self._rank not in variable.tfdist_updaters:
@@ -319,36 +329,43 @@ class StageRanks(PartitionedUpdater):
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
     ) -> list[tf.Tensor]:
         """All-gathers among the replicas of a stage; each has the state of a tied weight."""
-        found = {
-            id(each): compute(each) for each in variables if self._rank in each.tfdist_updaters
+        values = {
+            id(weight): compute(weight)
+            for weight in variables
+            if self._rank in weight.tfdist_updaters
         }
         for dtype in dict.fromkeys(
-            each.dtype for each in variables if self.is_sharded and not is_tied(each)
+            weight.dtype for weight in variables if self.is_sharded and not is_tied(weight)
         ):
-            alike = [each for each in variables if each.dtype == dtype and not is_tied(each)]
+            alike = [
+                weight for weight in variables if weight.dtype == dtype and not is_tied(weight)
+            ]
             shards = {
-                rank: [each for each in alike if rank in each.tfdist_updaters]
+                rank: [weight for weight in alike if rank in weight.tfdist_updaters]
                 for rank in self._sharers
             }
             sizes = {
-                rank: sum(each.shape.num_elements() for each in shard)
+                rank: sum(weight.shape.num_elements() for weight in shard)
                 for rank, shard in shards.items()
             }
             padding = tf.zeros([max(sizes.values()) - sizes[self._rank]], dtype)
-            own = join([*(tf.cast(found[id(each)], dtype) for each in shards[self._rank]), padding])
+            own = join(
+                [*(tf.cast(values[id(weight)], dtype) for weight in shards[self._rank]), padding]
+            )
             rows = tf.reshape(
                 self.shards.all_gather(own, "tfdist.stage.weights"), [len(shards), -1]
             )
             for index, (rank, shard) in enumerate(shards.items()):
                 if shard and rank != self._rank:
-                    found.update(
+                    values.update(
                         zip(map(id, shard), split(rows[index, : sizes[rank]], shard), strict=True)
                     )
-        return [found[id(each)] for each in variables]
+        return [values[id(weight)] for weight in variables]
 
     def all_reduce_over_pipelines(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """All-reduces tensors of one dtype over the ranks that have the same stages, unless the
-        step is local.
+        """Sums tensors of one dtype over all pipelines, unless the step is local.
+
+        This is a collective: every rank with the same stages must call it.
         """
         if len(self.pipelines) == 1 or self._group.is_isolated or not tensors:
             return list(tensors)
@@ -356,25 +373,26 @@ class StageRanks(PartitionedUpdater):
 
 
 def is_tied(variable: tf.Variable) -> bool:
-    """Whether the stages of several ranks train a variable."""
+    """Returns whether the stages of several ranks train a variable."""
     return bool(len(unwrap(variable).tfdist_places) > 1 and unwrap(variable).trainable)
 
 
 def _named_slots(
     optimizer: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
 ) -> Iterator[tuple[str, tf.Variable, tf.Variable]]:
-    """The weight averages, accumulators, and slots of our own optimizers, each with its attribute
-    and its weight.
-    """
-    for each in nested(optimizer):
-        for name, found in sorted(vars(each).items()):
-            slots = (
-                found()
-                if name.startswith("_slots_")
-                else found
-                if name in (_AVERAGES, "_accumulated_gradients")
-                else []
-            )
-            for variable in variables if slots else ():
-                if (slot := slots[index_of(each, variable)]) is not None:
+    """Yields (attribute, slot, weight) for weight averages, accumulators and tfdist's slots."""
+    for inner in nested(optimizer):
+        for name, value in sorted(vars(inner).items()):
+            if name.startswith("_slots_"):
+                slots = value()
+            elif name in (_AVERAGES, "_accumulated_gradients"):
+                slots = value
+            else:
+                continue
+            if not slots:
+                continue
+
+            for variable in variables:
+                slot = slots[index_of(inner, variable)]
+                if slot is not None:
                     yield name, unwrap(slot), unwrap(variable)

@@ -37,21 +37,22 @@ class StageReplicas(DataParallelGroup):
                     'use scope="ranks".'
                 )
                 raise UnsupportedError(message, pipeline_across_hosts=ranks)
-        return [
-            sorted(group)[place :: self._along.size]
-            for group in groups
-            for place in range(self._along.size)
-        ]
+
+        replicas = []
+        for group in groups:
+            for group_rank in range(self._along.size):
+                replicas.append(sorted(group)[group_rank :: self._along.size])
+        return replicas
 
     def held(self, variable: tf.Variable) -> tf.Variable:
-        weight = (
-            variable
-            if getattr(variable, "tfdist_slot_of", None) is None
-            else variable.tfdist_slot_of
-        )
+        weight = getattr(variable, "tfdist_slot_of", None)
+        if weight is None:
+            weight = variable
         if self._owners.place in getattr(weight, "tfdist_places", [self._owners.place]):
             return variable
-        axes, dtype = key = max(variable.shape.rank, 1), variable.dtype
+        axes = max(variable.shape.rank, 1)
+        dtype = variable.dtype
+        key = (axes, dtype)
         if key not in self._placeholders:
             self._placeholders[key] = host_variable(
                 np.zeros([0] * axes, dtype.as_numpy_dtype), dtype
@@ -63,11 +64,11 @@ class StageReplicas(DataParallelGroup):
     ) -> list[tf.Tensor]:
         totals = dict(enumerate(tensors))
         reducer = self._owners.reducer
-        for dtype in dict.fromkeys(each.dtype for each in tensors):
+        for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
             held = {
-                index: each
-                for index, each in totals.items()
-                if each.dtype == dtype and each.shape.num_elements()
+                index: tensor
+                for index, tensor in totals.items()
+                if tensor.dtype == dtype and tensor.shape.num_elements()
             }
             if held and state is not None and reducer is not None:
                 sums = reducer.all_reduce(
@@ -79,11 +80,9 @@ class StageReplicas(DataParallelGroup):
         return list(totals.values())
 
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
-        rows = (
-            self._owners.peers.all_gather(tf.reshape(array, [-1]), "tfdist.stage.state")
-            if array.size
-            else array
-        )
+        rows = array
+        if array.size:
+            rows = self._owners.peers.all_gather(tf.reshape(array, [-1]), "tfdist.stage.state")
         return np.array(rows).reshape(self.size, *array.shape)
 
     def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
@@ -97,10 +96,16 @@ class StageReplicas(DataParallelGroup):
         return updates
 
     def publish_metrics(self, written: Sequence[tf.Variable], *, ends_round: bool = False) -> None:
-        if metrics := [(each, total) for each in written if (total := total_of(each)) is not None]:
+        metrics = []
+        for metric in written:
+            total = total_of(metric)
+            if total is not None:
+                metrics.append((metric, total))
+
+        if metrics:
             own = [
-                tf.cast((total if ends_round else first_copy(each)).read_value(), tf.float64)
-                for each, total in metrics
+                tf.cast((total if ends_round else first_copy(metric)).read_value(), tf.float64)
+                for metric, total in metrics
             ]
             for (_, total), value in zip(
                 metrics, self._runner.exchange_dense(own, self._along), strict=True

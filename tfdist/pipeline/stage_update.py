@@ -34,8 +34,9 @@ def update_stage(
     owners: StageRanks | None,
     stage: int | None,
 ) -> None:
-    """Reduces and applies gradients, some of which may be None; `stage` is the first of the stages,
-    or None for all.
+    """Reduces and applies gradients, some of which may be None.
+
+    `stage` is the first of the stages to update, or None for all.
     """
     variables = [variable for _, variable in pairs]
     step = runner_of(tf.distribute.get_strategy()).context.step
@@ -48,10 +49,11 @@ def update_stage(
         ]
     pairs = [(gradient, variable) for gradient, variable in pairs if gradient is not None]
     with contextlib.ExitStack() as stack:
-        for inner in leaves(optimizer) if KERAS_3 and stage is not None else ():
-            stack.enter_context(_having(inner, _narrowed(inner, variables)))
-            if not pairs:
-                inner._update_model_variables_moving_average(variables)
+        if KERAS_3 and stage is not None:
+            for inner in leaves(optimizer):
+                stack.enter_context(_having(inner, _narrowed(inner, variables)))
+                if not pairs:
+                    inner._update_model_variables_moving_average(variables)
         if owners is not None:
             _update_over_ranks(optimizer, pairs, owners)
         elif pairs:
@@ -85,7 +87,9 @@ def _update_over_ranks(
             if getattr(inner, "global_clipnorm", None):
                 stack.enter_context(_having(inner, _clipping(inner, exchange)))
         # Zero if this pipeline's data has ended.
-        gradients = [runner.context.weighted(each, may_branch=False)[0] for each, _ in pairs]
+        gradients = [
+            runner.context.weighted(gradient, may_branch=False)[0] for gradient, _ in pairs
+        ]
         is_isolated = runner.group.is_isolated
         if is_local:
             gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
@@ -108,49 +112,51 @@ def _update_over_ranks(
 def _spread_overflow(
     optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], owners: StageRanks
 ) -> list[tf.Tensor]:
-    """With loss scaling, makes the gradients NaN if those of any stage have overflowed, so that all
-    skip the step.
+    """Makes the gradients NaN if any stage has overflowed, so that all skip the step.
+
+    Without loss scaling, it does nothing.
     """
     if not hasattr(optimizer, "dynamic_growth_steps"):
         return gradients
     runner = runner_of(tf.distribute.get_strategy())
     context = tf.distribute.get_replica_context()
     own = tf.cast(
-        ~tf.reduce_all([tf.reduce_all(tf.math.is_finite(each)) for each in gradients]), tf.float32
+        ~tf.reduce_all([tf.reduce_all(tf.math.is_finite(gradient)) for gradient in gradients]),
+        tf.float32,
     )
-    flags = (
-        owners.along.all_gather(own[None], "tfdist.stage.flag")
-        if runner.group.is_isolated
-        else context.all_reduce("SUM", own)
-    )
+    if runner.group.is_isolated:
+        flags = owners.along.all_gather(own[None], "tfdist.stage.flag")
+    else:
+        flags = context.all_reduce("SUM", own)
     factor = tf.where(tf.reduce_sum(flags) > 0, math.nan, 1.0)
-    return [each * tf.cast(factor, each.dtype) for each in gradients]
+    return [gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
 
 
 def _narrowed(
     inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
 ) -> dict[str, object]:
-    """Attributes that keep Keras 3 from averaging the weights, and resetting the accumulators, of
-    other stages.
-    """
+    """Returns attributes that limit Keras 3's averaging and accumulator resets to `variables`."""
 
     def reset() -> None:
         for variable in variables:
             total = unwrap(inner._accumulated_gradients[index_of(inner, variable)])
             total.assign(tf.zeros_like(total))
 
-    found: dict[str, object] = {"_backend_reset_gradient_accumulators": reset}
+    attributes: dict[str, object] = {"_backend_reset_gradient_accumulators": reset}
     if inner.use_ema:
         averages = [
             inner._model_variables_moving_average[index_of(inner, variable)]
             for variable in variables
         ]
-        found |= {"_trainable_variables": variables, "_model_variables_moving_average": averages}
-    return found
+        attributes |= {
+            "_trainable_variables": variables,
+            "_model_variables_moving_average": averages,
+        }
+    return attributes
 
 
 def _clipping(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange) -> dict[str, object]:
-    """Attributes that make an optimizer clip by the norm of all stages."""
+    """Returns attributes that make an optimizer clip by the norm of all stages."""
 
     def clip_pairs(pairs: Pairs) -> Pairs:  # as legacy optimizers do
         gradients, variables = zip(*pairs, strict=True)

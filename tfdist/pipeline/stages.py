@@ -53,36 +53,30 @@ class Stages:
     def __init__(self, model: keras.Model) -> None:
         self._model = model
         self._strategy = model.distribute_strategy
-        self._replicas, self._runner = (
-            int(self._strategy.num_replicas_in_sync),
-            runner_of(self._strategy),
-        )
+        self._replicas = int(self._strategy.num_replicas_in_sync)
+        self._runner = runner_of(self._strategy)
         self._cut: Cut = model._hidden.cut
         self._owners: StageRanks | None = model._hidden.owners
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
-        self.neighbors: Any = (
-            None if self._owners is None else Neighbors(self._owners, self._cut, self.own)
-        )
+        self.neighbors: Any = None
+        if self._owners is not None:
+            self.neighbors = Neighbors(self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
-        factors = next(
-            (
-                each._microbatch_factors()
-                for each in nested(model.optimizer)
-                if hasattr(each, "sees_layers")
-            ),
-            None,
-        )
+
+        factors = None
+        for optimizer in nested(model.optimizer):
+            if hasattr(optimizer, "sees_layers"):
+                factors = optimizer._microbatch_factors()
+                break
         self._compiled = {
             k: self._compile(k, model._hidden.devices[k], model._hidden.jit, factors)
             for k in self.own
         }
         seen = {layer for stage in self._compiled.values() for layer in stage.calls}
         updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
-        self.factors = (
-            None
-            if factors is None
-            else StageFactors(factors, self._runner, self.variables, seen, updates)
-        )
+        self.factors: StageFactors | None = None
+        if factors is not None:
+            self.factors = StageFactors(factors, self._runner, self.variables, seen, updates)
         self._like: object = None
         self.weights = self._runner.weights
         self._has_own_data: bool = model._hidden.reader.has_own_data
@@ -94,6 +88,9 @@ class Stages:
             for k, part in enumerate(self._cut.parts)
             if may_be_empty and _normalizations(part.model)
         }
+        self._warn_of_embeddings(model)
+
+    def _warn_of_embeddings(self, model: keras.Model) -> None:
         layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
         tables = [
             layer.name
@@ -109,8 +106,9 @@ class Stages:
             )
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
-        # Which compiles the passes once it has added gathers.
-        jit = Feature.WEIGHT_SHARDING not in self._runner.features and jit
+        # Weight sharding compiles the passes itself, once it has added its gathers.
+        if Feature.WEIGHT_SHARDING in self._runner.features:
+            jit = False
         with_xla = functools.partial(
             run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback
         )
@@ -127,7 +125,7 @@ class Stages:
         return len(self._cut.parts)
 
     def order(self, plan: Callable[[int, int], Sequence[Slot]], minibatches: int) -> list[Slot]:
-        """This process's passes of a batch.
+        """Returns this process's passes of a batch.
 
         A rank runs all its stages in a row, since other ranks wait for the last.
         """
@@ -138,11 +136,11 @@ class Stages:
             for slot in plan(len(self) // len(self.own), minibatches)
             if slot.stage == self._owners.place
         ]
-        return [
-            slot._replace(stage=k)
-            for slot in mine
-            for k in (self.own if slot.direction == FORWARD else reversed(self.own))
-        ]
+        slots: list[Slot] = []
+        for slot in mine:
+            stages = self.own if slot.direction == FORWARD else self.own[::-1]
+            slots.extend(slot._replace(stage=k) for k in stages)
+        return slots
 
     def device(self, k: int) -> AbstractContextManager[None]:
         return tf.device(self._compiled[k].device)
@@ -158,7 +156,7 @@ class Stages:
         targets = _map(hide_batch_size, batch[1:])
         self._like = _map(spec_of, targets)
         tensors = dict(zip(self._cut.inputs, inputs_of(self._model.model, batch[0]), strict=True))
-        share, part = (tf.convert_to_tensor(each, tf.float32) for each in (share, part))
+        share, part = (tf.convert_to_tensor(value, tf.float32) for value in (share, part))
         return {
             "tensors": tensors,
             "targets": targets,
@@ -193,7 +191,7 @@ class Stages:
         for output, mask in self._cut.output_masks.items():
             attach_mask(tensors[output], tensors[mask])
         outputs = [tensors[i] for i in self._cut.outputs]
-        floats = {i: each for i, each in tensors.items() if each.dtype.is_floating}
+        floats = {i: value for i, value in tensors.items() if value.dtype.is_floating}
         y, sample_weight = minibatch["targets"]
         scale = loss_scale(self._model.optimizer)
         with self._runner.context.having_share(minibatch["share"]):
@@ -212,8 +210,9 @@ class Stages:
         }
 
     def update_metrics_empty(self) -> None:
-        """Updates the metrics with no samples, on a rank without the last stage: all ranks must
-        join their all-reduce.
+        """Updates the metrics with no samples, on a rank without the last stage.
+
+        Every rank must join the all-reduce of the metrics.
         """
         targets = _map(lambda spec: hide_batch_size(empty_like(spec)), self._like)
         labels: tf.Tensor | dict[str, tf.Tensor] = targets[0]
@@ -245,7 +244,7 @@ class Stages:
         )
 
     def loss_gradients_together(self, pieces: Sequence[Minibatch]) -> list[Backward]:
-        """The same for micro-batches that share one loss, which may look across the whole batch."""
+        """Computes each micro-batch's gradients of one loss over the entire batch."""
         if len(pieces) == 1:
             return [self.loss_gradients(pieces[0])]
         samples = [{"tensors": piece["tensors"], "targets": piece["targets"]} for piece in pieces]
@@ -271,14 +270,14 @@ class Stages:
     def backward(
         self, k: int, back: Backward, saved: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
     ) -> tuple[Backward, list[tf.Tensor | None], LayerCalls]:
-        """Returns the gradients for the previous stage, those of stage k's variables, and what
-        K-FAC needs.
-        """
+        """Returns the previous stage's gradients, stage k's weight gradients and K-FAC's calls."""
         part = self._cut.parts[k]
-        made = back["tensors"]
-        given = [made[i] for i in part.gives if i in made]
-        inputs, gradients, calls = self._compiled[k].backward(given, saved, weights, back["share"])
-        earlier = {i: made[i] for i in part.carries if i in made}  # an input may need none
+        incoming = back["tensors"]
+        output_gradients = [incoming[i] for i in part.gives if i in incoming]
+        inputs, gradients, calls = self._compiled[k].backward(
+            output_gradients, saved, weights, back["share"]
+        )
+        earlier = {i: incoming[i] for i in part.carries if i in incoming}  # an input may need none
         for i, gradient in zip(part.takes, inputs, strict=True):
             if gradient is not None:
                 earlier[i] = earlier[i] + gradient if i in earlier else gradient
@@ -297,10 +296,11 @@ class Stages:
         gradients: list[tf.Tensor | None],
         before: Callable[[], None] = lambda: None,
     ) -> None:
-        """Updates some stages, given the gradients of their variables in order; `before` sets the
-        optimizer's counters.
+        """Updates some stages, given the gradients of their variables in order.
+
+        `before` sets the optimizer's counters.
         """
-        variables = [each for k in stages for each in self.variables[k]]
+        variables = [variable for k in stages for variable in self.variables[k]]
         totals = dict[int, tf.Tensor]()
         if not variables:
             return
@@ -308,9 +308,11 @@ class Stages:
             variables, rescale(self._model.optimizer, gradients), strict=True
         ):
             if gradient is not None:  # a tied weight has one from each of its stages
-                totals[id(variable)] = (
-                    totals[id(variable)] + gradient if id(variable) in totals else gradient
-                )
+                if id(variable) in totals:
+                    totals[id(variable)] += gradient
+                else:
+                    totals[id(variable)] = gradient
+
         before()
         pairs = list(
             {id(variable): (totals.get(id(variable)), variable) for variable in variables}.values()
@@ -342,7 +344,10 @@ class Stages:
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
         are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
-        if samples % pieces if are_equal else 1 < pieces > samples:
+        is_uneven = samples % pieces != 0
+        is_too_small = pieces > 1 and samples < pieces
+        is_refused = is_uneven if are_equal else is_too_small
+        if is_refused:
             raise InvalidArgumentError(
                 f"Micro-batches must {'be of equal size' if are_equal else 'not be empty'}: "
                 f"change `{name}` or the batch size, or drop the last batch with "
@@ -353,14 +358,14 @@ class Stages:
             )
 
     def check_statistics(self, batch: Batch) -> None:
-        """Refuses an empty shard where it would make statistics NaN, for schedules that cannot use
-        `unless_empty`.
+        """Refuses an empty shard that would make statistics NaN.
+
+        This is for schedules that cannot use `unless_empty`.
         """
-        if (
-            not tf.nest.flatten(batch[0])[0].shape[0]
-            and not self._masked
-            and (names := _normalizations(self._model))
-        ):
+        if tf.nest.flatten(batch[0])[0].shape[0] or self._masked:
+            return
+        names = _normalizations(self._model)
+        if names:
             raise InvalidArgumentError(
                 "Batch normalization in an asynchronous pipeline needs a sample for each rank: "
                 "drop the last batch with `drop_remainder=True`, or use `repeat()` and "
@@ -370,10 +375,10 @@ class Stages:
             )
 
     def shard(self, batches: Sequence[Batch]) -> list[tuple[Batch, tf.Tensor]]:
-        """This pipeline's shard of each minibatch, with its share of the samples."""
+        """Returns this pipeline's shard of each minibatch, with its share of the samples."""
         if self._owners is not None and len(self._owners.pipelines) > 1 and not self._has_own_data:
-            place = self._owners.pipeline, len(self._owners.pipelines)
-            shards = [shard_of(batch, *place) for batch in batches]
+            position = self._owners.pipeline, len(self._owners.pipelines)
+            shards = [shard_of(batch, *position) for batch in batches]
             if not self._runner.group.is_isolated:
                 return shards
             batches = [batch for batch, _ in shards]
@@ -398,9 +403,7 @@ class Stages:
 
     @contextmanager
     def unless_empty(self, share: tf.Tensor) -> Iterator[None]:
-        """In here a shard without samples, whose batch statistics are NaN, has zero gradients and
-        changes no statistics.
-        """
+        """Keeps the NaN batch statistics of an empty shard out of gradients and variables."""
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         if (self._owners is not None and not self._has_own_data) or not variables:
             yield
@@ -412,8 +415,9 @@ class Stages:
             variable.assign(tf.where(share > 0, variable.read_value(), value), read_value=False)
 
     def average_statistics(self) -> None:
-        """Averages the layers' statistics, such as those of batch normalization, over all
-        pipelines.
+        """Averages layer statistics, such as those of batch normalization, over all pipelines.
+
+        This is a collective: every rank with the same stages must call it.
         """
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
@@ -432,14 +436,14 @@ class Stages:
 
 
 def shard_of(batch: Batch, number: int, count: int) -> tuple[Batch, tf.Tensor]:
-    """One of `count` shards of a batch, with its share of the samples."""
+    """Returns one of `count` shards of a batch, with its share of the samples."""
     part = take_shard(batch, number, count)
-    mine, samples = (tf.cast(count_samples(each), tf.float32) for each in (part, batch))
+    mine, samples = (tf.cast(count_samples(value), tf.float32) for value in (part, batch))
     return part, tf.math.divide_no_nan(mine, samples)
 
 
 def _normalizations(model: keras.layers.Layer) -> list[str]:
-    """The names of the layers that normalize over a micro-batch."""
+    """Returns the names of the layers that normalize over a micro-batch."""
     layers = [
         layer
         for layer in model._flatten_layers()
@@ -450,4 +454,4 @@ def _normalizations(model: keras.layers.Layer) -> list[str]:
 
 def _map(fn: Callable[[tf.Tensor], object], targets: object) -> tuple[object, object]:
     """Maps the labels and sample weights, leaving None as it is."""
-    return tf.nest.map_structure(lambda each: None if each is None else fn(each), targets)
+    return tf.nest.map_structure(lambda value: None if value is None else fn(value), targets)

@@ -1,6 +1,4 @@
-"""Recreates the layers of a model from their configs, on other devices, keeping tied layers
-tied.
-"""
+"""Recreates a model's layers from their configs on other devices, preserving ties."""
 
 from __future__ import annotations
 
@@ -20,9 +18,7 @@ Placement = Callable[[str], AbstractContextManager[object]]
 
 
 def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement) -> keras.Model:
-    """Clones a model, creating each layer's variables on the device that `devices` gives for its
-    name.
-    """
+    """Clones a model; `devices` maps each layer's name to the device for its variables."""
     clones: dict[int, keras.layers.Layer] = {}
     layers = [call.layer for call in graph_of(model).calls]
 
@@ -38,50 +34,49 @@ def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement)
             return clones[id(layer)]
         try:
             with placing_on(device):
-                made = clones[id(layer)] = layer.__class__.from_config(layer.get_config())
+                cloned = clones[id(layer)] = layer.__class__.from_config(layer.get_config())
         except (NotImplementedError, TypeError):  # no config holds the layer that it was given
             refuse_sharing(layer, layer.trainable_weights, layers)
             raise
         if has_graph(layer):
-            pairs = zip(sublayers(layer), sublayers(made), strict=False)
+            pairs = zip(sublayers(layer), sublayers(cloned), strict=False)
             clones.update({id(inner): copy for inner, copy in pairs if inner.trainable_weights})
         else:
-            _tie(layer, made, clones)
-        build = made.build
+            _tie(layer, cloned, clones)
+        build = cloned.build
 
         @functools.wraps(build)  # Keras 3 looks at its arguments
         def build_there(*args: object, **kwargs: object) -> object:
             with placing_on(device):
                 return build(*args, **kwargs)
 
-        object.__setattr__(made, "build", build_there)
-        return made
+        object.__setattr__(cloned, "build", build_there)
+        return cloned
 
     return keras.models.clone_model(model, clone_function=from_config)
 
 
 def _tie(
-    layer: keras.layers.Layer, made: keras.layers.Layer, clones: Mapping[int, keras.layers.Layer]
+    layer: keras.layers.Layer, cloned: keras.layers.Layer, clones: Mapping[int, keras.layers.Layer]
 ) -> None:
-    """Points a clone's attributes to the clones of earlier layers, as an output layer's to the
-    embedding.
-    """
+    """Points a clone's attributes to the clones of earlier layers, such as a tied embedding."""
     for name, value in vars(layer).items():
         if id(value) in clones and value.trainable_weights:
-            tracked = made._layers if KERAS_3 else made._self_tracked_trackables
+            tracked = cloned._layers if KERAS_3 else cloned._self_tracked_trackables
             tracked[:] = [
-                clones[id(value)] if each is vars(made).get(name) else each for each in tracked
+                clones[id(value)] if sublayer is vars(cloned).get(name) else sublayer
+                for sublayer in tracked
             ]
-            setattr(made, name, clones[id(value)])
-            tracked[:] = {id(each): each for each in tracked}.values()
+            setattr(cloned, name, clones[id(value)])
+            tracked[:] = {id(sublayer): sublayer for sublayer in tracked}.values()
 
 
 def sublayers(layer: keras.layers.Layer) -> list[keras.layers.Layer]:
-    """A layer, followed by all layers in it."""
+    """Returns a layer, followed by all layers in it."""
     return [
-        each
-        for each in layer._flatten_layers()
-        if not isinstance(each, keras.layers.InputLayer | keras.metrics.Metric)
+        sublayer
+        for sublayer in layer._flatten_layers()
+        if not isinstance(sublayer, keras.layers.InputLayer | keras.metrics.Metric)
     ]
 
 
@@ -103,8 +98,9 @@ def refuse_sharing(
 
 
 def move(variable: tf.Variable, device: str) -> None:
-    """Moves a new variable to a device: a nested model's constructor creates those of all its
-    stages in one place.
+    """Moves a new variable to a device.
+
+    A nested model's constructor creates the variables of all its stages on one device.
     """
     for copy in copies(unwrap(variable)):
         # Keras 2's variables of mixed precision wrap TensorFlow's.

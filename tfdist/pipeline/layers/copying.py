@@ -59,9 +59,7 @@ _OF_MODELS |= {
 def copy_on_devices(
     model: keras.Model, devices: Mapping[str, str], placing_on: Placement
 ) -> keras.Model:
-    """Copies a model, creating each layer's variables on the device that `devices` gives for its
-    name.
-    """
+    """Copies a model; `devices` maps each layer's name to the device for its variables."""
     copied = clone(model, devices, placing_on)
     _match_losses(model, copied)
     with recording_trainable(copied):
@@ -88,9 +86,7 @@ def copy_weights(source: keras.Model, target: keras.Model) -> None:
 
 
 def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
-    """Makes a copy, and the layers in it, equal to the original in all but the values of
-    weights.
-    """
+    """Makes a copy and its sublayers equal to the original, except for weight values."""
     pairs = _nested_pairs(top, top_copy)
     counterparts: dict[int, object] = {id(layer): copy for layer, copy in pairs}
     for layer, copy in pairs:
@@ -109,7 +105,7 @@ def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
 
 
 def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
-    """Quantization and LoRA replace and add weights after `build`.
+    """Repeats quantization and LoRA, which replace and add weights after `build`, on a copy.
 
     The config of an enclosing layer knows of neither.
     """
@@ -127,8 +123,10 @@ def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Lay
 
 
 def _match_losses(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
-    """Keras 2 keeps regularizers and what `add_loss` was given as functions, which are bound to the
-    original's weights.
+    """Makes sure that a Keras 2 layer and its copy have equally many weight losses.
+
+    Keras 2 stores regularizers and `add_loss` arguments as functions that are bound to the
+    original's weights, so they cannot be transferred.
     """
     if KERAS_3:
         return
@@ -148,9 +146,9 @@ def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
         for name in ("trainable", "regularizer", "constraint", "overwrite_with_gradient"):
             setattr(other, name, getattr(variable, name))
     original = first_copy(unwrap(variable))
-    for each in copies(unwrap(other)):
+    for component in copies(unwrap(other)):
         # Keras 2's variables of mixed precision wrap TensorFlow's.
-        vars(getattr(each, "_variable", each)).update(
+        vars(getattr(component, "_variable", component)).update(
             _trainable=original.trainable, _constraint=original.constraint
         )
 
@@ -162,19 +160,19 @@ def _match_attribute(
     value: object,
     counterparts: Mapping[int, object],
 ) -> None:
-    found = vars(copy).get(name)
+    copied_value = vars(copy).get(name)
     state = _state_in(value)
     if not state and _can_be_shared(value):
         vars(copy)[name] = value  # as it is: a setter would pass `trainable` on to sublayers
-    elif not state and getattr(value, "__code__", None) != getattr(found, "__code__", None):
+    elif not state and getattr(value, "__code__", None) != getattr(copied_value, "__code__", None):
         raise _not_copied(layer, f"has a different function as {name!r} than its copy")
-    elif any(id(each) in counterparts for each in state):
+    elif any(id(item) in counterparts for item in state):
         expected = [
-            id(counterparts[id(each)]) if id(each) in counterparts else None for each in state
+            id(counterparts[id(item)]) if id(item) in counterparts else None for item in state
         ]
-        others = _state_in(found)
+        others = _state_in(copied_value)
         if len(others) != len(state) or any(
-            wanted not in (None, id(each)) for wanted, each in zip(expected, others, strict=True)
+            wanted not in (None, id(item)) for wanted, item in zip(expected, others, strict=True)
         ):
             raise _not_copied(layer, f"holds other layers or weights in {name!r} than its copy")
     # Keras 3 does not count it as a weight, so nothing trains it.
@@ -185,67 +183,69 @@ def _match_attribute(
 def _top_level_pairs(
     model: keras.Model, copied: keras.Model
 ) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
-    """By name; by position if a layer's config leaves its name out."""
-    layers, others = (
-        {
-            call.layer.name: call.layer
-            for call in graph_of(each).calls
-            if isinstance(call.layer, keras.layers.Layer)
-        }
-        for each in (model, copied)
-    )
+    """Pairs layers with their copies by name, or by position if a config omits the name."""
+    layers = _layers_by_name(model)
+    others = _layers_by_name(copied)
     if layers.keys() == others.keys():
         return [(layer, others[name]) for name, layer in layers.items()]
     return list(zip(layers.values(), others.values(), strict=True))
 
 
+def _layers_by_name(model: keras.Model) -> dict[str, keras.layers.Layer]:
+    layers = [call.layer for call in graph_of(model).calls]
+    return {layer.name: layer for layer in layers if isinstance(layer, keras.layers.Layer)}
+
+
 def _nested_pairs(
     layer: keras.layers.Layer, copy: keras.layers.Layer
 ) -> list[tuple[keras.layers.Layer, keras.layers.Layer]]:
-    """A layer and its sublayers, each with its copy."""
-    found = [sublayers(layer), sublayers(copy)]
-    kinds = [[type(each).__name__ for each in layers[1:]] for layers in found]
+    """Returns a layer and its sublayers, each with its copy."""
+    both = [sublayers(layer), sublayers(copy)]
+    kinds = [[type(owner).__name__ for owner in layers[1:]] for layers in both]
     if kinds[0] != kinds[1]:
         raise _not_copied(layer, f"has the sublayers {kinds[0]}, and its copy {kinds[1]}")
-    return list(zip(*found, strict=True))
+    return list(zip(*both, strict=True))
 
 
 def _variable_pairs(
     layer: keras.layers.Layer, copy: keras.layers.Layer
 ) -> list[tuple[tf.Variable, tf.Variable]]:
-    """The variables of a layer, without those of its sublayers, each with its copy."""
-    found = [_own_variables(each) for each in (layer, copy)]
-    kinds = [[_describe(variable) for variable in variables] for variables in found]
+    """Returns the variables of a layer, without those of its sublayers, each with its copy."""
+    both = [_own_variables(owner) for owner in (layer, copy)]
+    kinds = [[_describe(variable) for variable in variables] for variables in both]
     if kinds[0] != kinds[1]:
         raise _not_copied(layer, f"has the weights {kinds[0]}, and its copy {kinds[1]}")
-    return list(zip(*found, strict=True))
+    return list(zip(*both, strict=True))
 
 
 def _own_variables(layer: keras.layers.Layer) -> list[tf.Variable]:
-    """Sorted by the attributes that hold them, since quantization changes the order in which Keras
-    lists them.
+    """Returns a layer's own variables, sorted by the attributes that hold them.
+
+    Quantization changes the order in which Keras lists them.
     """
     if KERAS_3:
-        found = [
+        variables = [
             *layer._trainable_variables,
             *layer._non_trainable_variables,
-            *(each.state for each in layer._seed_generators),
+            *(generator.state for generator in layer._seed_generators),
         ]
     else:  # it lists lookup tables too
-        found = [
-            each
-            for each in (*layer._trainable_weights, *layer._non_trainable_weights)
-            if isinstance(each, tf.Variable)
+        variables = [
+            variable
+            for variable in (*layer._trainable_weights, *layer._non_trainable_weights)
+            if isinstance(variable, tf.Variable)
         ]
     names = {id(value): name for name, value in sorted(vars(layer).items())}
     return sorted(
-        {id(each): each for each in found}.values(), key=lambda each: names.get(id(each), "")
+        {id(variable): variable for variable in variables}.values(),
+        key=lambda variable: names.get(id(variable), ""),
     )
 
 
 def _describe(variable: tf.Variable) -> str:
     shape = "" if variable.shape is None else tf.TensorShape(variable.shape)
-    return f"{tf.as_dtype(variable.dtype).name}{shape}{' autocast' if hasattr(variable, '_should_cast') else ''}"
+    suffix = " autocast" if hasattr(variable, "_should_cast") else ""
+    return f"{tf.as_dtype(variable.dtype).name}{shape}{suffix}"
 
 
 def _not_copied(layer: keras.layers.Layer, difference: str) -> UnsupportedError:
@@ -262,40 +262,41 @@ def _check_ties(model: keras.Model, copied: keras.Model) -> None:
     pairs = _top_level_pairs(model, copied)
     counterparts = dict[int, tf.Variable]()
     for layer, copy in pairs:
-        variables = [
-            pair for inner in _nested_pairs(layer, copy) for pair in _variable_pairs(*inner)
-        ]
+        variables = []
+        for inner, inner_copy in _nested_pairs(layer, copy):
+            variables.extend(_variable_pairs(inner, inner_copy))
         untied = [
             variable
             for variable, other in variables
             if counterparts.setdefault(id(variable), other) is not other
         ]
-        refuse_sharing(layer, untied, [each for each, _ in pairs])
+        refuse_sharing(layer, untied, [original for original, _ in pairs])
 
 
 def _attributes_of(layer: keras.layers.Layer) -> dict[str, object]:
-    """The attributes that may affect what a layer computes, which its config may leave out or
-    predate; no bookkeeping.
+    """Returns the attributes that may affect what a layer computes, without bookkeeping.
+
+    The layer's config may omit them or hold outdated values.
     """
-    found = {
+    attributes = {
         name: value
         for name, value in vars(layer).items()
         if name not in _bookkeeping() and not name.startswith("_self_")
     }
     # Its graph refers to objects by their ids.
     if hasattr(layer, "_nodes_by_depth") or isinstance(layer, keras.Sequential):
-        found = {
+        attributes = {
             name: value
-            for name, value in found.items()
+            for name, value in attributes.items()
             if name in _SETTINGS or not name.startswith("_")
         }
     if isinstance(layer, keras.Model):
-        found = {
+        attributes = {
             name: value
-            for name, value in found.items()
+            for name, value in attributes.items()
             if name not in _OF_MODELS and not name.startswith("_compile")
         }
-    return found
+    return attributes
 
 
 @functools.cache
@@ -305,37 +306,36 @@ def _bookkeeping() -> frozenset[str]:
 
 
 def _state_in(value: object) -> list[object]:
-    """The layers, variables and seed generators that a value is, or holds in lists, tuples and
-    dictionaries.
-    """
+    """Collects layers, variables and seed generators from nested lists, tuples and mappings."""
     if isinstance(value, _STATE):
         return [value]
     if isinstance(value, Mapping):
         value = list(value.values())
-    return (
-        [each for part in value for each in _state_in(part)]
-        if isinstance(value, list | tuple)
-        else []
-    )
+    state: list[object] = []
+    if isinstance(value, list | tuple):
+        for item in value:
+            state.extend(_state_in(item))
+    return state
 
 
 def _can_be_shared(value: object) -> bool:
-    """Whether a layer's copy may use a value too: it leads to no layer, variable or graph, not even
-    through a closure.
+    """Returns whether a layer and its copy may share a value.
+
+    It must not refer to a layer, variable or graph, even through a closure.
     """
     waiting = [value]
     seen = {}
     while waiting:
-        each = waiting.pop()
+        item = waiting.pop()
         if (
-            isinstance(each, _STATE)
-            or tf.is_symbolic_tensor(each)
-            or type(each).__name__ == "KerasTensor"
+            isinstance(item, _STATE)
+            or tf.is_symbolic_tensor(item)
+            or type(item).__name__ == "KerasTensor"
         ):
             return False
-        if id(each) not in seen:
-            seen[id(each)] = each  # keeps its id from being reused
-            waiting.extend(_references(each))
+        if id(item) not in seen:
+            seen[id(item)] = item  # keeps its id from being reused
+            waiting.extend(_references(item))
     return True
 
 

@@ -46,13 +46,14 @@ class Graph(NamedTuple):
 
 
 def has_graph(model: keras.layers.Layer) -> bool:
-    """Whether it is a Functional model, or a Sequential one with known inputs."""
+    """Returns whether it is a Functional model, or a Sequential one with known inputs."""
     return isinstance(model, keras.Model) and _functional(model) is not None
 
 
 def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
-    """The graph of a model; with `inline`, nested models are replaced by their layers wherever that
-    computes the same.
+    """Returns the graph of a model.
+
+    With `inline`, nested models are replaced by their layers wherever that is equivalent.
     """
     if not has_graph(model):
         message = (
@@ -99,8 +100,10 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
 def _autocast(
     dtype: str, call: LayerCall, tensors: list[tf.Tensor], training: bool | None
 ) -> list[tf.Tensor]:
-    """Only in its model's scope does a layer with `autocast=False`, such as an embedding, read its
-    weights in full precision.
+    """Runs a layer call in its model's autocast scope.
+
+    Only there does a layer with `autocast=False`, such as an embedding, read its weights in full
+    precision.
     """
     with keras_module("src.backend.common").AutocastScope(dtype):
         return call.run(tensors, training)
@@ -127,9 +130,9 @@ def _run(
 ) -> list[tf.Tensor]:
     args, kwargs = _arguments(node, tensors)
     # Until Keras 3.15, a model's `training` overrides that of the call.
-    with_mode = (
-        getattr(keras_module("src.models.functional"), "operation_fn", None) if KERAS_3 else None
-    )
+    with_mode = None
+    if KERAS_3:
+        with_mode = getattr(keras_module("src.models.functional"), "operation_fn", None)
     call = with_mode(layer, training=training) if with_mode else layer
     return list((keras.tree if KERAS_3 else tf.nest).flatten(call(*args, **kwargs)))
 
@@ -151,7 +154,9 @@ def _enter(
         masks = list(map(mask_of, tf.nest.flatten(x)))
     if KERAS_3 and model._convert_input_args:
         x = tf.nest.map_structure(
-            lambda each: model.dtype_policy.convert_input(each, model.autocast, model.input_dtype),
+            lambda value: model.dtype_policy.convert_input(
+                value, model.autocast, model.input_dtype
+            ),
             x,
         )
     inputs = inputs_of(model, x)
@@ -167,22 +172,20 @@ def _enter(
 
 
 def _can_inline(model: keras.layers.Layer, node: keras.src.ops.node.Node) -> bool:
-    """Whether a call of a nested model does nothing but run its layers."""
+    """Returns whether a call of a nested model does nothing but run its layers."""
     if not has_graph(model) or any(
         getattr(model, name, None)
         for name in ("activity_regularizer", "_remat_mode", "_callable_losses")
     ):
         return False
-    args, kwargs = (
-        (node.arguments.args, node.arguments.kwargs)
-        if KERAS_3
-        else (node.call_args, node.call_kwargs)
-    )
+
+    args = node.arguments.args if KERAS_3 else node.call_args
+    kwargs = node.arguments.kwargs if KERAS_3 else node.call_kwargs
     layers = [call.layer for call in graph_of(model).calls]
     return (
         bool(layers)
         and len(args) == 1
-        and sum(each is not None for each in tf.nest.flatten(args)) == len(model_ends(model)[0])
+        and sum(value is not None for value in tf.nest.flatten(args)) == len(model_ends(model)[0])
         and all(value is None or name == "mask" for name, value in kwargs.items())
         and all(
             is_keras_module(getattr(getattr(model, name), "__module__", ""))
@@ -203,16 +206,12 @@ def _can_inline(model: keras.layers.Layer, node: keras.src.ops.node.Node) -> boo
 
 
 def ids_of(layers: Iterable[keras.layers.Layer], kind: str) -> set[int]:
-    """Identifies the variables that layers list in an attribute such as "weights"; operations have
-    none.
-    """
+    """Returns the ids of the variables in an attribute such as "weights"; operations have none."""
     return {id(variable) for layer in layers for variable in getattr(layer, kind, ())}
 
 
 def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
-    """The mask of a tensor: a Python attribute, which does not pass into or out of a traced
-    function.
-    """
+    """Returns a tensor's mask, a Python attribute that does not cross traced functions."""
     return getattr(tensor, "_keras_mask", None)
 
 
@@ -222,20 +221,18 @@ def attach_mask(tensor: tf.Tensor, mask: tf.Tensor) -> None:
 
 
 def model_ends(model: keras.Model) -> tuple[list[keras.KerasTensor], list[keras.KerasTensor]]:
-    """A model's symbolic inputs and outputs."""
+    """Returns a model's symbolic inputs and outputs."""
     functional = _functional(model)
     return list(tf.nest.flatten(functional.inputs)), list(tf.nest.flatten(functional.outputs))
 
 
 def output_names(model: keras.Model) -> list[str]:
-    """The names of a model's outputs, by which losses and metrics may be given."""
+    """Returns the names of a model's outputs, by which losses and metrics may be given."""
     return list(_functional(model).output_names)
 
 
 def inputs_of(model: keras.Model, x: object) -> list[tf.Tensor]:
-    """A batch's inputs in the order of `model_ends`, with the types and ranks that a model's call
-    would give them.
-    """
+    """Returns a batch's inputs in `model_ends` order, with the model's dtypes and ranks."""
     functional = _functional(model)
     if KERAS_3:
         return list(tf.nest.flatten(functional._standardize_inputs(x)))
@@ -255,9 +252,9 @@ def outputs_like(model: keras.Model, outputs: list[tf.Tensor]) -> object:
 
 
 def _functional(model: keras.Model) -> keras.Model:
-    found = (
-        getattr(model, "_functional", None)
-        if KERAS_3 and isinstance(model, keras.Sequential)
-        else model
-    )
-    return found if hasattr(found, "_nodes_by_depth") and getattr(found, "inputs", None) else None
+    functional = model
+    if KERAS_3 and isinstance(model, keras.Sequential):
+        functional = getattr(model, "_functional", None)
+    if hasattr(functional, "_nodes_by_depth") and getattr(functional, "inputs", None):
+        return functional
+    return None

@@ -11,8 +11,9 @@ from tfdist.pipeline.layers.graph import Graph, ids_of
 
 
 class LayerGroup(keras.layers.Layer):
-    """Runs a graph from a list of inputs to a list of outputs; unlike in a Functional model, names
-    of layers may repeat.
+    """A layer that runs a graph from a list of inputs to a list of outputs.
+
+    Unlike in a Functional model, layer names may repeat.
 
     Attributes:
         regularized: The ids of the layers and weights of the `earlier` groups, which add the
@@ -31,9 +32,9 @@ class LayerGroup(keras.layers.Layer):
                 if isinstance(call.layer, keras.layers.Layer)
             }.values()
         )
-        regularized = ids_of(earlier, "weights") | {
-            id(layer) for group in earlier for layer in group._flatten_layers()
-        }
+        regularized = ids_of(earlier, "weights")
+        for group in earlier:
+            regularized.update(id(layer) for layer in group._flatten_layers())
         self.__dict__.update(_graph=graph, regularized=regularized)  # hidden from Keras's tracking
         self._convert_input_args = False
         self._allow_non_tensor_positional_args = True
@@ -47,13 +48,8 @@ class LayerGroup(keras.layers.Layer):
             self._get_call_context().training = training
         try:
             for call in self._graph.calls:
-                tensors.update(
-                    zip(
-                        call.outputs,
-                        call.run([tensors[edge] for edge in call.inputs], training),
-                        strict=False,
-                    )
-                )
+                outputs = call.run([tensors[edge] for edge in call.inputs], training)
+                tensors.update(zip(call.outputs, outputs, strict=False))
         finally:
             if KERAS_3:
                 self._maybe_reset_call_context()
@@ -72,14 +68,22 @@ class LayerGroup(keras.layers.Layer):
 
 
 def state_of(top: keras.layers.Layer) -> list[tf.Variable]:
-    """The variables that a forward pass may change, such as statistics and seeds; not frozen or
-    quantized weights.
+    """Returns the variables that a forward pass may change, such as statistics and seeds.
+
+    Frozen and quantized weights are excluded.
     """
-    found = []
-    for layer in top._flatten_layers() if isinstance(top, keras.layers.Layer) else ():
+    if not isinstance(top, keras.layers.Layer):
+        return []
+
+    state = []
+    for layer in top._flatten_layers():
         if not getattr(layer, "quantization_mode", None):
             frozen = ids_of([layer], "_trainable_variables" if KERAS_3 else "_trainable_weights")
             others = layer._non_trainable_variables if KERAS_3 else layer._non_trainable_weights
-            found += [each for each in others if id(each) not in frozen and hasattr(each, "assign")]
-        found += [generator.state for generator in getattr(layer, "_seed_generators", ())]
-    return found
+            state += [
+                variable
+                for variable in others
+                if id(variable) not in frozen and hasattr(variable, "assign")
+            ]
+        state += [generator.state for generator in getattr(layer, "_seed_generators", ())]
+    return state

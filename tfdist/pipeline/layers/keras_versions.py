@@ -18,9 +18,7 @@ from tfdist.pipeline.layers.group import LayerGroup
 def call_with_weights(
     model: LayerGroup, inputs: list[tf.Tensor], weights: list[tf.Tensor]
 ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-    """A stage's outputs in training, and its layers' losses, with `weights` for its trainable
-    variables.
-    """
+    """Returns a stage's training outputs and losses, with `weights` as its trainable variables."""
     if not KERAS_3:
         with _in_attributes(model, weights):
             return list(tf.nest.flatten(model(inputs, training=True))), list(model.losses)
@@ -37,9 +35,7 @@ def call_with_weights(
 
 @contextlib.contextmanager
 def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None]:
-    """Substitutes tensors for the variables in the attributes and regularizers of Keras 2
-    layers.
-    """
+    """Substitutes tensors for variables in the attributes and regularizers of Keras 2 layers."""
     values = {
         id(variable): weight
         for variable, weight in zip(model.trainable_variables, weights, strict=True)
@@ -47,17 +43,15 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
     changed = []
     for layer in model._flatten_layers():
         attributes = vars(layer)
-        for name, found in list(attributes.items()):
-            if id(found) in values:
-                changed.append((attributes, name, found))
-                weight = values[id(found)]
+        for name, original in list(attributes.items()):
+            if id(original) in values:
+                changed.append((attributes, name, original))
+                weight = values[id(original)]
                 # A layer in half precision reads its variable in that type.
-                attributes[name] = (
-                    tf.cast(weight, layer.compute_dtype)
-                    if hasattr(found, "_should_cast")
-                    else weight
-                )
-                attributes[name].tfdist_variable = found
+                if hasattr(original, "_should_cast"):
+                    weight = tf.cast(weight, layer.compute_dtype)
+                attributes[name] = weight
+                attributes[name].tfdist_variable = original
         # In a wrapped function, `add_loss` appends to the tensors of earlier traces.
         if "_losses" in attributes:
             changed.append((attributes, "_losses", attributes["_losses"]))
@@ -65,22 +59,20 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
         losses = attributes.get("_callable_losses")
         if losses:
             changed.append((attributes, "_callable_losses", losses))
-            attributes["_callable_losses"] = (
-                []
-                if id(layer) in model.regularized
-                else [_loss_with(each, values) for each in losses]
-            )
+            if id(layer) in model.regularized:
+                attributes["_callable_losses"] = []
+            else:
+                attributes["_callable_losses"] = [_loss_with(loss, values) for loss in losses]
+
     try:
         yield
     finally:
-        for attributes, name, found in changed:
-            attributes[name] = found
+        for attributes, name, original in changed:
+            attributes[name] = original
 
 
 def _loss_with(loss: object, values: dict[int, tf.Tensor]) -> object:
-    """Substitutes a tensor for the variable in a regularizer's loss, which Keras 2 stores as nested
-    partials.
-    """
+    """Substitutes a tensor for the variable in the nested partials of a Keras 2 regularizer."""
     if not isinstance(loss, functools.partial):
         return loss
     return functools.partial(
@@ -91,8 +83,9 @@ def _loss_with(loss: object, values: dict[int, tf.Tensor]) -> object:
 def loss_of(
     model: keras.Model, outputs: list[tf.Tensor], y: object, sample_weight: object, extra: tf.Tensor
 ) -> tf.Tensor:
-    """The loss of a `PipelineModel`, divided by the number of replicas as Keras does; `extra` is
-    the layers' losses.
+    """Computes the loss of a `PipelineModel`, divided by the number of replicas as in Keras.
+
+    `extra` is the sum of the layers' losses.
     """
     # `compute_loss` also updates the loss metric, and a mean over no samples is NaN.
     if not KERAS_3:
@@ -110,15 +103,15 @@ def update_metrics(
     """Updates the metrics with a minibatch."""
     if KERAS_3:
         samples = tf.shape(outputs[0])[0]
-        whole = loss * tf.cast(tf.distribute.get_strategy().num_replicas_in_sync, loss.dtype)
+        undivided = loss * tf.cast(tf.distribute.get_strategy().num_replicas_in_sync, loss.dtype)
         model._loss_tracker.update_state(
-            tf.where(samples > 0, whole, tf.zeros_like(whole)), sample_weight=samples
+            tf.where(samples > 0, undivided, tf.zeros_like(undivided)), sample_weight=samples
         )
     model.compute_metrics(None, y, outputs_like(model.model, outputs), sample_weight)
 
 
 def loss_scale(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
-    """The optimizer's current loss scale."""
+    """Returns the optimizer's current loss scale."""
     scale = optimizer.scale_loss(tf.ones([])) if KERAS_3 else getattr(optimizer, "loss_scale", 1.0)
     return tf.cast(scale, tf.float32)
 
@@ -128,8 +121,9 @@ def rescale(
     gradients: list[tf.Tensor],
     scale: tf.Tensor | None = None,
 ) -> list[tf.Tensor]:
-    """Divides gradients by their loss `scale`, which may change before the update; without one,
-    scales them for the update.
+    """Unscales gradients by `scale` or, if it is None, scales them for the update.
+
+    The loss scale may change between a backward pass and its update.
     """
     if not hasattr(optimizer, "dynamic_growth_steps") or (scale is None and not KERAS_3):
         return gradients
@@ -142,7 +136,7 @@ def rescale(
 
 
 def step_number(optimizer: keras.optimizers.Optimizer) -> tf.Tensor:
-    """An int64 copy of the optimizer's step count."""
+    """Returns an int64 copy of the optimizer's step count."""
     return tf.cast(first_copy(count_variable(optimizer)).read_value() + 0, tf.int64)
 
 

@@ -1,6 +1,4 @@
-"""Turns a subclassed model that names its stages into a Functional one, by recording how its `call`
-connects them.
-"""
+"""Converts a subclassed model to a Functional one by recording how it calls its stages."""
 
 from __future__ import annotations
 
@@ -21,16 +19,15 @@ from tfdist.pipeline.layers.tracing import trace
 
 @dataclasses.dataclass
 class _Index:
-    """Stands for a tensor in recorded arguments: the inputs count first, then the outputs of each
-    call.
-    """
+    """A tensor in recorded arguments; inputs are numbered first, then each call's outputs."""
 
     value: int
 
 
 def as_functional(model: keras.Model) -> keras.Model:
-    """A Functional model with the layers of one that defines `pipeline_stages`; any other model as
-    it is.
+    """Converts a model with `pipeline_stages` to a Functional one that shares its layers.
+
+    Other models are returned unchanged.
     """
     if not hasattr(model, "pipeline_stages"):
         return model
@@ -47,18 +44,17 @@ def as_functional(model: keras.Model) -> keras.Model:
     if not model.built or not all(layer.built for layer in layers):
         model(
             tf.nest.map_structure(
-                lambda each: tf.zeros([size or 1 for size in each.shape], each.dtype), inputs
+                lambda value: tf.zeros([size or 1 for size in value.shape], value.dtype), inputs
             )
         )
-    training, inference = (
-        _Recording(model, layers, inputs, training=mode) for mode in (True, False)
-    )
+    training = _Recording(model, layers, inputs, training=True)
+    inference = _Recording(model, layers, inputs, training=False)
     if (training.calls, training.outputs) != (inference.calls, inference.outputs):
         _refuse(model, "the calls differ between training and inference")
     tensors = tf.nest.flatten(inputs)
 
-    def resolve(each: object) -> object:
-        return tensors[each.value] if isinstance(each, _Index) else each
+    def resolve(value: object) -> object:
+        return tensors[value.value] if isinstance(value, _Index) else value
 
     for layer, arguments in training.calls:
         args, kwargs = tf.nest.map_structure(resolve, arguments)
@@ -66,14 +62,15 @@ def as_functional(model: keras.Model) -> keras.Model:
     functional = keras.Model(
         inputs, tf.nest.map_structure(resolve, training.outputs), name=model.name
     )
-    if unused := [layer.name for layer in layers if layer not in functional.layers]:
+    unused = [layer.name for layer in layers if layer not in functional.layers]
+    if unused:
         _refuse(model, f"{unused} lead to no output")
     differing = ids_of([model], "trainable_weights") ^ ids_of([functional], "trainable_weights")
     if differing:
         _refuse(
             model,
             "only one of them trains "
-            f"{[variable_path(each) for each in model.weights if id(each) in differing]}",
+            f"{[variable_path(value) for value in model.weights if id(value) in differing]}",
         )
     if model.activity_regularizer or getattr(model, "_callable_losses", None):
         _refuse(model, "the model adds a loss or metric itself")
@@ -81,8 +78,9 @@ def as_functional(model: keras.Model) -> keras.Model:
 
 
 class _Recording:
-    """Traces `call`, and refuses any operation outside the named layers, so the result holds for
-    all data.
+    """A trace of the layer calls in a model's `call`.
+
+    Operations outside the listed layers are refused, so the result holds for all data.
     """
 
     def __init__(
@@ -99,16 +97,14 @@ class _Recording:
         self._tensors: list[tuple[tf.Tensor, tf.Tensor | None]] = []  # each with its mask
         self.calls: list[tuple[keras.layers.Layer, object]] = []
 
-        def forward(*given: tf.Tensor) -> None:
-            self._add(list(given))
+        def forward(*placeholders: tf.Tensor) -> None:
+            self._add(list(placeholders))
             spec = inspect.getfullargspec(inspect.unwrap(model.call))
-            mode = (
-                {"training": training}
-                if spec.varkw or "training" in (*spec.args, *spec.kwonlyargs)
-                else {}
-            )
+            mode = {}
+            if spec.varkw or "training" in (*spec.args, *spec.kwonlyargs):
+                mode["training"] = training
             self.outputs = self._indices(
-                model.call(tf.nest.pack_sequence_as(inputs, given), **mode)
+                model.call(tf.nest.pack_sequence_as(inputs, placeholders), **mode)
             )
 
         self._named = set(map(id, layers))
@@ -151,45 +147,41 @@ class _Recording:
             _refuse(self._model, f"{layer.name!r} is called but not listed")
         if kwargs.get("training") not in (None, self._training):
             _refuse(self._model, f"{layer.name!r} gets a different `training` than the model")
-        self.calls.append(
-            (
-                layer,
-                self._indices(
-                    (args, {name: each for name, each in kwargs.items() if name != "training"})
-                ),
-            )
-        )
+        recorded_kwargs = {name: value for name, value in kwargs.items() if name != "training"}
+        self.calls.append((layer, self._indices((args, recorded_kwargs))))
         self._is_inside = True
-        found = call(layer, *args, **kwargs)
+        result = call(layer, *args, **kwargs)
         self._is_inside = False
         # A layer may return its input.
-        outputs = [tf.identity(each) for each in tf.nest.flatten(found)]
-        for output, each in zip(outputs, tf.nest.flatten(found), strict=True):
-            attach_mask(output, mask_of(each))
+        outputs = [tf.identity(value) for value in tf.nest.flatten(result)]
+        for output, value in zip(outputs, tf.nest.flatten(result), strict=True):
+            attach_mask(output, mask_of(value))
         self._add(outputs)
-        return tf.nest.pack_sequence_as(found, outputs)
+        return tf.nest.pack_sequence_as(result, outputs)
 
     def _add(self, tensors: list[tf.Tensor]) -> None:
         self._tensors = [
-            (each, mask_of(each)) for each in (*(tensor for tensor, _ in self._tensors), *tensors)
+            (value, mask_of(value))
+            for value in (*(tensor for tensor, _ in self._tensors), *tensors)
         ]
         self._operations = len(tf.compat.v1.get_default_graph().get_operations())
 
     def _indices(self, values: object) -> object:
-        if outside := tf.compat.v1.get_default_graph().get_operations()[self._operations :]:
+        outside = tf.compat.v1.get_default_graph().get_operations()[self._operations :]
+        if outside:
             _refuse(self._model, f"{outside[-1].name!r} is computed outside the stages")
         known = {
             id(tensor): _Index(index)
             for index, (tensor, mask) in enumerate(self._tensors)
             if mask_of(tensor) is mask
         }
-        for each in tf.nest.flatten(values):
-            if id(each) not in known and not isinstance(each, bool | int | float | str | None):
+        for value in tf.nest.flatten(values):
+            if id(value) not in known and not isinstance(value, bool | int | float | str | None):
                 _refuse(
                     self._model,
-                    f"{each!r}, or its mask, is neither an input nor the output of a stage",
+                    f"{value!r}, or its mask, is neither an input nor the output of a stage",
                 )
-        return tf.nest.map_structure(lambda each: known.get(id(each), each), values)
+        return tf.nest.map_structure(lambda value: known.get(id(value), value), values)
 
 
 def _refuse(model: keras.Model, difference: str) -> NoReturn:

@@ -11,15 +11,16 @@ from tfdist.comm.process_group import group_of
 
 
 def spec_of(tensor: keras.KerasTensor | tf.Tensor) -> tf.TensorSpec:
-    """The spec of a tensor, for any batch size."""
+    """Returns the spec of a tensor, for any batch size."""
     return tf.TensorSpec(
         [None, *tensor.shape[1:]] if len(tensor.shape) else [], tf.as_dtype(tensor.dtype)
     )
 
 
 def trace(forward: Callable[..., None], inputs: Sequence[keras.KerasTensor]) -> None:
-    """Calls a function in a graph that is never run; as a replica, since layers may update
-    variables or all-reduce.
+    """Calls a function in a graph that is never run.
+
+    It is called in replica context, since layers may update variables or all-reduce.
     """
     strategy = tf.distribute.get_strategy()
     with tf.distribute.ReplicaContext(strategy, group_of(strategy).world.first_replica):
