@@ -34,8 +34,9 @@ def check(
     ] = 90.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
 ) -> None:
-    """List what is installed, test each backend with an all-reduce of two ranks, and suggest a fix
-    for each problem.
+    """List what is installed, test each backend, and suggest a fix for each problem.
+
+    Each backend is tested with an all-reduce of two ranks.
 
     Exits with code 1 if training on several processes would fail.
     """
@@ -44,10 +45,10 @@ def check(
         Job(0, names, ("-m", "tfdist.cli.probe"))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
+
     console = rich.console.Console(soft_wrap=True)
-    with rich.console.Console(stderr=True).status(
-        "Testing an all-reduce with each installed launcher ..."
-    ):
+    progress = rich.console.Console(stderr=True)
+    with progress.status("Testing an all-reduce with each installed launcher ..."):
         facts = collect(names, interface, ssh_port, timeout_s)
     findings = find(facts)
     has_failed = any(finding.level == "failure" for finding in findings)
@@ -69,7 +70,7 @@ def check(
         console.print(
             "Fix the failures above before training." if has_failed else "No check failed."
         )
-    raise typer.Exit(int(has_failed))
+    raise typer.Exit(1 if has_failed else 0)
 
 
 def _table(facts: Facts) -> rich.table.Table:
@@ -83,11 +84,12 @@ def _table(facts: Facts) -> rich.table.Table:
         f"{', '.join(facts.devices)}; {facts.cpus} cores; /dev/shm "
         f"{facts.shared_bytes / 2**30:.1f} GiB",
     )
-    links = [
-        f"{link['name']} MTU {link['mtu_bytes']}"
-        + (f" {link['rate_mbit'] / 1000:g} Gbit/s" if link["rate_mbit"] else "")
-        for link in facts.interfaces
-    ]
+    links = []
+    for link in facts.interfaces:
+        description = f"{link['name']} MTU {link['mtu_bytes']}"
+        if link["rate_mbit"]:
+            description += f" {link['rate_mbit'] / 1000:g} Gbit/s"
+        links.append(description)
     table.add_row("network", ", ".join(links) or "loopback only")
     for trial in facts.trials:
         table.add_row(trial.launcher, rich.markup.escape(_describe(trial)))
@@ -97,11 +99,11 @@ def _table(facts: Facts) -> rich.table.Table:
 def _describe(trial: Trial) -> str:
     if trial.found is None:
         return f"FAILED: {trial.error}"
-    found = trial.found
-    verdict = "correct" if found["sum_is_right"] else "WRONG"
-    names = ", ".join(found["hosts"])
+    result = trial.found
+    verdict = "correct" if result["sum_is_right"] else "WRONG"
+    names = ", ".join(result["hosts"])
     return (
-        f"all-reduce of {found['ranks']} ranks on {names} is {verdict}, by {found['sums_by']}; "
-        f"{found['sum_bytes'] / 1e6:.1f} MB in {1e3 * found['sum_s']:.1f} ms, "
-        f"{8e-9 * found['bytes_per_s']:.1f} Gbit/s per rank"
+        f"all-reduce of {result['ranks']} ranks on {names} is {verdict}, by {result['sums_by']}; "
+        f"{result['sum_bytes'] / 1e6:.1f} MB in {1e3 * result['sum_s']:.1f} ms, "
+        f"{8e-9 * result['bytes_per_s']:.1f} Gbit/s per rank"
     )

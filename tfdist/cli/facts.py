@@ -1,6 +1,4 @@
-"""Collects the facts for `tfdist check`: versions, programs, devices, and a trial of each
-launcher.
-"""
+"""Collects the facts for `tfdist check`: versions, programs, devices and launcher trials."""
 
 import contextlib
 import dataclasses
@@ -53,9 +51,9 @@ class Facts:
     expects_gpus: bool = False  # whether the driver offers this process a GPU
 
     def has(self, package: str, *versions: str) -> bool:
-        """Whether a package is installed, with one of these version prefixes if any are given."""
-        found = self.packages.get(package, "")
-        return bool(found) and (not versions or found.startswith(versions))
+        """Returns whether a package is installed, optionally with one of some version prefixes."""
+        version = self.packages.get(package, "")
+        return bool(version) and (not versions or version.startswith(versions))
 
 
 def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: float) -> Facts:
@@ -65,11 +63,8 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
     from tfdist.cluster.devices import short_name
     from tfdist.comm.backends.horovod.backend import own_name_resolves
 
-    names = [
-        short_name(device.name)
-        for device in tf.config.list_physical_devices("GPU")
-        or tf.config.list_physical_devices("CPU")
-    ]
+    devices = tf.config.list_physical_devices("GPU") or tf.config.list_physical_devices("CPU")
+    names = [short_name(device.name) for device in devices]
     job = Job(0 if hosts else 2, hosts, ("-m", "tfdist.cli.probe"), interface, ssh_port)
     # Two ranks cannot share one GPU.
     variables = {"CUDA_VISIBLE_DEVICES": "-1"} if not hosts and names == ["GPU:0"] else {}
@@ -86,15 +81,16 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
         hosts=hosts,
         trials=tuple(
             try_launcher(name, job, timeout_s, variables)
-            for name, here in installed().items()
-            if here
+            for name, is_installed in installed().items()
+            if is_installed
         ),
     )
 
 
 def read_packages() -> dict[str, str]:
-    """The versions of the relevant packages, without the `-cpu` or `-gpu` of their names unless
-    both builds are installed.
+    """Returns the versions of the relevant packages.
+
+    A name loses its `-cpu` or `-gpu` suffix unless both builds are installed.
     """
     versions: dict[str, str] = {}
     for name in _PACKAGES:
@@ -131,18 +127,16 @@ def try_launcher(
         os.killpg(process.pid, signal.SIGKILL)
         process.communicate()
         return Trial(launcher, error=f"Timed out after {timeout_s:g} s.")
-    found = read_result(output)
-    if found is None or process.returncode:
+    result = read_result(output)
+    if result is None or process.returncode:
         return Trial(
             launcher, error=_last_error(output) or f"Exited with code {process.returncode}."
         )
-    return Trial(launcher, time.monotonic() - start_s, found)
+    return Trial(launcher, time.monotonic() - start_s, result)
 
 
 def read_result(output: str) -> ProbeResult | None:
-    """Finds the probe's result in a launcher's output, whose lines may be prefixed with their
-    rank.
-    """
+    """Finds the probe's result in a launcher's output, whose lines may begin with a rank."""
     for line in output.splitlines():
         _, prefix, result = line.partition(RESULT_PREFIX)
         if prefix:
@@ -151,11 +145,14 @@ def read_result(output: str) -> ProbeResult | None:
 
 
 def _last_error(output: str) -> str:
-    """The last error of a rank, skipping the uninformative summary of horovodrun."""
+    """Returns the last error of a rank, skipping the uninformative summary of horovodrun."""
     lines = [
         line.strip()
         for line in output.splitlines()
         if line.strip(" -") and "Horovod detected that" not in line
     ]
-    last = next((line for line in reversed(lines) if "Error" in line), lines[-1] if lines else "")
+    if not lines:
+        return ""
+    errors = [line for line in lines if "Error" in line]
+    last = errors[-1] if errors else lines[-1]
     return re.sub(r"^\[\d+\]<std(out|err)>: ?", "", last)

@@ -21,15 +21,15 @@ class Finding:
 
 
 def find(facts: Facts) -> list[Finding]:
-    """All findings, the worst first."""
-    found = [
+    """Returns all findings, the most severe first."""
+    findings = [
         *_versions(facts),
         *_backends(facts),
         *_machine(facts),
         *_network(facts),
         *_limits(facts),
     ]
-    return sorted(found, key=lambda finding: ("failure", "warning", "note").index(finding.level))
+    return sorted(findings, key=lambda finding: ("failure", "warning", "note").index(finding.level))
 
 
 def _versions(facts: Facts) -> Iterator[Finding]:
@@ -89,7 +89,9 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
         where = f"on {', '.join(facts.hosts)}" if facts.hosts else "here"
         where_to_run = f"-H {','.join(facts.hosts)}" if facts.hosts else "-np 2"
         again = f"tfdist run --launcher {trial.launcher} {where_to_run} -m tfdist.cli.probe"
-        remedy = f"{again}   # shows the full output" + (f"; or {install}" if install else "")
+        remedy = f"{again}   # shows the full output"
+        if install:
+            remedy += f"; or {install}"
         yield Finding(
             "failure", f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy
         )
@@ -128,20 +130,22 @@ def _machine(facts: Facts) -> Iterator[Finding]:
 
 
 def _network(facts: Facts) -> Iterator[Finding]:
-    found = next((trial.found for trial in facts.trials if trial.found), None)
-    if not facts.hosts or found is None:
+    result = next((trial.found for trial in facts.trials if trial.found), None)
+    if not facts.hosts or result is None:
         return
-    if len(found["hosts"]) < len(facts.hosts):
+    if len(result["hosts"]) < len(facts.hosts):
         what = (
-            f"{len(facts.hosts)} hosts have {len(found['hosts'])} names, and hosts that share a "
+            f"{len(facts.hosts)} hosts have {len(result['hosts'])} names, and hosts that share a "
             "name count as one."
         )
         yield Finding("warning", what, "sudo hostnamectl set-hostname ANOTHER   # on one of them")
-    mtus = {
-        (link["name"], link["mtu_bytes"]) for links in found["hosts"].values() for link in links
-    }
-    for name in sorted({name for name, _ in mtus}):
-        sizes = sorted(size for other, size in mtus if other == name)
+
+    mtus: dict[str, set[int]] = {}
+    for links in result["hosts"].values():
+        for link in links:
+            mtus.setdefault(link["name"], set()).add(link["mtu_bytes"])
+    for name in sorted(mtus):
+        sizes = sorted(mtus[name])
         if len(sizes) > 1:
             what = (
                 f"The hosts' {name} differ in MTU ({', '.join(map(str, sizes))}): large packets "
@@ -150,8 +154,8 @@ def _network(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 "failure", what, f"sudo ip link set dev {name} mtu {sizes[0]}   # on all of them"
             )
-    if 8e-6 * found["bytes_per_s"] < _SLOW_MBIT:
-        what = f"The bandwidth between the hosts is {8e-6 * found['bytes_per_s']:.0f} Mbit/s."
+    if 8e-6 * result["bytes_per_s"] < _SLOW_MBIT:
+        what = f"The bandwidth between the hosts is {8e-6 * result['bytes_per_s']:.0f} Mbit/s."
         yield Finding(
             "note",
             what,

@@ -57,6 +57,7 @@ def follow(
     code = _wait(process, received, launcher, job, outputs[1])
     for pump in pumps:
         pump.join()
+
     if signal.SIGINT in received:
         return 128 + signal.SIGINT
     first_code = next(filter(None, outputs[1].exited.values()), 0)
@@ -64,10 +65,17 @@ def follow(
     if signal.SIGTERM in received and launcher != "tensorflow":
         return first_code or by_outcomes or 128 + signal.SIGTERM
     # horovodrun has one code for all failures, and an elastic mpirun may have none.
-    code = PREEMPTED if PREEMPTED in (first_code, by_outcomes) else code or by_outcomes
-    if reason := _failure_summary(*outputs, has_failed=code != 0):
+    if PREEMPTED in (first_code, by_outcomes):
+        code = PREEMPTED
+    elif code == 0:
+        code = by_outcomes
+
+    reason = _failure_summary(*outputs, has_failed=code != 0)
+    if reason:
         begins_line = all(output.shown[-1:] in ("", "\n") for output in outputs)
-        sys.stderr.write(("" if begins_line else "\n") + reason)
+        if not begins_line:
+            reason = "\n" + reason
+        sys.stderr.write(reason)
     if code == by_outcomes == FAILED_AFTER:
         sys.stderr.write(
             "The chief did not finish its script after training, so the model may not have been "
@@ -86,7 +94,7 @@ def remove_stale_session() -> None:
 
 def _preexec() -> None:
     if not _has_terminal():
-        # Or a SIGTERM to our process group would have the launcher kill the ranks at once.
+        # Otherwise a SIGTERM to our process group would make the launcher kill the ranks at once.
         os.setsid()
     end_with_parent()
     remove_stale_session()
@@ -99,9 +107,7 @@ def _has_terminal() -> bool:
 def _wait(
     process: subprocess.Popen[bytes], received: list[int], launcher: str, job: Job, ranks: Output
 ) -> int:
-    """Waits for the launcher's exit code, and acts on signals as they are appended to
-    `received`.
-    """
+    """Waits for the launcher's exit code, and handles signals as they appear in `received`."""
     handled = 0
     terminate_s = math.inf
     kill_s = math.inf
@@ -112,17 +118,15 @@ def _wait(
         is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
         for number in received[handled:]:
             if number == signal.SIGINT:
-                # Which interrupts the launcher too; a second signal would abort it.
+                # A terminal interrupts the launcher too, and a second signal would abort it.
                 if not _has_terminal():
                     process.send_signal(number)
                 terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
             elif number == signal.SIGTERM and number not in received[:handled]:
-                _signal_ranks(
-                    process, number if launcher == "tensorflow" else STOP, launcher, job, ranks
-                )
-                terminate_s = min(
-                    terminate_s, now_s + (job.grace_period_s + _MARGIN_S if is_up else 0)
-                )
+                stop_signal = number if launcher == "tensorflow" else STOP
+                _signal_ranks(process, stop_signal, launcher, job, ranks)
+                delay_s = job.grace_period_s + _MARGIN_S if is_up else 0
+                terminate_s = min(terminate_s, now_s + delay_s)
             elif number != signal.SIGTERM and is_up:
                 _signal_ranks(process, number, launcher, job, ranks)
             handled += 1
@@ -139,9 +143,7 @@ def _wait(
 def _signal_ranks(
     process: subprocess.Popen[bytes], number: int, launcher: str, job: Job, ranks: Output
 ) -> None:
-    """Signals each rank's wrapper through the launcher; or directly, since horovodrun forwards no
-    signal.
-    """
+    """Signals each rank's wrapper: directly under horovodrun, which forwards no signals."""
     if launcher != "horovodrun":
         process.send_signal(number)
         return
@@ -153,11 +155,8 @@ def _signal_ranks(
         else:
             remote.setdefault(address, []).append(str(pid))
     for address, pids in remote.items():
-        argv = ssh_command(
-            job,
-            address,
-            f"kill -s {signal.Signals(number).name.removeprefix('SIG')} {' '.join(pids)}",
-        )
+        name = signal.Signals(number).name.removeprefix("SIG")
+        argv = ssh_command(job, address, f"kill -s {name} {' '.join(pids)}")
         threading.Thread(
             target=subprocess.run, args=(argv,), kwargs={"stdin": subprocess.DEVNULL}, daemon=True
         ).start()
@@ -182,9 +181,7 @@ def _pump(
 
 
 def _read(source: IO[bytes], process: subprocess.Popen[bytes]) -> Iterator[bytes]:
-    """Reads until EOF or the launcher's exit, since a child that outlives it, such as ssh, may hold
-    the pipe open.
-    """
+    """Reads until EOF or the launcher's exit, since a child like ssh may hold the pipe open."""
     while True:
         if select.select([source], [], [], _TIMEOUT_S)[0]:
             data = os.read(source.fileno(), 65_536)
@@ -205,27 +202,24 @@ def _write(target: IO[str], text: str) -> bool:
 
 
 def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
-    """The failure reports of the ranks, or the launcher's own message if there are none."""
+    """Returns the failure reports of the ranks, or the launcher's own message if there are none."""
     failures = {**out.failures, **err.failures}
     shown = f"{out.shown}\n{err.shown}"
     if has_failed:
-        return (
-            summarize(failures, shown)
-            if failures
-            else "".join(out.launcher_lines + err.launcher_lines)
-        )
+        if failures:
+            return summarize(failures, shown)
+        return "".join(out.launcher_lines + err.launcher_lines)
+
     # An elastic job continued without them; workers that came too late to join are no loss.
     too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))
     lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
-    was_refused = any(
-        lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values()
-    )
-    note = (
-        f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state cannot be "
-        "sent.\n"
-        if was_refused
-        else ""
-    )
-    return (
-        "The job continued after these failures:\n" + summarize(lost, shown) + note if lost else ""
-    )
+    if not lost:
+        return ""
+
+    summary = "The job continued after these failures:\n" + summarize(lost, shown)
+    if any(lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values()):
+        summary += (
+            f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state "
+            "cannot be sent.\n"
+        )
+    return summary

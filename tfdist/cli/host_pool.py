@@ -30,8 +30,9 @@ class HostPool:
         self.failures[host] += 1
 
     def next(self, running: Iterable[str], now_s: float) -> str | None:
-        """The available host with the most free slots, or None; `running` has the host of each
-        running worker.
+        """Returns the available host with the most free slots, or None.
+
+        `running` lists the host of each running worker.
         """
         used = Counter(running)
         free = {
@@ -39,9 +40,8 @@ class HostPool:
             for host, slots in self.slots.items()
             if self.cooldown_until_s.get(host, now_s) <= now_s
         }
-        return max(
-            (host for host in free if free[host] > 0), key=lambda host: free[host], default=None
-        )
+        available = [host for host in free if free[host] > 0]
+        return max(available, key=lambda host: free[host], default=None)
 
 
 def discover(
@@ -54,14 +54,14 @@ def discover(
     """
     initial = initial or {}
     try:
-        done = subprocess.run([script], capture_output=True, timeout=_TIMEOUT_S, check=True)
-        found = dict(
-            map(split_host, read_hostfile(decode(done.stdout), script, is_discovered=True))
+        process = subprocess.run([script], capture_output=True, timeout=_TIMEOUT_S, check=True)
+        hosts = dict(
+            map(split_host, read_hostfile(decode(process.stdout), script, is_discovered=True))
         )
-        default = 1 if any(found.values()) else min(initial.values(), default=1)
+        default = 1 if any(hosts.values()) else min(initial.values(), default=1)
         spelling = {name.lower(): name for name in (*previous, *initial)}
-        found = {spelling.get(name.lower(), name): slots for name, slots in found.items()}
-        return {name: slots or initial.get(name, default) for name, slots in found.items()}
+        hosts = {spelling.get(name.lower(), name): slots for name, slots in hosts.items()}
+        return {name: slots or initial.get(name, default) for name, slots in hosts.items()}
     except (OSError, subprocess.SubprocessError, ValueError) as error:
         _log.warning(
             "The host discovery script %s failed, so the job keeps its hosts: %s", script, error
@@ -72,9 +72,7 @@ def discover(
 def first_hosts(
     script: str, processes: int, min_processes: int, max_processes: int
 ) -> tuple[tuple[str, ...], int]:
-    """The hosts discovered at the start of a job, and how many workers to start; more join when
-    slots appear.
-    """
+    """Discovers a job's initial hosts and worker count; more workers join when slots appear."""
     slots = discover(script, {})
     total = sum(slots.values())
     count = min(processes or max_processes, total) if total >= min_processes else processes

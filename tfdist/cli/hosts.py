@@ -1,5 +1,6 @@
-"""Parses hosts and their slots, from -H, host files and discovery scripts, into the form `a`, `a:2`
-or `[2001:db8::1]:2`.
+"""Parses hosts and their slots from -H, host files and discovery scripts.
+
+The results have the form `a`, `a:2` or `[2001:db8::1]:2`.
 """
 
 import collections
@@ -25,56 +26,69 @@ _GRID_ENGINE = re.compile(r"^(\S+ \d+) \S+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)\s*$")
 
 
 def split_host(host: str) -> tuple[str, int]:
-    """A host's name, and its number of slots or 0; an IPv6 address is put in brackets."""
-    found = re.fullmatch(r"(\w[\w.@+-]*|\[.+\])(?::(0*[1-9][0-9]*)?)?", host)
-    name, slots = (found[1], int(found[2] or 0)) if found else (host, 0)
+    """Returns a host's name, and its number of slots or 0; an IPv6 address is put in brackets."""
+    match = re.fullmatch(r"(\w[\w.@+-]*|\[.+\])(?::(0*[1-9][0-9]*)?)?", host)
+    name = host
+    slots = 0
+    if match:
+        name = match[1]
+        slots = int(match[2] or 0)
+
     with contextlib.suppress(ValueError):
-        address = ipaddress.IPv6Address(name[1:-1] if found else name)
-        return "localhost" if address.is_loopback else f"[{address}]", slots
-    if not found or name.startswith("[") or name.isdecimal():
+        address = ipaddress.IPv6Address(name[1:-1] if match else name)
+        if address.is_loopback:
+            return "localhost", slots
+        return f"[{address}]", slots
+    if not match or name.startswith("[") or name.isdecimal():
         raise InvalidArgumentError("A host must be NAME or NAME:SLOTS, such as a:2.", host=host)
-    return next(
-        (own for own in ("localhost", socket.gethostname()) if own.lower() == name.lower()), name
-    ), slots
+
+    for local_name in ("localhost", socket.gethostname()):
+        if local_name.lower() == name.lower():
+            return local_name, slots
+    return name, slots
 
 
 def read_hosts(options: Iterable[str] | None) -> tuple[str, ...]:
     """Parses the values of all -H options."""
     text = ",".join(options or ())
-    hosts = tuple(_join(*host) for part in text.split(",") for host in _read_line(part))
+    hosts = []
+    for part in text.split(","):
+        hosts += [_join(name, slots) for name, slots in _read_line(part)]
     if text and not hosts:
         raise InvalidArgumentError("-H names no host.", hosts=text)
-    return hosts
+    return tuple(hosts)
 
 
 def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> tuple[str, ...]:
-    """Parses lines of `a`, `a slots=2`, `a:2` or `a 2`, or one line for each slot; `#` starts a
-    comment.
+    """Parses lines of `a`, `a slots=2`, `a:2` or `a 2`, or a line per slot; `#` starts a comment.
 
     A discovery script may print several hosts on a line, and its repeated hosts do not add up.
     """
-    text = _COMMENT.sub(
-        lambda comment: " " + "\n" * comment[0].count("\n"), re.sub(r"\r\n?", "\n", text)
-    )
+    text = re.sub(r"\r\n?", "\n", text)
+    # Comments keep their line breaks, so that errors report the right line number.
+    text = _COMMENT.sub(lambda comment: " " + "\n" * comment[0].count("\n"), text)
+
     hosts = []
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            found = _read_line(_GRID_ENGINE.sub(r"\1", line))
-            if not is_discovered and len(found) > 1:
+            line_hosts = _read_line(_GRID_ENGINE.sub(r"\1", line))
+            if not is_discovered and len(line_hosts) > 1:
                 raise InvalidArgumentError(
                     "Each line must have one host and its settings, such as: a slots=2.", text=line
                 )
         except InvalidArgumentError as error:
             cause = str(error).partition(" Received:")[0]
             raise InvalidArgumentError(cause, file=file, line=number, text=line) from error
-        hosts += found
+        hosts += line_hosts
     if is_discovered:
         hosts = list({name.lower(): (name, slots) for name, slots in hosts}.values())
     total = collections.Counter[str]()
     spelling = dict[str, str]()
     for name, slots in hosts:
         total[spelling.setdefault(name.lower(), name)] += slots or 1
-    return tuple(_join(*host) for host in (hosts if len(total) == len(hosts) else total.items()))
+    if len(total) < len(hosts):
+        hosts = list(total.items())
+    return tuple(_join(name, slots) for name, slots in hosts)
 
 
 def _join(name: str, slots: int) -> str:
@@ -86,22 +100,22 @@ def _read_line(line: str) -> list[tuple[str, int]]:
     line = re.sub(r"\s*=\s*", "=", line)
     # MPICH's binding=user:0,2 has commas of its own.
     line = re.sub(r"(?i)\s+:(?!:)|,|\sbinding=\S*", " ", line)
-    for word in line.split():
-        if not hosts or not ("=" in word or word.isdecimal()):
-            hosts.append(split_host(word))
+    for token in line.split():
+        if not hosts or not ("=" in token or token.isdecimal()):
+            hosts.append(split_host(token))
             continue
-        key, _, value = word.lower().replace("-", "_").rpartition("=")
+        key, _, value = token.lower().replace("-", "_").rpartition("=")
         name, slots = hosts[-1]
         if not key or re.fullmatch(_SLOTS, key):
             if not value.isdecimal() or not int(value) or slots not in (0, int(value)):
                 raise InvalidArgumentError(
-                    "A host must have a single slot count of 1 or more.", setting=word
+                    "A host must have a single slot count of 1 or more.", setting=token
                 )
             hosts[-1] = name, int(value)
         elif key in _SSH:
-            _log.warning("%s of host %s has no effect: set it in ~/.ssh/config.", word, name)
+            _log.warning("%s of host %s has no effect: set it in ~/.ssh/config.", token, name)
         elif not _UNUSED.fullmatch(key):
             raise InvalidArgumentError(
-                f"Unknown host setting {key}: specify slots as slots=2.", setting=word
+                f"Unknown host setting {key}: specify slots as slots=2.", setting=token
             )
     return hosts

@@ -13,9 +13,12 @@ from tfdist.plans import memory
 from tfdist.plans.memory import Estimate, Layer, Limits, Training, Weight, weights_of
 
 _CLOSE = 0.8  # the estimate may be 15 % too low, and the input may hold more batches
-_CAPTION = """Estimated, without TensorFlow itself and your data; cheapest first.
-For NumPy arrays add twice their size: each rank holds them, and a copy as tensors.
-Peaks include building the model, and the end of fit, where shard_optimizer and pipelines gather the optimizer state."""
+_CAPTION = (
+    "Estimated, without TensorFlow itself and your data; cheapest first.\n"
+    "For NumPy arrays add twice their size: each rank holds them, and a copy as tensors.\n"
+    "Peaks include building the model, and the end of fit, where shard_optimizer and pipelines "
+    "gather the optimizer state."
+)
 _ROWS = ("weights", "gradients", "optimizer state", "activations", "buffers", "runtime")
 _PEAKS = ("CPU: in epochs", "CPU: peak", "GPU: peak", "GPU: on host")
 
@@ -23,7 +26,7 @@ _PEAKS = ("CPU: in epochs", "CPU: peak", "GPU: peak", "GPU: on host")
 def read_layers(
     model: str, sequence_length: int | None, lora_rank: int | None
 ) -> tuple[list[Layer], list[str]]:
-    """The layers of a model, and remarks on what could not be counted."""
+    """Returns the layers of a model, and remarks on what could not be counted."""
     if not model.endswith(".json"):
         from tfdist.cli.sources.tensors import trace_layers  # it starts TensorFlow
 
@@ -41,14 +44,32 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
     estimates = [*memory.estimate_options(job), *_pipeline(job)]
     best = limits.cheapest(estimates, job.ranks_per_host)
     larger = None if best else memory.fewest_hosts(job, limits, max_ranks)
-    fits = [limits.usage(each, job.ranks_per_host) <= 1 for each in estimates]
+    fits = [limits.usage(estimate, job.ranks_per_host) <= 1 for estimate in estimates]
+
+    table = _table(job, estimates)
+    if any(limits):
+        table.add_row("fits", *("yes" if fit else "no" for fit in fits))
+
+    options = [
+        {**estimate._asdict(), "step_bytes": estimate.step_bytes._asdict(), "fits": fit}
+        for estimate, fit in zip(estimates, fits, strict=True)
+    ]
+    fits_from = None
+    if larger:
+        hosts, estimate = larger
+        fits_from = {"ranks": hosts * job.ranks_per_host, "write": estimate.write}
+    numbers = {"options": options, "advised": best.write if best else None, "fits_from": fits_from}
+    return Report(numbers, table, [*remarks, _verdict(job, limits, max_ranks, best, larger)])
+
+
+def _table(job: Training, estimates: Sequence[Estimate]) -> Table:
     title = (
         f"MB per rank; hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, batch size: "
         f"{job.batch_size}, slots: {job.slots}"
     )
     headers = [
-        Column(each.write.replace("_", "_\n").replace("=", "\n=") or "default", justify="right")
-        for each in estimates
+        Column(estimate.write.replace("_", "_\n").replace("=", "\n=") or "default", justify="right")
+        for estimate in estimates
     ]
     table = Table(
         "",
@@ -60,25 +81,24 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
         pad_edge=False,
         min_width=72,
     )
-    for name, *sizes in zip(
-        (*_ROWS, *_PEAKS), *((*each.step_bytes, *each[2:]) for each in estimates), strict=True
-    ):
+    columns = [(*estimate.step_bytes, *estimate[2:]) for estimate in estimates]
+    for name, *sizes in zip((*_ROWS, *_PEAKS), *columns, strict=True):
         table.add_row(
             name,
             *(f"{size / 1e6:,.0f}" for size in sizes),
             style="bold" if "peak" in name else None,
         )
-    if any(limits):
-        table.add_row("fits", *("yes" if each else "no" for each in fits))
-    options = [
-        {**x._asdict(), "step_bytes": x.step_bytes._asdict(), "fits": fit}
-        for x, fit in zip(estimates, fits, strict=True)
-    ]
-    numbers = {
-        "options": options,
-        "advised": best and best.write,
-        "fits_from": larger and {"ranks": larger[0] * job.ranks_per_host, "write": larger[1].write},
-    }
+    return table
+
+
+def _verdict(
+    job: Training,
+    limits: Limits,
+    max_ranks: int,
+    best: Estimate | None,
+    larger: tuple[int, Estimate] | None,
+) -> str:
+    """Recommends the `best` option, or else the `larger` number of hosts on which one fits."""
     where = "GPUs" if limits.device_bytes else "CPUs"
     if not any(limits):
         verdict = (
@@ -91,7 +111,8 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
             f"Cheapest that fits on {where}: {_describe(best)}, in {100 * usage:.0f} % of the "
             "memory."
         )
-        verdict += " That is within the error of the estimate." if usage > _CLOSE else ""
+        if usage > _CLOSE:
+            verdict += " That is within the error of the estimate."
     elif larger:
         verdict = (
             f"Nothing fits on {where}. With {larger[0] * job.ranks_per_host} or more ranks, "
@@ -103,25 +124,22 @@ def memory_report(job: Training, limits: Limits, max_ranks: int, remarks: Sequen
             "Each rank builds the whole model on its host, and needs whole layers on its device: "
             "use fewer ranks per host, or a smaller model or batch."
         )
-    return Report(numbers, table, [*remarks, verdict])
+    return verdict
 
 
 def _pipeline(job: Training) -> Iterator[Estimate]:
-    """The longest pipeline that divides the ranks.
+    """Estimates the longest pipeline that divides the ranks, if there is one.
 
     Each stage needs something to train, and each micro-batch a sample.
     """
-    trained = [
-        0,
-        *itertools.accumulate(
-            any(each.is_trainable for each in layer.weights) for layer in job.layers
-        ),
-    ]
+    # The number of trainable layers before each possible cut.
+    is_trainable = [any(weight.is_trainable for weight in layer.weights) for layer in job.layers]
+    trained = [0, *itertools.accumulate(is_trainable)]
     stages = max(
         (count for count in range(2, trained[-1] + 1) if job.ranks % count == 0), default=0
     )
     if stages and job.batch_size >= job.ranks:
-        sizes = [sum(each.size_bytes for each in weights_of([layer])) for layer in job.layers]
+        sizes = [sum(weight.size_bytes for weight in weights_of([layer])) for layer in job.layers]
         yield memory.estimate_pipeline(
             job, partition(sizes, stages, lambda start, end: trained[end] > trained[start])
         )

@@ -25,35 +25,34 @@ _HOROVOD_FAILED = re.compile(
 )
 _OWN_RANK = re.compile(r"RANK=\d+")  # errors that differ only in this number are the same
 _SHOWN_CHARS = 100_000
-_SIGNALS = {each.value: each.name for each in signal.Signals}  # most real-time signals have no name
+# Most real-time signals have no name.
+_SIGNALS = {member.value: member.name for member in signal.Signals}
 
 
 def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> bytes:
-    """Encodes a rank's failure report for `tfdist run`: its host and exit status, then its last
-    lines of output.
-    """
-    ending = (
-        f"was killed by {_SIGNALS.get(-code, f'signal {-code}')}"
-        if code < 0
-        else f"ended with code {code}"
-    )
-    lines = [f"{host} {ending}", *("\n".join(tail).rstrip().split("\n") if tail else ())]
-    return "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1]).encode(
-        errors="replace"
-    )
+    """Encodes a rank's failure report: its host and exit status, then its last lines of output."""
+    if code < 0:
+        signal_name = _SIGNALS.get(-code, f"signal {-code}")
+        lines = [f"{host} was killed by {signal_name}"]
+    else:
+        lines = [f"{host} ended with code {code}"]
+    if tail:
+        lines += "\n".join(tail).rstrip().split("\n")
+    report = "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1])
+    return report.encode(errors="replace")
 
 
 def encode_event(rank: int, event: str, *values: object) -> bytes:
-    """Encodes "started", with the wrapper's process id, host name and ssh address; "exited", with
-    the code; or an "outcome".
+    """Encodes an event of a rank for `tfdist run`.
+
+    "started" carries the wrapper's process id, host name and ssh address, "exited" the exit code,
+    and "outcome" an `Outcome`.
     """
     return f"{_MARKER}{event} {rank} {' '.join(map(str, values))}\n".encode()
 
 
 class Output:
-    """Splits one output stream of a launcher into text to show, failure reports and the launcher's
-    own messages.
-    """
+    """A filter that splits a launcher's stream into text, failure reports and launcher messages."""
 
     def __init__(self, launcher: str, *, keeps_prefixes: bool = False) -> None:
         self._keeps_prefixes = keeps_prefixes
@@ -72,19 +71,20 @@ class Output:
     def take(self, text: str) -> str:
         """Consumes a chunk and returns the text to show now, including an incomplete line."""
         *lines, self._partial = (self._partial + text).split("\n")
-        now = "".join(self._filter(line + "\n") for line in lines)
+        visible = "".join(self._filter(line + "\n") for line in lines)
         if self._partial and not self._may_be_special(self._partial):
-            now = now + self._partial
+            visible = visible + self._partial
             self._partial = ""
             self._begins_line = False
-        self.shown = (self.shown + now)[-_SHOWN_CHARS:]
-        return now
+        self.shown = (self.shown + visible)[-_SHOWN_CHARS:]
+        return visible
 
     def end(self) -> str:
         """Returns the text that is still held back at the end of the stream."""
         partial = self._partial
         self._partial = ""
-        return (self._filter(partial) if partial else "") + self._rule
+        text = self._filter(partial) if partial else ""
+        return text + self._rule
 
     def _may_be_special(self, part: str) -> bool:
         at_begin = self._begins_line and (self._has_prefixes or bool(self._rule) or part[0] == "-")
@@ -104,21 +104,21 @@ class Output:
         line, marker, _ = line.partition(_MARKER)
         if not begins or (marker and not line):
             return line
-        return self._filter_horovod(line) if self._has_prefixes else self._filter_mpi(line)
+        if self._has_prefixes:
+            return self._filter_horovod(line)
+        return self._filter_mpi(line)
 
     def _filter_horovod(self, line: str) -> str:
         prefix = _PREFIX.match(line)
-        self._in_launcher_message = not prefix and (
-            self._in_launcher_message or bool(_HOROVOD_FAILED.match(line))
-        )
-        if self._in_launcher_message:
+        if prefix:
+            self._in_launcher_message = False
+            text = line[prefix.end() :]
+            return line if self._keeps_prefixes and text else text
+        if self._in_launcher_message or _HOROVOD_FAILED.match(line):
+            self._in_launcher_message = True
             self.launcher_lines.append(line)
             return ""
-        return (
-            line[prefix.end() :]
-            if prefix and not (self._keeps_prefixes and line[prefix.end() :])
-            else line
-        )
+        return line
 
     def _filter_mpi(self, line: str) -> str:
         """Holds a rule back until the next line shows whether it is mpirun's or the script's."""

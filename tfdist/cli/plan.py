@@ -1,12 +1,11 @@
-"""`tfdist plan`: predicts the cost of all-reducing a model's gradients, and the memory of each
-rank.
-"""
+"""`tfdist plan`: predicts the cost of all-reducing a model's gradients, and each rank's memory."""
 
 import importlib.util
 import json
 import math
 import os
 import pathlib
+from collections.abc import Mapping
 from typing import Annotated
 
 import rich.console
@@ -83,13 +82,13 @@ def plan(
     sync: Annotated[
         bool, typer.Option(help="Also report the step time under each sync policy.")
     ] = False,
-    given_step_s: Annotated[
+    step_s_option: Annotated[
         float | None,
         typer.Option(
             "--step-s", min=0.0001, help="Single-process step time, in seconds. Default: 0.1."
         ),
     ] = None,
-    given_spread_s: Annotated[
+    spread_s_option: Annotated[
         float | None,
         typer.Option(
             "--spread-s",
@@ -148,23 +147,22 @@ def plan(
         int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)
     ] = DEFAULT_FUSION_BYTES,
 ) -> None:
-    """Predict the time of each all-reduce algorithm for a model's gradients, for 2 to 4,096
-    devices, or its memory.
+    """Predict the time of each all-reduce algorithm for a model's gradients, or its memory.
 
     tfdist plan ResNet50
 
-    The network is measured between the ranks of the job that runs the command: tfdist run -H a,b
-    tfdist plan ResNet50.
+    Times are for 2 to 4,096 devices. The network is measured between the ranks of the job that runs
+    the command: tfdist run -H a,b tfdist plan ResNet50.
     """
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
-    step_s = given_step_s or 0.1
+    step_s = step_s_option or 0.1
     num_hosts = hosts or 2
     num_slots = 2 if slots is None else slots
-    spread_s = min(0.01, step_s / 10) if given_spread_s is None else given_spread_s
+    spread_s = min(0.01, step_s / 10) if spread_s_option is None else spread_s_option
     sections: dict[str, reports.Report] = {}
     try:
         check_model(model)
-        for number in (
+        _check_finite(
             gbit_per_s,
             mtbf_h,
             checkpoint_s,
@@ -174,16 +172,8 @@ def plan(
             spread_s,
             memory_gb,
             device_memory_gb,
-        ):
-            if not math.isfinite(number or 0):
-                raise InvalidArgumentError("Option values must be finite numbers.", value=number)
-        launch = read_launch(os.environ)
-        # Other hosts need not have the folder.
-        for path in () if launch and launch.rank else (save_network, plot):
-            if path is not None and (path.is_dir() or not path.parent.is_dir()):
-                raise InvalidArgumentError(
-                    "An output path must be a file in an existing directory.", path=str(path)
-                )
+        )
+        _check_output_paths(save_network, plot)
         if plot is not None and importlib.util.find_spec("matplotlib") is None:
             raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
         for_advice = {
@@ -196,46 +186,45 @@ def plan(
             "--sequence-length": sequence_length,
             "--lora-rank": lora_rank,
         }
-        for needed, is_given, options in (
-            ("--memory or --advise", memory or advised, for_advice),
-            ("--memory", memory, for_memory),
-        ):
-            if not is_given and (
-                unused := [name for name, value in options.items() if value is not None]
-            ):
-                raise InvalidArgumentError(
-                    f"These options have no effect without {needed}.", options=unused
-                )
-        found = read_network(network, gbit_per_s) if network else find_network(gbit_per_s)
+        if not memory:
+            if not advised:
+                _refuse_unused(for_advice, needed="--memory or --advise")
+            _refuse_unused(for_memory, needed="--memory")
+
+        if network:
+            estimate = read_network(network, gbit_per_s)
+        else:
+            estimate = find_network(gbit_per_s)
         if advised:
             from tfdist.cli.sources import costs  # it starts TensorFlow
 
             control = create_communicator("local" if network else "auto").control
             if control.size > 1:
-                found = found._replace(exchange_s=costs.measure_exchange(step_s))
+                estimate = estimate._replace(exchange_s=costs.measure_exchange(step_s))
+
+        # Only rank 0 reads the model.
         shapes = []
         try:
-            if memory and not found.rank:
+            if memory and not estimate.rank:
                 layers, caveats = read_layers(model, sequence_length, lora_rank)
                 training = Training(
                     layers, batch_size, num_slots, num_hosts, devices_per_host, fusion_bytes
                 )
-                limits = Limits(
-                    memory_gb and memory_gb * 1e9, device_memory_gb and device_memory_gb * 1e9
-                )
+                limits = Limits(_to_bytes(memory_gb), _to_bytes(device_memory_gb))
                 sections["memory"] = memory_report(training, limits, max_devices, caveats)
-                shapes = [each.shape for each in weights_of(layers) if each.is_trainable]
-            if (not memory or model.endswith(".json")) and not found.rank:
+                shapes = [weight.shape for weight in weights_of(layers) if weight.is_trainable]
+            if (not memory or model.endswith(".json")) and not estimate.rank:
                 shapes = gradient_shapes(model)
         finally:  # the other ranks must not wait for a model that cannot be read
             if advised:
                 shapes = json.loads(control.broadcast_bytes(json.dumps(shapes).encode()))
+
         sizes_bytes = gradient_bytes(shapes)
         buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
         bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
         job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots)
         compressions = costs.measure_compressions(shapes, job, control) if advised else {}
-        if found.rank:
+        if estimate.rank:
             return
         if not shapes and not pipeline:
             raise InvalidArgumentError(
@@ -243,19 +232,20 @@ def plan(
             )
         if pipeline:
             sections["layouts"] = reports.layouts(
-                model, batch_size, num_hosts, devices_per_host, found.network, given_step_s
+                model, batch_size, num_hosts, devices_per_host, estimate.network, step_s_option
             )
     except (OSError, RuntimeError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
+
     if save_network is not None:
-        write_network(found, save_network)
+        write_network(estimate, save_network)
     if not (pipeline or memory) or sync or plot:  # for thousands of ranks it takes half a minute
         reduce_s = reports.predict_all_reduce(
-            bucket_bytes, found.network, devices_per_host, max_devices
+            bucket_bytes, estimate.network, devices_per_host, max_devices
         )
         about = f"{model}: {len(sizes_bytes)} gradients, {sum(sizes_bytes) / 1e6:.3g} MB"
         sections["predicted_s"] = reports.all_reduce(
-            reduce_s, found.network, devices_per_host, about
+            reduce_s, estimate.network, devices_per_host, about
         )
     if mtbf_h and max_devices >= 4:  # the table starts there
         sections["restarts"] = reports.failures(
@@ -264,25 +254,68 @@ def plan(
     if sync:
         sections["sync"] = reports.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
     if advised:
-        sections["advice"] = reports.advice(job, compressions, found, memory_gb and memory_gb * 1e9)
+        sections["advice"] = reports.advice(job, compressions, estimate, _to_bytes(memory_gb))
     if plot is not None:
         reports.draw(reduce_s, model, plot)
-    given = {
+
+    inputs = {
         "model": model,
         "gradient_bytes": sum(sizes_bytes),
         "devices_per_host": devices_per_host,
         "hosts": num_hosts,
+        "step_s": step_s,
+        "network": estimate.network.to_dict(),
+        "remark": estimate.remark,
     }
-    given |= {"step_s": step_s, "network": found.network.to_dict(), "remark": found.remark}
     if as_json:
-        defaults: dict[str, object] = {"predicted_s": {}, "restarts": {}, "sync": {}}
-        numbers = {name: report.numbers for name, report in sections.items()}
-        remarks = [remark for report in sections.values() for remark in report.remarks]
-        typer.echo(json.dumps({**given, **defaults, **numbers, "said": remarks}, indent=1))
+        _print_json(inputs, sections)
+    else:
+        _print_tables(sections, estimate.remark)
+
+
+def _check_finite(*numbers: float | None) -> None:
+    for number in numbers:
+        if number is not None and not math.isfinite(number):
+            raise InvalidArgumentError("Option values must be finite numbers.", value=number)
+
+
+def _check_output_paths(*paths: pathlib.Path | None) -> None:
+    launch = read_launch(os.environ)
+    # Only rank 0 writes, so other hosts need not have the folder.
+    if launch and launch.rank:
         return
+    for path in paths:
+        if path is not None and (path.is_dir() or not path.parent.is_dir()):
+            raise InvalidArgumentError(
+                "An output path must be a file in an existing directory.", path=str(path)
+            )
+
+
+def _refuse_unused(options: Mapping[str, object], needed: str) -> None:
+    unused = [name for name, value in options.items() if value is not None]
+    if unused:
+        raise InvalidArgumentError(
+            f"These options have no effect without {needed}.", options=unused
+        )
+
+
+def _to_bytes(size_gb: float | None) -> float | None:
+    return None if size_gb is None else size_gb * 1e9
+
+
+def _print_json(inputs: Mapping[str, object], sections: Mapping[str, reports.Report]) -> None:
+    numbers: dict[str, object] = {"predicted_s": {}, "restarts": {}, "sync": {}}
+    remarks: list[str] = []
+    for name, report in sections.items():
+        numbers[name] = report.numbers
+        remarks.extend(report.remarks)
+    typer.echo(json.dumps({**inputs, **numbers, "said": remarks}, indent=1))
+
+
+def _print_tables(sections: Mapping[str, reports.Report], network_remark: str) -> None:
     for report in sections.values():
         rich.console.Console().print(report.table)
         for remark in report.remarks:
             typer.echo(remark)
-    if found.remark and set(sections) != {"memory"}:
-        typer.echo(found.remark)
+    if network_remark and set(sections) != {"memory"}:
+        typer.echo(network_remark)

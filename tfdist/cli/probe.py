@@ -49,7 +49,7 @@ class ProbeResult(TypedDict):
 
 
 def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> list[Interface]:
-    """The network interfaces of this host that are up, without loopback."""
+    """Returns the network interfaces of this host that are up, without loopback."""
     paths = [
         path
         for path in sorted(folder.glob("*"))
@@ -68,8 +68,10 @@ def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> li
 def probe(
     communicator: Communicator, strategy: "HierarchicalStrategy | None" = None
 ) -> ProbeResult:
-    """Times a few all-reduces, and checks their result; given a strategy, on its devices and by the
-    path of its gradients.
+    """Times a few all-reduces, and checks their result.
+
+    With a strategy, they run on its devices and take the path of its gradients. This is a
+    collective: every rank must call it.
     """
     control, backend = communicator
     if strategy is None:
@@ -81,11 +83,13 @@ def probe(
     sum_s = statistics.median(times_s)
     line = np.frombuffer(f"{json.dumps(read_interfaces())}\n".encode(), np.uint8)
     lines = control.all_gather_array(line).tobytes().splitlines()
+    if strategy and "(NCCL)" in strategy.gradient_path:
+        library = "NCCL"
+    else:
+        library = _library(backend.name)
     return {
         "engine": "tensorflow" if backend.name == "tcp" else backend.name,
-        "sums_by": "NCCL"
-        if strategy and "(NCCL)" in strategy.gradient_path
-        else _library(backend.name),
+        "sums_by": library,
         "ranks": control.size,
         "sum_is_right": is_right,
         "sum_s": sum_s,

@@ -1,8 +1,8 @@
 """The wrapper that `tfdist run` starts around the script in each process.
 
 rank 0    the script writes to the terminal
-others    its last lines are reported if it fails; warnings that it waits for other ranks are shown at once;
-          it writes to the terminal once all lower ranks are lost
+others    its last lines are reported if it fails; warnings that it waits for other ranks are shown
+          at once; it writes to the terminal once all lower ranks are lost
 
 An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above,
 "all" to show every rank's output, or "exec" to become the script, with a child as its supervisor.
@@ -43,29 +43,33 @@ def main() -> None:
     grace_period = str(GRACE_PERIOD_S)
     if argv[0].startswith("--job="):
         launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
-    saves = os.environ[SAVES] = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
+
+    saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
+    os.environ[SAVES] = saves
     script = os.getpid()
-    if mode == "exec" and os.fork():
-        os.execvp(argv[0], argv)
+    if mode == "exec":
+        # The parent becomes the script, and the child supervises it.
+        is_parent = os.fork() != 0
+        if is_parent:
+            os.execvp(argv[0], argv)
+
     # mpirun signals the whole process group, and so the script too.
     supervisor = Supervisor(float(grace_period), forwards_user_signals=launcher != "mpirun")
     end_with_parent(signal.SIGCONT)  # if stopped along with its script, it must wake up to kill it
     reports_events = launcher in ("mpirun", "horovodrun")
     if reports_events:
         host = socket.gethostname()
-        _report(
-            encode_event(
-                rank, "started", os.getpid(), host, os.environ.get("HOROVOD_HOSTNAME") or host
-            )
-        )
+        address = os.environ.get("HOROVOD_HOSTNAME") or host
+        _report(encode_event(rank, "started", os.getpid(), host, address))
     if mode == "exec":
         supervisor.watch(script, lambda: os.getppid() == script)
         if outcome := _take_outcome(saves):
             _report(encode_event(rank, "outcome", outcome))
         return
-    stdout, stderr = (
-        (subprocess.PIPE, subprocess.STDOUT) if rank and mode == "first" else (None, None)
-    )
+
+    captures_output = rank != 0 and mode == "first"
+    stdout = subprocess.PIPE if captures_output else None
+    stderr = subprocess.STDOUT if captures_output else None
     child = subprocess.Popen(
         argv, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace"
     )
@@ -79,14 +83,18 @@ def main() -> None:
     if code and not was_terminated:
         _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
         time.sleep(_GRACE_S if rank else 0)
+
     outcome = _take_outcome(saves)
     if outcome and code not in (LEFT_OUT, STATE_REFUSED):
         if outcome in ("saving", "saved"):  # a script cannot see its own exit code
             outcome = "saving" if code else "saved"
-            code = FAILED_AFTER if code and not was_terminated else code
+            if code and not was_terminated:
+                code = FAILED_AFTER
         if launcher:
             _report(encode_event(rank, "outcome", outcome))
-    code = code if code >= 0 else 128 - code
+
+    if code < 0:
+        code = 128 - code
     if reports_events:
         _report(encode_event(rank, "exited", code))
     if code:
@@ -109,7 +117,7 @@ def end_with_parent(number: int = signal.SIGTERM) -> None:
 
 
 def kill_with_parent() -> None:
-    """Like `end_with_parent`, for a script, which may be stopped or ignore SIGTERM."""
+    """Has Linux kill this process with its parent, even if it is stopped or ignores SIGTERM."""
     end_with_parent(signal.SIGKILL)
 
 
@@ -125,7 +133,8 @@ def _collect_tail(stream: IO[str] | None, tail: collections.deque[str]) -> None:
     is_first = False
     while line := stream.readline(_LINE_LENGTH):
         tail.append(line.rstrip())
-        is_first = is_first or bool(_IS_FIRST.search(line))
+        if _IS_FIRST.search(line):
+            is_first = True
         if is_first or _AT_ONCE.search(line):
             sys.stderr.write(line)
             sys.stderr.flush()

@@ -1,6 +1,4 @@
-"""The reports of `tfdist plan`: each has a table and remarks for people, and numbers for
-`--json`.
-"""
+"""The reports of `tfdist plan`: each has a table and remarks, and numbers for `--json`."""
 
 import pathlib
 import re
@@ -38,12 +36,15 @@ _POLICIES = {
 }
 Times = dict[int, dict[str, float]]  # seconds, by number of devices and algorithm
 _MAX_SLOWDOWN = 10.0
-_ADVICE = """Predicted. ms: per step. MB sent: per host. GB: per host, without activations.
-likely: if compute and transfer are off by 1.15 x, overheads by 1.5 x, and a round of local steps by 0.2 s
-gradients: rounded or delayed
-weights: differ from single-process training
-Best is the setting that changes least, among those within 10 % of the fastest.
-Combinations are shown if they are best; --json has all."""
+_ADVICE = (
+    "Predicted. ms: per step. MB sent: per host. GB: per host, without activations.\n"
+    "likely: if compute and transfer are off by 1.15 x, overheads by 1.5 x, and a round of local "
+    "steps by 0.2 s\n"
+    "gradients: rounded or delayed\n"
+    "weights: differ from single-process training\n"
+    "Best is the setting that changes least, among those within 10 % of the fastest.\n"
+    "Combinations are shown if they are best; --json has all."
+)
 
 
 class Report(NamedTuple):
@@ -57,7 +58,7 @@ class Report(NamedTuple):
 def predict_all_reduce(
     bucket_bytes: Sequence[int], network: Network, ranks_per_host: int, max_ranks: int
 ) -> Times:
-    """The predicted seconds to all-reduce all buckets in sequence."""
+    """Returns the predicted seconds to all-reduce all buckets in sequence."""
     results = {}
     for ranks in _powers(2, max_ranks):
         hosts = [
@@ -79,20 +80,20 @@ def all_reduce(reduce_s: Times, network: Network, ranks_per_host: int, about: st
     )
     table.pad_edge = False  # or 80 columns cut a name
     for ranks, times_s in reduce_s.items():
-        cells = {name: format_ms(time_s) for name, time_s in times_s.items()}
-        cells |= {
-            name: f"[bold green]{cells[name]} *[/]"
-            for name in cells
-            if times_s[name] == min(times_s.values())
-        }
+        cells = {}
+        for name, time_s in times_s.items():
+            cells[name] = format_ms(time_s)
+            if time_s == min(times_s.values()):
+                cells[name] = f"[bold green]{cells[name]} *[/]"
         table.add_row(str(ranks), *(cells.get(name, "-") for name in names))
     largest = max(reduce_s)
     remarks = [
         f"The barrier of {largest} devices takes "
         f"{1000 * doubling_s(largest, ranks_per_host, network):.3g} ms per step."
     ]
-    # Each computes half of the batch, and the all-reduce overlaps.
-    if times_s := reduce_s.get(2 * ranks_per_host, {}):
+    # Each of two hosts computes half of the batch, and the all-reduce overlaps.
+    times_s = reduce_s.get(2 * ranks_per_host, {})
+    if times_s:
         remarks.insert(
             0,
             "Two hosts are faster than one if a step on one takes over "
@@ -133,12 +134,15 @@ def failures(
             "interval_s": cost.interval_s,
             **slowdowns,
         }
-        more = [
-            f"{100 * (each - 1):.3g} %" if each < _MAX_SLOWDOWN else f"over {_MAX_SLOWDOWN:g} x"
-            for each in slowdowns.values()
+        overheads = [
+            f"{100 * (factor - 1):.3g} %" if factor < _MAX_SLOWDOWN else f"over {_MAX_SLOWDOWN:g} x"
+            for factor in slowdowns.values()
         ]
         table.add_row(
-            str(ranks), f"{86400 / cost.job_mtbf_s:.2g}", f"{cost.interval_s / 60:.3g} min", *more
+            str(ranks),
+            f"{86400 / cost.job_mtbf_s:.2g}",
+            f"{cost.interval_s / 60:.3g} min",
+            *overheads,
         )
     return Report(results, table)
 
@@ -153,21 +157,14 @@ def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s:
     results = {}
     table = _table(title, caption, "devices", *_POLICIES)
     for ranks, times_s in reduce_s.items():
-        results[ranks] = {
-            name: {
-                "step_s": mean_step_s(ranks, step_s, spread_s, min(times_s.values()), **policy),
-                "sent_bytes": 2
-                * gradient_bytes
-                * (ranks - 1)
-                / ranks
-                / policy.get("every_steps", 1),
-            }
-            for name, policy in _POLICIES.items()
-        }
-        cells = [
-            f"{1000 * each['step_s']:.4g} ({each['sent_bytes'] / 1e6:.3g})"
-            for each in results[ranks].values()
-        ]
+        by_policy = {}
+        cells = []
+        for name, policy in _POLICIES.items():
+            time_s = mean_step_s(ranks, step_s, spread_s, min(times_s.values()), **policy)
+            sent_bytes = 2 * gradient_bytes * (ranks - 1) / ranks / policy.get("every_steps", 1)
+            by_policy[name] = {"step_s": time_s, "sent_bytes": sent_bytes}
+            cells.append(f"{1000 * time_s:.4g} ({sent_bytes / 1e6:.3g})")
+        results[ranks] = by_policy
         table.add_row(str(ranks), *cells)
     return Report(results, table)
 
@@ -175,29 +172,50 @@ def sync_policies(gradient_bytes: int, reduce_s: Times, step_s: float, spread_s:
 def advice(
     job: Job,
     compressions: Mapping[str, Compression],
-    found: NetworkEstimate,
+    estimate: NetworkEstimate,
     memory_bytes: float | None,
 ) -> Report:
     """Compares all settings, and recommends one."""
     from tfdist.cluster.devices import known_devices  # it starts TensorFlow
 
     has_gpus = bool(known_devices("GPU"))
-    exchange_s = EXCHANGE_S if found.exchange_s is None else found.exchange_s
+    exchange_s = EXCHANGE_S if estimate.exchange_s is None else estimate.exchange_s
     job = job._replace(
-        exchange_s=exchange_s, copy_s=0 if has_gpus else COPY_PASSES / found.network.add_bytes_per_s
+        exchange_s=exchange_s,
+        copy_s=0 if has_gpus else COPY_PASSES / estimate.network.add_bytes_per_s,
     )
     compressions = {
-        name: each for name, each in compressions.items() if name != "none" or not has_gpus
+        name: codec for name, codec in compressions.items() if name != "none" or not has_gpus
     }
-    settings = predict_settings(job, found.network, compressions)
+    settings = predict_settings(job, estimate.network, compressions)
     # bf16 sends as little, and needs no loss scaling.
-    safe = [each for each in settings if "fp16" not in each.write]
-    best = [
-        advise([each for each in safe if each.changes <= changes], memory_bytes)
-        for changes in range(len(CHANGES))
-    ]
-    shown = [each for each in settings if ", " not in each.write or each in best]
+    safe = [setting for setting in settings if "fp16" not in setting.write]
+    best = []
+    for changes in range(len(CHANGES)):
+        allowed = [setting for setting in safe if setting.changes <= changes]
+        best.append(advise(allowed, memory_bytes))
+    shown = [setting for setting in settings if ", " not in setting.write or setting in best]
     advised = best[-1]
+
+    results = {
+        "settings": [setting._asdict() for setting in settings],
+        "advised": advised.write if advised else None,
+        "job": job._asdict(),
+        "compressions": {name: codec._asdict() for name, codec in compressions.items()},
+    }
+    basis = "Codecs were timed on this machine's CPUs"
+    if has_gpus:
+        basis += "; on GPUs they may be far below the range"
+    basis += f". An overhead of {format_ms(exchange_s)} ms per exchange "
+    if estimate.exchange_s is None:
+        basis += "is assumed: run this in a job, without --network, to measure it."
+    else:
+        basis += "was measured."
+    table = _settings_table(job, shown)
+    return Report(results, table, [basis, *_recommend(shown, best, memory_bytes)])
+
+
+def _settings_table(job: Job, settings: Sequence[Setting]) -> Table:
     step = f"{format_ms(job.step_s)} ms +/- {format_ms(job.spread_s)}"
     title = f"hosts: {job.hosts}, ranks per host: {job.ranks_per_host}, step of one rank: {step}"
     table = _table(
@@ -212,43 +230,25 @@ def advice(
     )
     table.box = None
     table.pad_edge = False
-    for each in shown:
-        times = (
-            format_ms(each.step_s),
-            f"{each.low_s / each.step_s - 1:+.0%} {each.high_s / each.step_s - 1:+.0%}",
-        )
-        name = re.sub(r"\w+=tfdist\.\w+\.", "", each.write).replace(", ", ",\n  ") or "default"
+    for setting in settings:
+        low = setting.low_s / setting.step_s - 1
+        high = setting.high_s / setting.step_s - 1
+        name = re.sub(r"\w+=tfdist\.\w+\.", "", setting.write).replace(", ", ",\n  ") or "default"
         table.add_row(
             name,
-            *times,
-            f"{each.sent_bytes / 1e6:.3g}",
-            f"{each.memory_bytes / 1e9:.3g}",
-            CHANGES[each.changes],
+            format_ms(setting.step_s),
+            f"{low:+.0%} {high:+.0%}",
+            f"{setting.sent_bytes / 1e6:.3g}",
+            f"{setting.memory_bytes / 1e9:.3g}",
+            CHANGES[setting.changes],
         )
-    results = {
-        "settings": [each._asdict() for each in settings],
-        "advised": advised and advised.write,
-        "job": job._asdict(),
-    }
-    codecs = {"compressions": {name: each._asdict() for name, each in compressions.items()}}
-    basis = "Codecs were timed on this machine's CPUs" + (
-        "; on GPUs they may be far below the range." if has_gpus else "."
-    )
-    basis += f" An overhead of {format_ms(exchange_s)} ms per exchange "
-    basis += (
-        "is assumed: run this in a job, without --network, to measure it."
-        if found.exchange_s is None
-        else "was measured."
-    )
-    return Report({**results, **codecs}, table, [basis, *_recommend(shown, best, memory_bytes)])
+    return table
 
 
 def _recommend(
     settings: Sequence[Setting], best: Sequence[Setting | None], memory_bytes: float | None
 ) -> Iterator[str]:
-    """The recommendation, and milder alternatives to it; `best` has the choice for each limit on
-    what may change.
-    """
+    """Yields the recommendation and milder alternatives, given the `best` for each of `CHANGES`."""
     advised = best[-1]
     if advised is None:
         yield (
@@ -257,17 +257,17 @@ def _recommend(
         )
         return
     large = [
-        each.write or "default"
-        for each in settings
-        if memory_bytes and each.memory_bytes > memory_bytes
+        setting.write or "default"
+        for setting in settings
+        if memory_bytes and setting.memory_bytes > memory_bytes
     ]
     if large:
         yield f"Too large for {(memory_bytes or 0) / 1e9:g} GB per host: {', '.join(large)}."
-    if any("compression" in each.write for each in settings) and not any(
-        "powersgd" in each.write for each in settings
-    ):
+    has_compression = any("compression" in setting.write for setting in settings)
+    has_powersgd = any("powersgd" in setting.write for setting in settings)
+    if has_compression and not has_powersgd:
         yield "PowerSGD is left out: it compresses matrices, and a list of sizes has none."
-    if any(each.write == DGC for each in settings):
+    if any(setting.write == DGC for setting in settings):
         yield "DGC replaces your optimizer with momentum SGD. Its figures hold after its warm-up."
     yield f"Best: {_describe(advised)}."
     if advised.write and advised.step_s < settings[0].step_s and advised.high_s > settings[0].low_s:
@@ -280,11 +280,10 @@ def _recommend(
 
 def _describe(setting: Setting) -> str:
     call = "model.compile" if setting.write == DGC else "tfdist.distribute"
-    what = (
-        f"{call}({setting.write})"
-        if "=" in setting.write
-        else setting.write or "the default settings"
-    )
+    if "=" in setting.write:
+        what = f"{call}({setting.write})"
+    else:
+        what = setting.write or "the default settings"
     return (
         f"{what}, {format_ms(setting.step_s)} ms per step ({format_ms(setting.low_s)} to "
         f"{format_ms(setting.high_s)})"
@@ -299,16 +298,15 @@ def layouts(
     network: Network,
     step_s: float | None,
 ) -> Report:
-    """Compares the ways to divide the ranks into pipelines; runs the model's layers to time
-    them.
-    """
+    """Compares the ways to divide the ranks into pipelines, by timing the model's layers."""
     from tfdist.cli.sources.gradients import load_model
     from tfdist.cli.sources.layers import measure_layers  # it starts TensorFlow
     from tfdist.cluster.devices import known_devices
     from tfdist.pipeline.layouts import predict_layouts
 
     profile = measure_layers(load_model(model))
-    profile = profile if step_s is None else profile.with_step(batch_size, step_s)
+    if step_s is not None:
+        profile = profile.with_step(batch_size, step_s)
     results = predict_layouts(
         profile, batch_size, hosts, ranks_per_host, network, share_cores=not known_devices("GPU")
     )
@@ -321,9 +319,9 @@ def layouts(
     title = f"hosts: {hosts}, ranks per host: {ranks_per_host}, batch size: {batch_size}"
     names = ("pipelines", "stages", "micro-batches", "ms per step", "GB")
     table = _table(title, "Predicted. GB: the weights of the largest stage.", *names)
-    for each in results:
-        numbers = map(str, (each.pipelines, each.stages, each.microbatches))
-        table.add_row(*numbers, format_ms(each.step_s), f"{each.weight_bytes / 1e9:.3g}")
+    for layout in results:
+        numbers = map(str, (layout.pipelines, layout.stages, layout.microbatches))
+        table.add_row(*numbers, format_ms(layout.step_s), f"{layout.weight_bytes / 1e9:.3g}")
     best = min(results, key=lambda layout: layout.step_s)
     remark = (
         f"Best: tfdist.HierarchicalStrategy(pipelined={best.stages}) and PipelineModel(model, "
@@ -332,7 +330,7 @@ def layouts(
     )
     if best.stages == 1:
         remark = "Best: no pipeline. Use one if the model does not fit into a device."
-    return Report([each._asdict() for each in results], table, [remark])
+    return Report([layout._asdict() for layout in results], table, [remark])
 
 
 def draw(reduce_s: Times, model: str, path: pathlib.Path) -> None:
@@ -357,7 +355,9 @@ def draw(reduce_s: Times, model: str, path: pathlib.Path) -> None:
 
 
 def _table(title: str, caption: str, *columns: str | Column) -> Table:
-    headers = [Column(each, justify="right") if isinstance(each, str) else each for each in columns]
+    headers = [
+        Column(column, justify="right") if isinstance(column, str) else column for column in columns
+    ]
     return Table(*headers, title=title, caption=caption, caption_justify="left")
 
 

@@ -130,11 +130,9 @@ def run(
 
     tfdist run -np 2 train.py --epochs 3
     """
-    settings = (
-        {}
-        if stall_timeout is None
-        else {STALL_TIMEOUT: f"{stall_timeout:f}".rstrip("0").rstrip(".")}
-    )
+    settings = {}
+    if stall_timeout is not None:
+        settings[STALL_TIMEOUT] = f"{stall_timeout:f}".rstrip("0").rstrip(".")
     try:
         timeout_s({**os.environ, **settings}, STALL_TIMEOUT, 0)
         names = _given_hosts(hosts, hostfile) or read_allocation(os.environ, processes)
@@ -155,32 +153,27 @@ def run(
         chosen = choose(job, launcher)
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
-    # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
-    mode = "exec" if chosen == "mpirun" and job.min_processes else "all" if all_output else "first"
+
     follows = chosen != "none"
-    rank_argv = (
-        "-m",
-        "tfdist.cli.rank",
-        f"--job={chosen},{mode},{grace_period:g}",
-        *script_argv(job.argv, sys.executable),
-    )
-    start, variables = job_command(
-        dataclasses.replace(job, argv=rank_argv) if follows else job, chosen, settings
-    )
+    launched = job
+    if follows:
+        launched = _with_rank_wrapper(job, chosen, all_output=all_output)
+    start, variables = job_command(launched, chosen, settings)
     if as_json:
-        typer.echo(
-            json.dumps(
-                {"launcher": chosen, "processes": job.size, "command": start, "environ": variables},
-                indent=1,
-            )
-        )
+        summary = {
+            "launcher": chosen,
+            "processes": job.size,
+            "command": start,
+            "environ": variables,
+        }
+        typer.echo(json.dumps(summary, indent=1))
         return
-    typer.echo(
-        "+ " + shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start]),
-        err=True,
-    )
+
+    assignments = [f"{name}={value}" for name, value in variables.items()]
+    typer.echo("+ " + shlex.join([*assignments, *start]), err=True)
     for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
         typer.echo(remark, err=True)
+
     environ = {**os.environ, **variables}
     if chosen == "horovodrun" and KEY in environ:
         del environ[KEY]
@@ -189,10 +182,11 @@ def run(
             err=True,
         )
     if chosen == "horovodrun" and job.hosts and "SLURM_JOB_ID" in environ:
-        # It forwards everything, and these are the GPUs of the first node only.
+        # horovodrun forwards all variables, and this one lists only the first node's GPUs.
         environ.pop("CUDA_VISIBLE_DEVICES", None)
     if dry_run:
         return
+
     if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
         raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
     try:
@@ -203,6 +197,20 @@ def run(
         raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
 
 
+def _with_rank_wrapper(job: Job, launcher: str, *, all_output: bool) -> Job:
+    """Returns a job that runs its script through `tfdist.cli.rank`."""
+    # In an elastic job, Open MPI must see a worker's exit itself, without our wrapper in between.
+    if launcher == "mpirun" and job.min_processes:
+        mode = "exec"
+    elif all_output:
+        mode = "all"
+    else:
+        mode = "first"
+    option = f"--job={launcher},{mode},{job.grace_period_s:g}"
+    argv = ("-m", "tfdist.cli.rank", option, *script_argv(job.argv, sys.executable))
+    return dataclasses.replace(job, argv=argv)
+
+
 def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tuple[str, ...]:
     names = read_hosts(hosts)
     if hostfile is None:
@@ -211,7 +219,8 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
         raise InvalidArgumentError(
             "Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile)
         )
-    if not (names := read_hostfile(decode(hostfile.read_bytes()), str(hostfile))):
+    names = read_hostfile(decode(hostfile.read_bytes()), str(hostfile))
+    if not names:
         raise InvalidArgumentError(
             "The host file names no host: write one per line, such as: a slots=2.",
             hostfile=str(hostfile),
@@ -222,17 +231,19 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
 def job_command(
     job: Job, launcher: str, settings: dict[str, str] | None = None
 ) -> tuple[list[str], dict[str, str]]:
-    """The command line and the extra environment variables that start a job with this Python."""
-    # mpirun gives a script a terminal, also where its output goes to a file.
-    level = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
+    """Returns the command line and extra environment variables to start a job with this Python."""
+    defaults = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
     if launcher != "none":
-        # Or each process would have its own order of a set, such as that of a vocabulary.
-        level["PYTHONHASHSEED"] = "0"
-    wanted = level if sys.stdout.isatty() else level | {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
-    quiet = {name: value for name, value in wanted.items() if name not in os.environ} | (
-        settings or {}
-    )
-    environ = {"PATH": "", **os.environ, **quiet}
+        # Otherwise each process would order a set, such as a vocabulary, differently.
+        defaults["PYTHONHASHSEED"] = "0"
+    if not sys.stdout.isatty():
+        # mpirun gives a script a terminal even if its output goes to a file.
+        defaults |= {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
+    extra = {name: value for name, value in defaults.items() if name not in os.environ}
+    if settings:
+        extra |= settings
+
+    environ = {"PATH": "", **os.environ, **extra}
     start, variables = command(
         job,
         launcher,
@@ -241,31 +252,30 @@ def job_command(
         environ,
         root=os.geteuid() == 0,
     )
-    return start, quiet | variables
+    return start, extra | variables
 
 
 def inherited_environ(launcher: str) -> dict[str, str]:
-    """This process's environment; without the key for horovodrun, which would put it on a command
-    line that all users can read.
-    """
-    return {
-        name: value for name, value in os.environ.items() if launcher != "horovodrun" or name != KEY
-    }
+    """Returns the variables of this process that a launcher may inherit."""
+    environ = dict(os.environ)
+    if launcher == "horovodrun":
+        # horovodrun would put the key on a command line, which all users can read.
+        environ.pop(KEY, None)
+    return environ
 
 
 def _read_script(job: Job) -> str:
-    """The script, and the modules beside it that it imports."""
+    """Returns the script, and the modules beside it that it imports."""
     path = pathlib.Path(job.argv[0])
     if path.suffix != ".py" or not path.is_file():
         return ""
     text = path.read_text(errors="replace")
-    beside = [
-        path.with_name(f"{name}.py")
-        for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE)
-    ]
-    return "\n".join(
-        [text, *(each.read_text(errors="replace") for each in beside if each.is_file())]
-    )
+    sources = [text]
+    for name in re.findall(r"^\s*(?:from|import) (\w+)", text, re.MULTILINE):
+        module = path.with_name(f"{name}.py")
+        if module.is_file():
+            sources.append(module.read_text(errors="replace"))
+    return "\n".join(sources)
 
 
 def find_program(name: str) -> str | None:
@@ -275,16 +285,12 @@ def find_program(name: str) -> str | None:
     """
     if name == "tensorflow":
         return sys.executable
-    return shutil.which(
-        name,
-        path=os.pathsep.join(
-            [str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]
-        ),
-    )
+    folders = [str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]
+    return shutil.which(name, path=os.pathsep.join(folders))
 
 
 def installed() -> dict[str, bool]:
-    """Whether each launcher is installed, together with its package."""
+    """Returns whether each launcher is installed, together with its package."""
     return {
         name: bool(find_program(name) and importlib.util.find_spec(entry.package))
         for name, entry in LAUNCHERS.items()
@@ -330,11 +336,9 @@ def choose(job: Job, launcher: str) -> str:
 
 
 def _horovod_has_nccl() -> bool:
-    """By the symbols of its library; importing it would take seconds."""
+    """Looks for NCCL in the symbols of Horovod's library, since importing it takes seconds."""
     spec = importlib.util.find_spec("horovod")
-    libraries = (
-        pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so")
-        if spec and spec.origin
-        else ()
-    )
+    if spec is None or not spec.origin:
+        return False
+    libraries = pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so")
     return any(b"ncclAllReduce" in library.read_bytes() for library in libraries)

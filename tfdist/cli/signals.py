@@ -1,6 +1,4 @@
-"""Delivers signals to a rank's script, and kills it after the grace period or when its launcher is
-gone.
-"""
+"""Signals a rank's script, and kills it after the grace period or when its launcher is gone."""
 
 import collections
 import contextlib
@@ -28,21 +26,22 @@ def send(pid: int, number: int) -> None:
 
 
 def kill_tree(pid: int) -> None:
-    """Kills a process and, on Linux, its descendants: a rank may be a shell script that has started
-    Python.
-    """
+    """Kills a process and, on Linux, its descendants, since a rank may be a shell script."""
     children = collections.defaultdict(list)
-    for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
+    entries = os.listdir("/proc") if os.path.isdir("/proc") else []
+    for name in filter(str.isdecimal, entries):
         with contextlib.suppress(OSError, IndexError):
-            children[
-                int(pathlib.Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[1])
-            ].append(int(name))
+            # The format is "pid (command) state parent ...", and the command may contain anything.
+            stat = pathlib.Path("/proc", name, "stat").read_bytes()
+            parent = int(stat.rpartition(b")")[2].split()[1])
+            children[parent].append(int(name))
+
     tree = [pid]
-    for each in tree:
-        tree += children.pop(each, [])
-    for each in tree:
-        if each != os.getpid():
-            send(each, signal.SIGKILL)
+    for process in tree:
+        tree += children.pop(process, [])
+    for process in tree:
+        if process != os.getpid():
+            send(process, signal.SIGKILL)
 
 
 class Supervisor:
@@ -61,7 +60,7 @@ class Supervisor:
             signal.signal(number, lambda number, frame: self._pending.append(number))
 
     def watch(self, pid: int, is_running: Callable[[], bool]) -> None:
-        """Returns when the script has exited."""
+        """Delivers signals to the script until it has exited."""
         while is_running():
             while self._pending:
                 self._deliver(pid, self._pending.popleft())
@@ -75,16 +74,14 @@ class Supervisor:
         self._kill_s = min(self._kill_s, time.monotonic() + self._grace_period_s)
 
     def linger(self) -> None:
-        """Waits out the grace period, since mpirun and horovodrun kill all ranks as soon as one
-        exits with an error.
-        """
+        """Waits out the grace period, since mpirun and horovodrun kill all ranks once one fails."""
         while self.received == {STOP} and time.monotonic() < self._kill_s:
             if signal.SIGTERM in self._pending or self._is_orphan():
                 return
             time.sleep(_PAUSE_S)
 
     def _is_orphan(self) -> bool:
-        """Behind ssh, only the closed output shows that the launcher is gone."""
+        """Returns whether the launcher is gone; behind ssh, only the closed output shows that."""
         return os.getppid() != self._parent or bool(self._stderr.poll(0))
 
     def _deliver(self, pid: int, number: int) -> None:

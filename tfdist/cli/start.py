@@ -26,8 +26,7 @@ _FORWARDED = (
     "XLA_",
 )
 _MAX_PER_HOST = 1024
-# Without keep-alives ssh would wait forever for an unreachable host; with these it exits after 30
-# s.
+# With these keep-alives, ssh gives up on an unreachable host after 30 s instead of never.
 _SSH_OPTIONS = (
     "-o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10 -o ServerAliveCountMax=3"
 ).split()
@@ -76,6 +75,9 @@ class Job:
             raise InvalidArgumentError(
                 message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s
             )
+        self._check_slots()
+
+    def _check_slots(self) -> None:
         most = max(self.size, 0 if self.host_script else self.max_processes)
         if max((min(count, most) for _, count in self.slots), default=most) > _MAX_PER_HOST:
             message = (
@@ -100,9 +102,7 @@ class Job:
 
     @property
     def has_ipv6(self) -> bool:
-        """Whether a host is an IPv6 address, which mpirun and horovodrun would cut at its first
-        colon.
-        """
+        """Whether a host is an IPv6 address, which mpirun and horovodrun cut at its first colon."""
         return any(":" in name for name, _ in self.slots)
 
     @property
@@ -112,12 +112,12 @@ class Job:
 
 
 def ssh_command(job: Job, host: str, line: str) -> list[str]:
-    """The command that runs a line of shell on a host."""
+    """Returns the command that runs a line of shell on a host."""
     return ["ssh", *_SSH_OPTIONS, *_set_options({"-p": job.ssh_port}), host.strip("[]"), line]
 
 
 def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
-    """The best installed launcher; "tensorflow", which needs nothing installed, comes last.
+    """Returns the best installed launcher; "tensorflow", which needs nothing installed, comes last.
 
     `works` says whether each launcher is installed, and under "nccl" whether Horovod was built with
     it.
@@ -129,29 +129,22 @@ def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
     if job.size == 1 and not job.hosts:
         return "none"
     # On GPUs, TensorFlow's NCCL serves every launcher but horovodrun, which has to bring its own.
-    order = (
-        ("mpirun", "horovodrun") if not gpus or works.get("nccl") or job.interface else ("mpirun",)
-    )
-    return next((launcher for launcher in order if works.get(launcher)), "tensorflow")
+    candidates = ["mpirun"]
+    if not gpus or works.get("nccl") or job.interface:
+        candidates.append("horovodrun")
+    return next((launcher for launcher in candidates if works.get(launcher)), "tensorflow")
 
 
 def remarks(job: Job, script: str, cores: int, gpus: int) -> Iterator[str]:
-    """Notes and warnings about a job on this machine; `script` is its source code, or "" if
-    unknown.
-    """
+    """Yields notes and warnings about a job; `script` is its source code, or "" if unknown."""
     if job.size > 1 and not job.hosts and not gpus and cores < 8 * job.size:
         yield (
             f"{job.size} processes share the {cores} cores of this machine: good for a test; one "
             "process is as fast, or faster."
         )
-    if late := next(
-        (
-            argument
-            for argument in job.argv[1:]
-            if argument in ("-np", "-H", "--hostfile", "--launcher")
-        ),
-        "",
-    ):
+    own_options = ("-np", "-H", "--hostfile", "--launcher")
+    late = next((argument for argument in job.argv[1:] if argument in own_options), "")
+    if late:
         yield (
             f"WARNING: arguments after the script are passed to the script: if {late} is for "
             f"tfdist, put it before {job.argv[0]}."
@@ -176,7 +169,7 @@ def command(
     environ: Mapping[str, str],
     root: bool = False,
 ) -> tuple[list[str], dict[str, str]]:
-    """The command line that starts a job, and the extra environment variables to set.
+    """Returns the command line that starts a job, and the extra environment variables to set.
 
     `program` is the launcher's path, by which Open MPI finds its own files on other hosts. mpirun
     must be told to allow `root`.
@@ -190,21 +183,17 @@ def command(
     if launcher == "none":
         return script, {}
     if launcher == "tensorflow":
-        elastic = {
+        options = {
+            "-np": job.size,
             "--min-np": job.min_processes,
             "--max-np": job.max_processes,
             "--drop-slow-s": job.patience_s,
-        }
-        options = {
-            "-np": job.size,
-            **elastic,
             "--host-discovery-script": job.host_script,
             "-H": hosts,
             "-p": job.ssh_port,
         }
-        options["--grace-period"] = (
-            "" if job.grace_period_s == GRACE_PERIOD_S else str(job.grace_period_s)
-        )
+        if job.grace_period_s != GRACE_PERIOD_S:
+            options["--grace-period"] = str(job.grace_period_s)
         return [program, "-m", "tfdist.cli.workers", *_set_options(options), *script], {}
     if launcher == "horovodrun":
         options = {
@@ -214,56 +203,68 @@ def command(
             "-p": job.ssh_port,
         }
         return [program, "--disable-cache", *_set_options(options), *script], {}
-    variables = {
-        name: "1" for name in ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM") if root
-    }
-    variables |= {MIN_RANKS: str(job.min_processes)} if job.min_processes else {}
-    variables |= {PATIENCE: str(job.patience_s)} if job.patience_s else {}
+
+    variables = {}
+    if root:
+        variables["OMPI_ALLOW_RUN_AS_ROOT"] = "1"
+        variables["OMPI_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
+    if job.min_processes:
+        variables[MIN_RANKS] = str(job.min_processes)
+    if job.patience_s:
+        variables[PATIENCE] = str(job.patience_s)
+    return [program, *_mpirun_options(job, hosts, {**environ, **variables}), *script], variables
+
+
+def _mpirun_options(job: Job, hosts: str, environ: Mapping[str, str]) -> list[str]:
     # Open MPI ties a process to one core where there are few of them, and TensorFlow's threads
     # would share it.
     options = {
-        "--with-ft": job.min_processes and "ulfm",
+        "--with-ft": "ulfm" if job.min_processes else "",
         "-np": job.size,
         "--map-by": ":OVERSUBSCRIBE",
         "--bind-to": "none",
+        "--host": hosts,
     }
-    argv = [program, *_set_options(options | {"--host": hosts})]
-    if hosts and job.interface:
-        argv += [
-            "--mca",
-            "btl_tcp_if_include",
-            job.interface,
-            "--prtemca",
-            "prte_if_include",
-            job.interface,
-        ]
-    if hosts and job.ssh_port:
+    argv = _set_options(options)
+    if not hosts:
+        return argv
+
+    if job.interface:
+        argv += ["--mca", "btl_tcp_if_include", job.interface]
+        argv += ["--prtemca", "prte_if_include", job.interface]
+    if job.ssh_port:
         argv += ["--prtemca", "plm_ssh_args", f"-p {job.ssh_port}"]
     # Only names: Open MPI sends the values over its own connections, so other users of a host
     # cannot see them in a command line.
-    names = (
-        [*forwarded_environ({**environ, **variables}), *({KEY} & environ.keys())] if hosts else []
-    )
-    return [*argv, *(argument for name in names for argument in ("-x", name)), *script], variables
+    for name in forwarded_environ(environ):
+        argv += ["-x", name]
+    if KEY in environ:
+        argv += ["-x", KEY]
+    return argv
 
 
 def _set_options(options: Mapping[str, object]) -> list[str]:
-    return [argument for name, value in options.items() if value for argument in (name, str(value))]
+    """Converts options to command-line arguments, omitting those that are 0 or empty."""
+    argv = []
+    for name, value in options.items():
+        if value:
+            argv += [name, str(value)]
+    return argv
 
 
 def script_argv(argv: Sequence[str], python: str) -> list[str]:
-    """The script as a command: `x.py` and `-m module` run with this Python, anything else
-    directly.
-    """
-    return [python, *argv] if argv[0].endswith(".py") or argv[0] in ("-m", "-c") else list(argv)
+    """Returns a script's command: `x.py`, `-m` and `-c` run with `python`, all else directly."""
+    if argv[0].endswith(".py") or argv[0] in ("-m", "-c"):
+        return [python, *argv]
+    return list(argv)
 
 
 def forwarded_environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """The environment variables to forward to other hosts."""
-    # Slurm's are the GPUs of the first node only.
-    own = (KEY, "CUDA_VISIBLE_DEVICES") if "SLURM_JOB_ID" in environ else (KEY,)
+    """Returns the environment variables to forward to other hosts."""
+    # Under Slurm, CUDA_VISIBLE_DEVICES lists only the first node's GPUs.
+    excluded = (KEY, "CUDA_VISIBLE_DEVICES") if "SLURM_JOB_ID" in environ else (KEY,)
     return {
         name: environ[name]
         for name in sorted(environ)
-        if name.startswith(_FORWARDED) and name not in own
+        if name.startswith(_FORWARDED) and name not in excluded
     }

@@ -4,9 +4,7 @@ import json
 
 
 def decode(data: bytes) -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32, with or without byte order marks; anything else as Windows'
-    Latin-1.
-    """
+    """Decodes UTF-8, UTF-16 or UTF-32, with or without byte order marks, or else Windows-1252."""
     try:
         return data.decode(json.detect_encoding(data)).replace("\ufeff", "")
     except UnicodeDecodeError:

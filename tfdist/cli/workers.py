@@ -46,7 +46,9 @@ _SURVIVED_S = 30.0  # a job that runs so long after a rank was preempted ends fo
 _REMOTE_S = 1.0  # for a signal to take effect on another host
 _PAUSE_S = 0.05
 _DISCOVER_S = 1.0
-_SSH_AT_ONCE, _SSH_PAUSE_S = 8, 1.0  # sshd drops connections when more than 10 logins are pending
+# sshd drops connections when more than 10 logins are pending.
+_SSH_AT_ONCE = 8
+_SSH_PAUSE_S = 1.0
 _TERMINATING = (signal.SIGINT, signal.SIGTERM)
 # Every user of a host can read its command lines, so the key is sent through stdin.
 # Each further line names a signal. The remote process ends when ssh does, since that closes its
@@ -57,7 +59,8 @@ IFS= read -r key
 exec 3<&0
 {command} < /dev/null 3<&- &
 job=$!
-(while read -r name <&3; do kill -s "$name" $job; done; kill $job; kill -s CONT $job; sleep 3; kill -s KILL $job) > /dev/null 2>&1 &
+(while read -r name <&3; do kill -s "$name" $job; done; \
+kill $job; kill -s CONT $job; sleep 3; kill -s KILL $job) > /dev/null 2>&1 &
 watch=$!
 wait $job
 code=$?
@@ -84,44 +87,49 @@ def main() -> int:
 
 
 def _rank_hosts(job: Job) -> list[str]:
-    """The host of each rank."""
-    return [name for name, slots in job.slots for _ in range(min(slots, job.size))][: job.size] or [
-        "localhost"
-    ] * job.size
+    """Returns the host of each rank."""
+    if not job.hosts:
+        return ["localhost"] * job.size
+    hosts = []
+    for name, slots in job.slots:
+        hosts += [name] * min(slots, job.size)
+    return hosts[: job.size]
 
 
 def rank_command(
     job: Job, hosts: Sequence[str], ports: Sequence[int], rank: int, slot: str = ""
 ) -> tuple[list[str], dict[str, str]]:
-    """The command line and environment variables of one rank, given the hosts and ports of all, and
-    its `LOCAL_SLOT`.
+    """Returns the command line and environment variables of one rank.
+
+    `hosts` and `ports` list all ranks, and `slot` is this rank's `LOCAL_SLOT`.
     """
     addresses = [f"{name}:{port}" for name, port in zip(peer_names(job, hosts), ports, strict=True)]
-    variables = worker_environ(addresses, rank, is_joining=rank >= job.size) | (
-        {LOCAL_SLOT: slot} if slot else {}
-    )
+    variables = worker_environ(addresses, rank, is_joining=rank >= job.size)
+    if slot:
+        variables[LOCAL_SLOT] = slot
     if hosts[rank] in _local_names():
         return list(job.argv), variables
     settings = [
         f"{name}={value}"
         for name, value in sorted((forwarded_environ(os.environ) | variables).items())
     ]
-    there = _REMOTE.format(
+    remote_script = _REMOTE.format(
         key=KEY, folder=shlex.quote(os.getcwd()), command=shlex.join(["env", *settings, *job.argv])
     )
-    return ssh_command(job, hosts[rank], there), {}
+    return ssh_command(job, hosts[rank], remote_script), {}
 
 
 def worker_environ(addresses: Sequence[str], index: int, *, is_joining: bool) -> dict[str, str]:
-    """The environment variables that give a worker its peers and its task index."""
+    """Returns the environment variables that give a worker its peers and its task index."""
     config = {"cluster": {"worker": addresses}, "task": {"type": "worker", "index": index}}
-    return {"TF_CONFIG": json.dumps(config)} | ({JOINING: "1"} if is_joining else {})
+    variables = {"TF_CONFIG": json.dumps(config)}
+    if is_joining:
+        variables[JOINING] = "1"
+    return variables
 
 
 def peer_names(job: Job, hosts: Sequence[str]) -> list[str]:
-    """The host names by which the ranks reach each other; "localhost" will not do once another host
-    may take part.
-    """
+    """Returns the names by which ranks reach each other: loopback only if all stay on this host."""
     local = _local_names()
     may_span_hosts = bool(job.host_script) or (
         job.max_processes > 0 and any(name not in local for name, _ in job.slots)
@@ -148,9 +156,10 @@ class Workers:
         self._num_slots = dict[str, int]()
         self._hosts = _rank_hosts(job)
         self._ports = free_ports(job.size)
-        self._pool = HostPool(
-            dict(job.slots) or ({} if job.host_script else {"localhost": job.max_processes})
-        )
+        slots = dict(job.slots)
+        if not slots and not job.host_script:
+            slots = {"localhost": job.max_processes}
+        self._pool = HostPool(slots)
         self._discovered_s = -_DISCOVER_S
         self._is_up = False
         self._is_over = False
@@ -166,18 +175,25 @@ class Workers:
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
             os.environ[PATIENCE] = str(self._job.patience_s or "")
+
         for rank in range(self._job.size):
-            before = (
-                0
-                if self._hosts[rank] in _local_names()
-                else self._hosts[:rank].count(self._hosts[rank])
-            )
-            if before and before % _SSH_AT_ONCE == 0:
-                time.sleep(_SSH_PAUSE_S)
+            host = self._hosts[rank]
+            if host not in _local_names():
+                logins = self._hosts[:rank].count(host)
+                if logins and logins % _SSH_AT_ONCE == 0:
+                    time.sleep(_SSH_PAUSE_S)
             self._start(rank)
         for number in (*_TERMINATING, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, self._forward_signal)
+
         min_ranks = self._job.min_processes or self._job.size
+        self._supervise(min_ranks)
+        self._end()
+        self._reap()
+        return self._exit_code(min_ranks)
+
+    def _supervise(self, min_ranks: int) -> None:
+        """Reaps and adds workers until all have exited, too few remain, or a signal arrives."""
         while (
             self._running
             and not self._stop_signals
@@ -195,27 +211,31 @@ class Workers:
                 and self._is_joinable()
             ):
                 self._add_worker()
-        self._end()
-        self._reap()
+
+    def _exit_code(self, min_ranks: int) -> int:
         if (
             not self._stop_signals
             and self._codes.count(0) >= min_ranks
             and FAILED_AFTER not in self._codes
         ):
             return 0
-        secondary = NOBODY_LEFT, LEFT_OUT, STATE_REFUSED  # the least informative codes
-        code = min(
-            filter(None, self._codes),
-            key=lambda code: (code != TOO_FEW) + (code in secondary),
-            default=0,
-        )
-        code = code or -self._stop_signals[0]
+
+        failures = [code for code in self._codes if code]
+        # These codes are the least informative, since they only follow from another failure.
+        secondary = (NOBODY_LEFT, LEFT_OUT, STATE_REFUSED)
+        primary = [code for code in failures if code not in secondary]
+        if TOO_FEW in failures:
+            code = TOO_FEW
+        elif primary:
+            code = primary[0]
+        elif failures:
+            code = failures[0]
+        else:
+            code = -self._stop_signals[0]
         return code if code >= 0 else 128 - code
 
     def _end(self) -> None:
-        """Lets the remaining ranks report their failure or checkpoint, or gives them the grace
-        period after SIGTERM.
-        """
+        """Ends the remaining ranks, after time to report or checkpoint, or the grace period."""
         processes = list(self._running)
         _wait(
             processes,
@@ -254,14 +274,15 @@ class Workers:
             _send_line(process, secret(os.environ))
 
     def _take_slot(self, rank: int) -> str:
-        """The first slot of its host that no running process has; "" where no worker can join."""
+        """Claims the first free slot of a rank's host; returns "" if no worker can ever join."""
         if not self._job.max_processes:
             return ""
         host = self._hosts[rank]
         taken = {
             self._slots[other] for other in self._running.values() if self._hosts[other] == host
         }
-        self._slots[rank] = slot = min(set(range(len(taken) + 1)) - taken)
+        slot = min(set(range(len(taken) + 1)) - taken)
+        self._slots[rank] = slot
         if not taken:  # the shares of running workers cannot shrink
             slots = min(self._pool.slots.get(host, 0), self._job.max_processes)
             self._num_slots[host] = max(1, slots, _rank_hosts(self._job).count(host))
@@ -277,36 +298,33 @@ class Workers:
                 self._pool.note_failure(self._hosts[rank], time.monotonic())
             # A worker that found no peers may only have been cut off from older ones, which still
             # run.
-            finds_nobody = process.returncode == NOBODY_LEFT and rank < min(
-                self._running.values(), default=rank + 1
-            )
-            self._is_over |= process.returncode == 0 or finds_nobody
-            self._refuses_workers |= process.returncode == STATE_REFUSED and rank >= self._job.size
+            is_oldest = all(rank < other for other in self._running.values())
+            if process.returncode == 0 or (process.returncode == NOBODY_LEFT and is_oldest):
+                self._is_over = True
+            if process.returncode == STATE_REFUSED and rank >= self._job.size:
+                self._refuses_workers = True
 
     def _stop_joining_workers(self) -> None:
         """Stops the workers that are still joining a job that has finished."""
-        end_processes(
-            [
-                each
-                for each, rank in self._running.items()
-                if rank >= self._job.size and not self._listens(rank)
-            ],
-            0,
-        )
+        joining = []
+        for process, rank in self._running.items():
+            if rank >= self._job.size and not self._listens(rank):
+                joining.append(process)
+        end_processes(joining, 0)
 
     def _is_joinable(self) -> bool:
-        """Whether no worker was refused, and a rank has ever accepted connections.
+        """Returns whether no worker was refused, and a rank has ever accepted connections.
 
         A joining worker would not wait for that.
         """
-        self._is_up = self._is_up or any(map(self._listens, self._running.values()))
+        if not self._is_up:
+            self._is_up = any(map(self._listens, self._running.values()))
         return self._is_up and not self._refuses_workers
 
     def _listens(self, rank: int) -> bool:
         try:
-            socket.create_connection(
-                (peer_names(self._job, self._hosts)[rank].strip("[]"), self._ports[rank]), timeout=1
-            ).close()
+            host = peer_names(self._job, self._hosts)[rank].strip("[]")
+            socket.create_connection((host, self._ports[rank]), timeout=1).close()
         except OSError:
             return False
         return True
@@ -327,7 +345,8 @@ class Workers:
     def _forward_signal(self, number: int, frame: object) -> None:
         if number == signal.SIGTERM and number in self._stop_signals:
             return
-        self._stop_signals.extend([number] if number in _TERMINATING else [])
+        if number in _TERMINATING:
+            self._stop_signals.append(number)
         for process in self._running:
             _signal_rank(process, number)
             if number in _TERMINATING:
@@ -335,7 +354,8 @@ class Workers:
 
 
 def _signal_rank(process: subprocess.Popen[bytes], number: int) -> None:
-    if process.args[0] == "ssh" and number != signal.SIGINT:  # type: ignore[index]  # a shell's background job ignores SIGINT
+    # SIGINT goes to ssh itself, since the remote shell's background job would ignore it.
+    if process.args[0] == "ssh" and number != signal.SIGINT:  # type: ignore[index]
         _send_line(process, signal.Signals(number).name.removeprefix("SIG"))
     elif number == signal.SIGKILL and process.poll() is None:
         kill_tree(process.pid)
@@ -363,9 +383,7 @@ def _wait(
 
 
 def end_processes(processes: Sequence[subprocess.Popen[bytes]], patience_s: float) -> None:
-    """Waits for the processes to report their failure or checkpoint, then terminates them, then
-    kills them.
-    """
+    """Gives processes time to report a failure or checkpoint, then terminates, then kills them."""
     _wait(processes, patience_s)
     for process in processes:
         process.terminate()

@@ -51,9 +51,8 @@ def member(
                 f"Members must share a key, or anybody could join: set {KEY} to the same secret "
                 "on each."
             )
-        code = _run(
-            own, addresses, min_ranks or len(addresses) // 2 + 1, script_argv(argv, sys.executable)
-        )
+        majority = len(addresses) // 2 + 1
+        code = _run(own, addresses, min_ranks or majority, script_argv(argv, sys.executable))
     except (OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
     sys.exit(code if code >= 0 else 128 - code)
@@ -67,13 +66,11 @@ def _run(address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
         raise typer.BadParameter(
             f"Members need pysyncobj and cryptography: pip install 'tfdist[member]' ({error})."
         ) from error
-    folder = (
-        pathlib.Path(os.environ.get("XDG_STATE_HOME", "~/.local/state")).expanduser() / "tfdist"
-    )
+
+    state_home = pathlib.Path(os.environ.get("XDG_STATE_HOME", "~/.local/state")).expanduser()
     job = zlib.crc32(" ".join(sorted(peers)).encode())
-    log = Log(
-        address, peers, secret(os.environ), folder / f"{address.replace(':', '-')}-{job:x}.log"
-    )
+    journal = state_home / "tfdist" / f"{address.replace(':', '-')}-{job:x}.log"
+    log = Log(address, peers, secret(os.environ), journal)
     try:
         return Member(log, address, peers, min_ranks, argv).run()
     finally:
@@ -83,20 +80,20 @@ def _run(address: str, peers: Sequence[str], min_ranks: int, argv: Sequence[str]
 def parse_peers(text: str) -> tuple[str, ...]:
     """Parses and checks `--peers`."""
     peers = tuple(filter(None, text.split(",")))
-    wrong = [
-        peer
-        for peer in peers
-        if not (peer.rpartition(":")[0] and peer.rpartition(":")[2].isdecimal())
-    ]
-    if wrong or len(set(peers)) < max(len(peers), 1):
+    if not peers or len(set(peers)) < len(peers) or not all(map(_is_address, peers)):
         raise InvalidArgumentError(
             "Each member in --peers needs a distinct address, as host:port.", peers=text
         )
     return peers
 
 
+def _is_address(text: str) -> bool:
+    host, _, port = text.rpartition(":")
+    return bool(host) and port.isdecimal()
+
+
 def find_own(peers: Sequence[str]) -> str:
-    """The peer whose host is this machine."""
+    """Returns the peer whose host is this machine."""
     local = [peer for peer in peers if _is_local(peer.rpartition(":")[0])]
     if len(local) != 1:
         raise InvalidArgumentError(

@@ -34,8 +34,8 @@ class Connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket = connection
         self._cipher = AESGCM(hmac.digest(key, b"session" + hello, "sha256"))
-        self._sent = itertools.count(int(is_server), 2)
-        self._received = itertools.count(int(not is_server), 2)
+        self._sent = itertools.count(1 if is_server else 0, step=2)
+        self._received = itertools.count(0 if is_server else 1, step=2)
         self._outgoing = bytearray()
         self._incoming = bytearray()
         self._sent_s = self._received_s = time.monotonic()
@@ -50,33 +50,42 @@ class Connection:
         return True
 
     def poll(self) -> Iterator[bytes]:
-        """Yields the messages that have arrived, then sends; raises `OSError` if the peer is gone,
-        silent or garbled.
+        """Yields the messages that have arrived, then sends the queued ones.
+
+        Raises `OSError` if the peer is gone or silent, or if a message is corrupt.
         """
         now_s = time.monotonic()
         with contextlib.suppress(BlockingIOError):
-            if not (part := self.socket.recv(2**16)):
+            part = self.socket.recv(2**16)
+            if not part:
                 raise CommunicationError("The member has closed the connection.")
             self._incoming += part
             self._received_s = now_s
         if now_s - self._received_s > _SILENCE_S:
             raise CommunicationError("The member is not responding.")
-        yield from filter(None, iter(self._next_message, None))
+
+        for message in iter(self._next_message, None):
+            # An empty message is a heartbeat.
+            if message:
+                yield message
+
         if now_s - self._sent_s > _HEARTBEAT_S:
             self.send(b"")
         with contextlib.suppress(BlockingIOError):
             if self._outgoing:
-                del self._outgoing[: self.socket.send(self._outgoing)]
+                sent_bytes = self.socket.send(self._outgoing)
+                del self._outgoing[:sent_bytes]
 
     def _next_message(self) -> bytes | None:
-        length = (
-            _LENGTH.unpack_from(self._incoming)[0] if len(self._incoming) >= _LENGTH.size else 0
-        )
+        if len(self._incoming) < _LENGTH.size:
+            return None
+        length = _LENGTH.unpack_from(self._incoming)[0]
         if length > MAX_BYTES:
             raise CommunicationError(
                 f"A member's message must not exceed {MAX_BYTES} bytes.", length=length
             )
-        if len(self._incoming) < (end := _LENGTH.size + length):
+        end = _LENGTH.size + length
+        if len(self._incoming) < end:
             return None
         encrypted = bytes(self._incoming[_LENGTH.size : end])
         del self._incoming[:end]

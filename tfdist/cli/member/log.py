@@ -32,10 +32,13 @@ class Log(SyncObj):
         others = [peer for peer in peers if peer != address]
         file.parent.mkdir(parents=True, exist_ok=True)
         settings = SyncObjConf(
-            journalFile=str(file) if votes else None, logCompactionMinEntries=_NEVER, logCompactionMinTime=_NEVER,
-            leaderFallbackTimeout=2.0, autoTickPeriod=0.02,
-        )  # fmt: skip
-        # It logs tracebacks for what it retries.
+            journalFile=str(file) if votes else None,
+            logCompactionMinEntries=_NEVER,
+            logCompactionMinTime=_NEVER,
+            leaderFallbackTimeout=2.0,
+            autoTickPeriod=0.02,
+        )
+        # PySyncObj logs tracebacks even for errors that it retries.
         logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
         try:
             transport = MemberTransport(address if votes else "", others, key)
@@ -56,7 +59,7 @@ class Log(SyncObj):
         return bool(self.isReady() and self.hasQuorum and self.getStatus()["leader"])
 
     def is_reachable(self, member: str) -> bool:
-        """Whether another member is connected."""
+        """Returns whether another member is connected."""
         return bool(self.isNodeConnected(TCPNode(member)))
 
     def change(self, name: str, *arguments: object) -> bool:

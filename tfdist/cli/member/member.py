@@ -61,7 +61,7 @@ class Member:
         self._refused_run = 0  # the last run that could not send its state
 
     def run(self) -> int:
-        """Returns the exit code of training."""
+        """Runs workers until training ends, and returns its exit code."""
         self._await_majority()
         self._log.change("leave", self._address)  # this member may have been restarted
         backoff_s = 1.0
@@ -147,16 +147,25 @@ class Member:
         return None
 
     def _founders(self, waited_s: float) -> list[str]:
-        """The members to start a run with: all, or after a while enough of them."""
+        """Returns the members to start a run with: all, or after a while enough of them."""
         ready = sorted(
             member
             for member in self._roster.offered
             if member == self._address or self._log.is_reachable(member)
         )
-        is_enough = set(self._peers) <= set(ready) or (
-            waited_s > _GATHER_S and len(ready) >= self._min_ranks
-        )
-        return ready if is_enough else []
+        if set(self._peers) <= set(ready):
+            return ready
+        if waited_s > _GATHER_S and len(ready) >= self._min_ranks:
+            return ready
+        return []
+
+    def _local_slot(self) -> str:
+        """Returns this member's share of its host's GPUs, as a value of `LOCAL_SLOT`."""
+        if "CUDA_VISIBLE_DEVICES" in os.environ:
+            return "0/1"
+        host = self._address.rpartition(":")[0] + ":"
+        neighbors = sorted(peer for peer in {*self._peers, self._address} if peer.startswith(host))
+        return f"{neighbors.index(self._address)}/{len(neighbors)}"
 
     def _train(self, address: str, index: int) -> int:
         """Runs a worker until it exits, or the others start a run without it.
@@ -168,14 +177,9 @@ class Member:
             self._roster.addresses[: max(founders, index + 1)], index, is_joining=index >= founders
         )
         variables |= {MIN_RANKS: str(self._min_ranks), SILENCE: "3", "TF_CPP_MIN_LOG_LEVEL": "2"}
-        host = self._address.rpartition(":")[0] + ":"
-        neighbors = sorted(peer for peer in {*self._peers, self._address} if peer.startswith(host))
-        slot = (
-            "0/1"
-            if "CUDA_VISIBLE_DEVICES" in os.environ
-            else f"{neighbors.index(self._address)}/{len(neighbors)}"
-        )
+        slot = self._local_slot()
         variables[LOCAL_SLOT] = os.environ.get(LOCAL_SLOT) or slot
+
         with tempfile.TemporaryDirectory() as folder:
             joined = pathlib.Path(folder, "joined")
             environ = {**os.environ, **variables, JOINED: str(joined)}

@@ -12,25 +12,41 @@ import reprlib
 from tfdist.comm.backends.tcp.control_messages import Message
 from tfdist.errors import CommunicationError
 
-_CALL, _NO_OP = b"\0", b"\1"  # the first byte of a command
+# The first byte of a command.
+_CALL = b"\0"
+_NO_OP = b"\1"
 _METHOD = 0  # the number of `Log._change`
 _MAX_COMMAND_BYTES = 2**16  # from here on PySyncObj would send an entry as parts of a pickle
 _NUMBERS = {
-    "term", "last_log_index", "last_log_term", "commit_index", "prevLogIdx", "prevLogTerm", "next_node_idx", "reset", "success",
-    "request_id", "log_idx", "log_term", "error",
-}  # fmt: skip
+    "term",
+    "last_log_index",
+    "last_log_term",
+    "commit_index",
+    "prevLogIdx",
+    "prevLogTerm",
+    "next_node_idx",
+    "reset",
+    "success",
+    "request_id",
+    "log_idx",
+    "log_term",
+    "error",
+}
 
 
 def encode(message: Message) -> bytes:
-    """A message of this member's PySyncObj; its only bytes are commands."""
-    return json.dumps(
-        message,
-        default=lambda command: pickle.loads(command[1:])[1] if command[:1] == _CALL else None,
-    ).encode()
+    """Encodes a message of this member's PySyncObj, whose only `bytes` values are commands."""
+    return json.dumps(message, default=_call_arguments).encode()
+
+
+def _call_arguments(command: bytes) -> object:
+    if command[:1] != _CALL:
+        return None
+    return pickle.loads(command[1:])[1]
 
 
 def decode(data: bytes) -> Message:
-    """The reverse; raises `CommunicationError` for any field that members do not send."""
+    """Decodes a message; raises `CommunicationError` for any field that members do not send."""
     try:
         return {name: _field(name, value) for name, value in json.loads(data).items()}
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
@@ -61,7 +77,8 @@ def _command(call: object) -> bytes:
     if call is None:
         return _NO_OP
     if isinstance(call, list) and _is_change(call):
-        if len(command := _CALL + pickle.dumps((_METHOD, tuple(call)), 2)) < _MAX_COMMAND_BYTES:
+        command = _CALL + pickle.dumps((_METHOD, tuple(call)), 2)
+        if len(command) < _MAX_COMMAND_BYTES:
             return command
     raise CommunicationError(
         "A command must be a change of the roster.", command=reprlib.repr(call)
@@ -69,10 +86,10 @@ def _command(call: object) -> bytes:
 
 
 def _is_change(call: list[object]) -> bool:
-    """A command that raises would block the log for ever."""
+    """Returns whether a call is a valid roster change; one that raises would block the log."""
     match call:
         case ["offer" | "join", str(), str()] | ["leave", str()] | ["end" | "renew", int()]:
             return True
         case ["begin", int(), list(members)]:
-            return all(isinstance(each, str) for each in members)
+            return all(isinstance(member, str) for member in members)
     return False

@@ -76,9 +76,9 @@ class Roster:
             self._clear()
 
     def index_of(self, address: str) -> int | None:
-        """A worker's task index in this run, or None."""
+        """Returns a worker's task index in this run, or None."""
         return self.addresses.index(address) if address in self.addresses else None
 
     def is_over(self, is_reachable: Callable[[str], bool]) -> bool:
-        """Whether every worker of a started run has exited, or belongs to an unreachable member."""
+        """Returns whether every worker of a started run has exited or become unreachable."""
         return self.founders > 0 and not any(map(is_reachable, self._owners.values()))

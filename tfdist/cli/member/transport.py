@@ -1,6 +1,4 @@
-"""Carries Raft's messages in place of PySyncObj's own transport, which unpickles what it
-receives.
-"""
+"""Carries Raft's messages in place of PySyncObj's transport, which unpickles what it receives."""
 
 import collections
 import contextlib
@@ -23,14 +21,18 @@ from tfdist.comm.backends.tcp.ports import split_address
 
 _log = logging.getLogger(__name__)
 
-_ROUTE_BYTES, _RANDOM_BYTES = 32, 16  # the parts of a hello
+# The two parts of a handshake's hello.
+_ROUTE_BYTES = 32
+_RANDOM_BYTES = 16
 _CONNECT_S = 2.0
 _RETRY_S = 0.5
 
 
 class MemberTransport(Transport):
-    """A voting member connects to those with lower addresses; one without a vote, whose `address`
-    is empty, to all.
+    """The encrypted connections of one member to the others.
+
+    A voting member connects to those with lower addresses. A member without a vote has an empty
+    `address`, and connects to all.
 
     Other threads only shake hands. All else happens in `poll`, on PySyncObj's thread.
     """
@@ -44,11 +46,9 @@ class MemberTransport(Transport):
         self._new: collections.deque[tuple[Node, Connection]] = collections.deque()
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        self._listener = (
-            Listener(bind(0, [address], has_key=True), self._greet, self._admit)
-            if address
-            else None
-        )
+        self._listener: Listener | None = None
+        if address:
+            self._listener = Listener(bind(0, [address], has_key=True), self._greet, self._admit)
         for other in others:
             if not address or other < address:
                 threading.Thread(
@@ -56,7 +56,9 @@ class MemberTransport(Transport):
                 ).start()
 
     def send(self, node: Node, message: Message) -> bool:
-        return node in self._connections and self._connections[node].send(encode(message))
+        if node not in self._connections:
+            return False
+        return self._connections[node].send(encode(message))
 
     def poll(self) -> None:
         """Reports new connections, messages and lost connections to PySyncObj."""
@@ -64,9 +66,11 @@ class MemberTransport(Transport):
             node, connection = self._new.popleft()
             self._drop(node)  # it may have restarted
             self._connections[node] = connection
-            (self._onNodeConnected if isinstance(node, TCPNode) else self._onReadonlyNodeConnected)(
-                node
-            )
+            if isinstance(node, TCPNode):
+                self._onNodeConnected(node)
+            else:
+                self._onReadonlyNodeConnected(node)
+
         for node, connection in list(self._connections.items()):
             try:
                 for data in connection.poll():
@@ -84,9 +88,7 @@ class MemberTransport(Transport):
             connection.socket.close()
 
     def connect(self, other: str) -> Connection:
-        """Connects to a voting member; raises `OSError` if it does not answer, or has another
-        key.
-        """
+        """Connects to a voting member; raises `OSError` if it is silent or has another key."""
         hello = _route(self._address, other) + os.urandom(_RANDOM_BYTES)
         with socket.create_connection(split_address(other), _CONNECT_S) as connection:
             if not call(connection, hello, self._key):
@@ -100,9 +102,10 @@ class MemberTransport(Transport):
                 if connection is None or connection.socket.fileno() < 0:
                     connection = self.connect(other)
                     with self._lock:
-                        connection.socket.close() if self._closed.is_set() else self._new.append(
-                            (TCPNode(other), connection)
-                        )
+                        if self._closed.is_set():
+                            connection.socket.close()
+                        else:
+                            self._new.append((TCPNode(other), connection))
             self._closed.wait(_RETRY_S)
 
     def _greet(self, connection: socket.socket) -> ServerHandshake:
@@ -117,13 +120,14 @@ class MemberTransport(Transport):
         self._new.append((node, Connection(connection, self._key, hello, is_server=True)))
 
     def _drop(self, node: Node) -> None:
-        if connection := self._connections.pop(node, None):
-            connection.socket.close()
-            (
-                self._onNodeDisconnected
-                if isinstance(node, TCPNode)
-                else self._onReadonlyNodeDisconnected
-            )(node)
+        connection = self._connections.pop(node, None)
+        if connection is None:
+            return
+        connection.socket.close()
+        if isinstance(node, TCPNode):
+            self._onNodeDisconnected(node)
+        else:
+            self._onReadonlyNodeDisconnected(node)
 
 
 def _route(client: str, server: str) -> bytes:

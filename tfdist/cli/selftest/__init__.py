@@ -1,1 +1,5 @@
-"""`tfdist selftest`: checks results and measures speed on the devices at hand."""
+"""`tfdist selftest`: checks results and measures speed on the available devices.
+
+Start with `command`, which launches `rank` on every process. The ranks run the checks in `equality`
+and `speed`, and rank 0 prints their `results` for the command to collect.
+"""

@@ -62,13 +62,15 @@ def selftest(
         float, typer.Option(min=1, help="Time limit for all checks, in seconds.")
     ] = 900.0,
 ) -> None:
-    """Compare each main feature with one process on your devices, and measure all-reduce bandwidth
-    and scaling.
+    """Compare each main feature with one process on your devices.
+
+    Also measure all-reduce bandwidth and scaling.
 
     Exits with code 1 if a check fails. Attach the report when you file a bug.
     """
     checks = [name.strip() for name in only.split(",") if name.strip()] or list(CHECKS)
-    if unknown := sorted(set(checks) - set(CHECKS)):
+    unknown = sorted(set(checks) - set(CHECKS))
+    if unknown:
         raise typer.BadParameter(
             f"--only takes {', '.join(CHECKS)}. Received: {', '.join(unknown)}."
         )
@@ -84,9 +86,8 @@ def selftest(
     console = rich.console.Console(soft_wrap=True, highlight=False)
 
     def show(result: Result) -> None:
-        console.print(
-            f"[{_COLORS[result.status]}]{result.status:9}[/]{result.name:17}{rich.markup.escape(result.detail)}"
-        )
+        status = f"[{_COLORS[result.status]}]{result.status:9}[/]"
+        console.print(f"{status}{result.name:17}{rich.markup.escape(result.detail)}")
 
     with console.status(f"Running {len(checks)} checks ..."):
         results, log = _run(job, chosen, checks, timeout_s, show)
@@ -95,26 +96,25 @@ def selftest(
         "packages": read_packages(),
         "launcher": chosen,
         "processes": job.size,
+        "results": [result._asdict() for result in results],
+        "log": log,
     }
-    report.write_text(
-        json.dumps(
-            {**facts, "results": [result._asdict() for result in results], "log": log}, indent=1
-        )
-        + "\n"
-    )
+    report.write_text(json.dumps(facts, indent=1) + "\n")
+
     failures = sum(result.status == "failed" for result in results)
     console.print(
         f"{failures or 'None'} of the checks failed. The report is in "
         f"{rich.markup.escape(str(report))}."
     )
-    raise typer.Exit(int(bool(failures)))
+    raise typer.Exit(1 if failures else 0)
 
 
 def _run(
     job: Job, launcher: str, checks: Sequence[str], timeout_s: float, show: Callable[[Result], None]
 ) -> tuple[list[Result], list[str]]:
-    """The results, with a failure for a job that did not finish, and the end of its other
-    output.
+    """Runs the checks, and returns their results and the last lines of other output.
+
+    A job that does not finish adds a failed result.
     """
     argv, variables = job_command(job, launcher)
     results = list[Result]()
@@ -134,25 +134,24 @@ def _run(
     timer.daemon = True
     timer.start()
     with process:
-        for line in (raw.decode(errors="replace").rstrip() for raw in process.stdout or ()):
-            if (result := read_result(line)) is None:
+        for raw_line in process.stdout or ():
+            line = raw_line.decode(errors="replace").rstrip()
+            result = read_result(line)
+            if result is None:
                 log.append(line)
             else:
                 results.append(result)
                 show(result)
     timer.cancel()
-    missing = [name for name in checks if name not in {result.name for result in results}]
+
+    reported = {result.name for result in results}
+    missing = [name for name in checks if name not in reported]
     if missing or process.returncode:
         last = next(
             (line for line in reversed(log) if "Error" in line),
             f"no error was printed; the limit was {timeout_s:g} s",
         )
-        results.append(
-            Result(
-                missing[0] if missing else "exit",
-                "failed",
-                f"the job ended with code {process.returncode}: {last}",
-            )
-        )
+        detail = f"the job ended with code {process.returncode}: {last}"
+        results.append(Result(missing[0] if missing else "exit", "failed", detail))
         show(results[-1])
     return results, log[-_LOG_LINES:]

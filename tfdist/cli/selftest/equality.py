@@ -1,6 +1,4 @@
-"""Trains a small model with one feature, and compares its weights with those of plain Keras on one
-device.
-"""
+"""Trains a small model with one feature, and compares it with plain Keras on one device."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -21,8 +19,10 @@ _STEPS = 4
 
 
 class Case(NamedTuple):
-    """A feature; `tolerance` bounds the distance between the two results, relative to how far
-    training has moved the weights.
+    """The settings that test one feature.
+
+    `tolerance` bounds the distance between the two results, relative to how far training has moved
+    the weights.
     """
 
     optimizer: Callable[[], keras.optimizers.Optimizer] = lambda: keras.optimizers.SGD(
@@ -52,7 +52,10 @@ CASES = {
 
 
 def check(name: str, job: HierarchicalStrategy) -> Result:
-    """All ranks must call it."""
+    """Compares training with a feature to training on one device.
+
+    This is a collective: every rank must call it.
+    """
     case = CASES[name]
     replicas = job.topology.num_replicas
     if case.compression != "none" and job.topology.num_hosts == 1:
@@ -66,11 +69,10 @@ def check(name: str, job: HierarchicalStrategy) -> Result:
     )
     data = _samples(name, replicas)
     expected = _train(case._replace(jit_compile=False), data, replicas, one_device(job))
-    found = _train(case, data, replicas, strategy)
-    error = float(np.linalg.norm(found - expected, axis=1).max() / np.linalg.norm(expected))
-    worst = float(
-        strategy.extended.group.all_gather_stacked(np.array(np.nan_to_num(error, nan=np.inf))).max()
-    )
+    actual = _train(case, data, replicas, strategy)
+    error = float(np.linalg.norm(actual - expected, axis=1).max() / np.linalg.norm(expected))
+    local_error = np.array(np.nan_to_num(error, nan=np.inf))
+    worst = float(strategy.extended.group.all_gather_stacked(local_error).max())
     detail = (
         f"the weights of all {replicas} replicas are within {worst:.1e} of one process's; "
         f"allowed: {case.tolerance:.0e}"
@@ -79,25 +81,21 @@ def check(name: str, job: HierarchicalStrategy) -> Result:
 
 
 def one_device(job: HierarchicalStrategy) -> tf.distribute.Strategy:
-    """Plain Keras; one of several processes may train alone only under a local strategy, which has
-    nothing to reduce.
-    """
-    return (
-        tf.distribute.get_strategy()
-        if job.size == 1
-        else HierarchicalStrategy(job.devices[:1], communicator="local")
-    )
+    """Returns a strategy that trains on one device, as plain Keras does."""
+    if job.size == 1:
+        return tf.distribute.get_strategy()
+    # One of several processes may train alone only under a local strategy.
+    return HierarchicalStrategy(job.devices[:1], communicator="local")
 
 
 def _samples(name: str, replicas: int) -> tuple[np.ndarray, np.ndarray]:
-    """The last batch has one sample, so that other replicas have none."""
+    """Creates inputs and targets whose last batch has one sample, leaving other replicas empty."""
     random = np.random.default_rng(0)
     count = _STEPS * _SHARD * replicas + 1
     samples = random.normal(size=(count, 2 * _WIDTH)).astype("float32")
     if name == "dgc":  # it equals one process where all ranks select the same elements
-        samples = np.tile(
-            samples[: _STEPS * _SHARD].reshape(_STEPS, _SHARD, -1), (1, replicas, 1)
-        ).reshape(count - 1, -1)
+        shards = samples[: _STEPS * _SHARD].reshape(_STEPS, _SHARD, -1)
+        samples = np.tile(shards, (1, replicas, 1)).reshape(count - 1, -1)
     if name == "mixed-precision":  # overflows on the last replica only; all must skip that step
         samples[2 * _SHARD * replicas - 1, _WIDTH:] = 1e30
     return samples[:, :_WIDTH], samples[:, _WIDTH:]
@@ -106,7 +104,7 @@ def _samples(name: str, replicas: int) -> tuple[np.ndarray, np.ndarray]:
 def _train(
     case: Case, data: tuple[np.ndarray, np.ndarray], replicas: int, strategy: tf.distribute.Strategy
 ) -> np.ndarray:
-    """How the weights have changed, with a row for each of this process's replicas."""
+    """Trains a model, and returns the change of its weights with one row per local replica."""
     with strategy.scope():
         layers = [
             keras.layers.Dense(_WIDTH, activation, dtype=case.dtype)

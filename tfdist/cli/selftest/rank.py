@@ -1,6 +1,4 @@
-"""The program that each rank of `tfdist selftest` runs; its arguments are the names of the
-checks.
-"""
+"""The program that each rank of `tfdist selftest` runs, with the checks as its arguments."""
 
 import os
 import sys
@@ -14,7 +12,10 @@ from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 
 def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Result]:
-    """All ranks must exhaust it."""
+    """Runs the checks, and yields their results.
+
+    This is a collective: every rank must call it and exhaust the iterator.
+    """
     # They import Keras, whose import may start TensorFlow.
     from tfdist.cli.selftest import equality, speed
 
@@ -37,8 +38,8 @@ def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Resul
 
 
 def main() -> None:
-    """Without GPUs, logical CPUs run the code that GPUs would."""
-    # Its rounding would hide small errors.
+    """Runs the checks in `sys.argv`; without GPUs, logical CPUs run the code that GPUs would."""
+    # The rounding of TensorFloat-32 would hide small errors.
     tf.config.experimental.enable_tensor_float_32_execution(False)
     if not tf.config.list_physical_devices("GPU"):
         os.environ.setdefault(COLLECTIVES, "device")

@@ -17,12 +17,15 @@ class Result(NamedTuple):
     detail: str
 
     def send(self) -> None:
-        """Writes it to standard output."""
+        """Writes the result to standard output."""
         sys.stdout.write(f"{_PREFIX}{json.dumps(self)}\n")
         sys.stdout.flush()
 
 
 def read_result(line: str) -> Result | None:
-    """The result in a line of a launcher's output, which may begin with a rank."""
+    """Returns the result in a line of a launcher's output, which may begin with a rank."""
     _, prefix, rest = line.partition(_PREFIX)
-    return Result(*json.JSONDecoder().raw_decode(rest)[0]) if prefix else None
+    if not prefix:
+        return None
+    fields, _end = json.JSONDecoder().raw_decode(rest)
+    return Result(*fields)

@@ -21,9 +21,9 @@ _SLOW_GPU_S = 0.02  # for a million additions, which take real GPUs microseconds
 
 
 def _has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
-    """Whether the usual sizes would take hours on any rank's GPU, as under emulation.
+    """Returns whether the usual sizes would take hours on any rank's GPU, as under emulation.
 
-    All ranks must call it.
+    This is a collective: every rank must call it.
     """
     if not are_gpus(strategy.devices):
         return False
@@ -41,7 +41,10 @@ def _has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
 def time_all_reduce(
     strategy: HierarchicalStrategy, size_bytes: int, repeats: int
 ) -> tuple[list[float], bool]:
-    """The seconds of some all-reduces over all replicas, and whether the sum is right."""
+    """Times all-reduces over all replicas; returns the seconds, and whether the sum is right.
+
+    This is a collective: every rank must call it.
+    """
     group = strategy.extended.group
     first = strategy.rank * len(strategy.devices)
     values = []
@@ -69,7 +72,10 @@ def time_all_reduce(
 
 
 def bandwidth(strategy: HierarchicalStrategy) -> Iterator[Result]:
-    """Bus bandwidth as NCCL's tests define it: 2 (n - 1) / n times the size, over the time."""
+    """Measures bus bandwidth as NCCL's tests define it: 2 (n - 1) / n * size / time.
+
+    This is a collective: every rank must call it and exhaust the iterator.
+    """
     count = strategy.topology.num_replicas
     if count == 1:
         yield Result("bandwidth", "skipped", "there is one device")
@@ -88,16 +94,16 @@ def bandwidth(strategy: HierarchicalStrategy) -> Iterator[Result]:
             f"{size_bytes // 2**10:>7} KiB in {spread}, bus bandwidth "
             f"{2e-9 * (count - 1) / count * size_bytes / time_s:.3f} GB/s"
         )
-        yield (
-            Result("bandwidth", "measured", detail)
-            if is_right
-            else Result("bandwidth", "failed", f"wrong sum of {detail}")
-        )
+        if is_right:
+            yield Result("bandwidth", "measured", detail)
+        else:
+            yield Result("bandwidth", "failed", f"wrong sum of {detail}")
 
 
 def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
-    """Weak scaling: each replica has the batch of one device, so the efficiency is that device's
-    time over the strategy's.
+    """Measures weak scaling: one device's time over the strategy's, at equal batches per replica.
+
+    This is a collective: every rank must call it and exhaust the iterator.
     """
     if strategy.topology.num_replicas == 1:
         yield Result("scaling", "skipped", "there is one device")
@@ -135,18 +141,15 @@ def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
 
 
 def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Callable[[], float]:
-    """A function that trains for an epoch, and returns its seconds.
+    """Returns a function that trains for an epoch, and returns its seconds.
 
     XLA is off, since MirroredStrategy cannot use it.
     """
     with strategy.scope():
-        model = keras.Sequential(
-            [
-                keras.Input((16,)),
-                *(keras.layers.Dense(width, "relu") for _ in range(_LAYERS)),
-                keras.layers.Dense(1),
-            ]
-        )
+        layers = [keras.Input((16,))]
+        layers += [keras.layers.Dense(width, "relu") for _ in range(_LAYERS)]
+        layers.append(keras.layers.Dense(1))
+        model = keras.Sequential(layers)
         model.compile(keras.optimizers.SGD(1e-3), "mse", jit_compile=False)
     batch_size *= strategy.num_replicas_in_sync
     samples = np.ones((batch_size * _STEPS, 16), "float32")

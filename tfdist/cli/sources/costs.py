@@ -50,8 +50,9 @@ class _Echo(Subgroup):
 def measure_compressions(
     shapes: Sequence[Sequence[int]], job: Job, control: ControlPlane
 ) -> dict[str, Compression]:
-    """Times the code that training runs for each codec, without the network, on a sample of the
-    gradients; a collective.
+    """Times each codec's training code on a sample of the gradients, without the network.
+
+    This is a collective: every rank must call it.
 
     All ranks run it at once, and the codecs take turns: as in training, they share the cores and
     find the caches cold.
@@ -64,22 +65,19 @@ def measure_compressions(
     rounds_s = []
     for _ in range(_ROUNDS):
         for probe in probes.values():
-            rounds_s.append(
-                control.all_gather_array(np.array([timeit.timeit(probe, number=1)])).max()
-            )
-    medians_s = (
-        np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0)
-        * elements
-        / sum(map(math.prod, sample))
-    )
+            time_s = timeit.timeit(probe, number=1)
+            rounds_s.append(control.all_gather_array(np.array([time_s])).max())
+    sample_medians_s = np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0)
+    medians_s = sample_medians_s * elements / sum(map(math.prod, sample))
     times_s = dict(zip(probes, medians_s.tolist(), strict=True))
-    found = {}
+
+    compressions = {}
     for name in _ELEMENTWISE:
         compressor = COMPRESSORS[name]()
         ratio = 4 * _ELEMENTS / int(tf.size(compressor.encode(tf.ones([1, _ELEMENTS]))))
         # Each rank packs all gradients, and compresses its shard of the host's sum.
         compute_s = times_s["none"] + max(0.0, times_s[name] - times_s["none"]) / job.ranks_per_host
-        found[name] = Compression(ratio, compute_s, residuals=int(compressor.keeps_error))
+        compressions[name] = Compression(ratio, compute_s, residuals=int(compressor.keeps_error))
     settings = PowerSGD()
     dgc = DGC()
     if "powersgd" in probes:
@@ -88,7 +86,7 @@ def measure_compressions(
             for matrix in map(settings.matrix_shape, shapes)
             if matrix
         )
-        found["powersgd"] = Compression(
+        compressions["powersgd"] = Compression(
             elements / (elements - saved), times_s["powersgd"], residuals=1, messages=2
         )
     if "dgc" in probes:
@@ -96,16 +94,14 @@ def measure_compressions(
         # An all-gather of every rank's values and indices sends as much as an all-reduce of that
         # many values.
         sent = elements - sparse + (1 - dgc.sparsity) * sparse * job.ranks
-        found["dgc"] = Compression(
+        compressions["dgc"] = Compression(
             elements / sent, max(0.0, times_s["dgc"] - times_s["momentum"]), residuals=1, messages=2
         )
-    return found
+    return compressions
 
 
 def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
-    """A step of each codec that applies to these gradients, and of the momentum SGD that DGC
-    replaces.
-    """
+    """Traces a step of each applicable codec, and of the momentum SGD that DGC replaces."""
     sizes = [4 * math.prod(shape) for shape in shapes]
     buckets = plan_gradients(sizes, ["float32"] * len(sizes))
     reducers: dict[str, BucketReducer] = {
@@ -119,17 +115,17 @@ def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
             PowerSGD(), NativeReducer(LocalBackend(), packed=False)
         )
 
-    def reduce(reducer: BucketReducer, state: ReducerState, given: list[tf.Tensor]) -> object:
+    def reduce(reducer: BucketReducer, state: ReducerState, tensors: list[tf.Tensor]) -> object:
         return [
-            _run(reducer.steps([[given[index]] for index in each], state.within(str(each))))
-            for each in buckets
+            _run(reducer.steps([[tensors[index]] for index in bucket], state.within(str(bucket))))
+            for bucket in buckets
         ]
 
-    def sparsify(given: list[tf.Tensor]) -> None:
-        dgc.apply_gradients(zip(given, weights, strict=True))
+    def sparsify(tensors: list[tf.Tensor]) -> None:
+        dgc.apply_gradients(zip(tensors, weights, strict=True))
 
-    def momentum(given: list[tf.Tensor]) -> None:
-        for gradient, weight, velocity in zip(given, weights, velocities, strict=True):
+    def momentum(tensors: list[tf.Tensor]) -> None:
+        for gradient, weight, velocity in zip(tensors, weights, velocities, strict=True):
             weight.assign_add(velocity.assign(0.9 * velocity - 0.1 * gradient))
 
     with tf.device("CPU:0"):
@@ -139,10 +135,10 @@ def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
             for name, reducer in reducers.items()
         }
         dgc = DGC(rampup=(), flush_momentum=True)
-        if matrices := [each for each in gradients if _is_sparse(dgc, each.shape)]:
-            weights, velocities = (
-                [tf.Variable(tf.zeros_like(each)) for each in matrices] for _ in range(2)
-            )
+        matrices = [gradient for gradient in gradients if _is_sparse(dgc, gradient.shape)]
+        if matrices:
+            weights = [tf.Variable(tf.zeros_like(matrix)) for matrix in matrices]
+            velocities = [tf.Variable(tf.zeros_like(matrix)) for matrix in matrices]
             dgc.build(weights)
             probes["dgc"] = _traced(sparsify, matrices)
             probes["momentum"] = _traced(momentum, matrices)
@@ -165,7 +161,7 @@ def _run(steps: Steps) -> object:
 def _traced(
     step: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]
 ) -> Callable[[], object]:
-    function = tf.function(lambda given: step(given), autograph=False).get_concrete_function(
+    function = tf.function(lambda tensors: step(tensors), autograph=False).get_concrete_function(
         gradients
     )
 
@@ -179,7 +175,9 @@ def _traced(
 
 
 def measure_exchange(step_s: float) -> float:
-    """Measures how much a small all-reduce lengthens a step of this job; a collective.
+    """Measures how much a small all-reduce lengthens a step of this job.
+
+    This is a collective: every rank must call it.
 
     Most of it is not transfer time: sending and receiving wait for a free core. Steps longer than
     0.1 s are shortened to that.
@@ -196,27 +194,21 @@ def measure_exchange(step_s: float) -> float:
         gradient = tf.reshape(compute(times), [-1])[:_ELEMENTS]
         return tf.distribute.get_replica_context().all_reduce("SUM", gradient)
 
-    alone, together = (
-        tf.function(lambda times, each=each: strategy.run(each, (times,)), autograph=False)
-        for each in (compute, compute_and_reduce)
+    alone = tf.function(lambda times: strategy.run(compute, (times,)), autograph=False)
+    together = tf.function(
+        lambda times: strategy.run(compute_and_reduce, (times,)), autograph=False
     )
     for step in (alone, together):
         step(tf.constant(1))  # traced
-    times = tf.constant(
-        max(
-            1,
-            round(
-                50
-                * min(step_s, _LONGEST_S)
-                / timeit.timeit(partial(alone, tf.constant(50)), number=1)
-            ),
-        )
-    )
-    found_s = [
+
+    # Repeat the computation often enough to take as long as a step.
+    trial_s = timeit.timeit(partial(alone, tf.constant(50)), number=1)
+    times = tf.constant(max(1, round(50 * min(step_s, _LONGEST_S) / trial_s)))
+    pairs_s = [
         [timeit.timeit(partial(step, times), number=1) for step in (together, alone)]
         for _ in range(_EXCHANGES)
     ]
-    with_reduce_s, without_s = map(statistics.median, zip(*found_s, strict=True))
+    with_reduce_s, without_s = map(statistics.median, zip(*pairs_s, strict=True))
     # A rank that is faster than the others waits for them, which is no cost of the exchange.
     mean_s = strategy.extended.group.all_gather_stacked(np.array(with_reduce_s - without_s)).mean()
     return max(0.0, float(mean_s))

@@ -35,9 +35,7 @@ def check_model(model: str) -> None:
 
 
 def gradient_shapes(model: str) -> list[tuple[int, ...]]:
-    """The shape of each gradient, in layer order; for a `.json` file, vectors of the listed
-    sizes.
-    """
+    """Lists the gradients' shapes in layer order; a `.json` file gives vectors of its sizes."""
     if not model.endswith(".json"):
         return [tuple(variable.shape) for variable in load_model(model).trainable_variables]
     try:
@@ -55,14 +53,12 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
 
 
 def gradient_bytes(shapes: Sequence[Sequence[int]]) -> list[int]:
-    """The sizes of gradients, in float32."""
+    """Returns the sizes of gradients, in float32."""
     return [4 * math.prod(shape) for shape in shapes]
 
 
 def load_model(model: str) -> keras.Model:
-    """Loads a model file, or builds a model of `keras.applications`, whose name is
-    case-insensitive.
-    """
+    """Loads a model file, or builds a model of `keras.applications` by its name in any case."""
     from tfdist._compat.keras_version import keras  # it starts TensorFlow
 
     if model.endswith(".json"):
@@ -75,13 +71,14 @@ def load_model(model: str) -> keras.Model:
                 f"Keras cannot load this model: {str(error).splitlines()[0]}", model=model
             ) from error
     models = {
-        each.lower(): each
-        for each in dir(keras.applications)
-        if inspect.isfunction(getattr(keras.applications, each))
+        name.lower(): name
+        for name in dir(keras.applications)
+        if inspect.isfunction(getattr(keras.applications, name))
     }
     if model.lower() not in models:
-        near = [models[each] for each in difflib.get_close_matches(model.lower(), models)]
-        raise InvalidArgumentError(
-            _KINDS + (f" Did you mean {', '.join(near)}?" if near else ""), model=model
-        )
+        near = [models[name] for name in difflib.get_close_matches(model.lower(), models)]
+        message = _KINDS
+        if near:
+            message += f" Did you mean {', '.join(near)}?"
+        raise InvalidArgumentError(message, model=model)
     return getattr(keras.applications, models[model.lower()])(weights=None)

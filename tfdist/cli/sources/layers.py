@@ -10,15 +10,16 @@ from tfdist.pipeline.layers.graph import graph_of
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.layouts import Profile
 
-_FEW, _MANY = 8, 64  # batch sizes
+# Two batch sizes separate the fixed cost of a pass from its cost per sample.
+_FEW = 8
+_MANY = 64
 
 
 def measure_layers(model: keras.Model) -> Profile:
-    """Runs the layers of a Sequential or Functional model forward and backward, each alone and all
-    together.
-    """
+    """Times both passes of a Sequential or Functional model, layer by layer and in total."""
     graph = graph_of(model, inline=True)
-    few_s, many_s = (time_passes(graph, samples) for samples in (_FEW, _MANY))
+    few_s = time_passes(graph, _FEW)
+    many_s = time_passes(graph, _MANY)
     sample_s = max(0.0, (many_s - few_s) / (_MANY - _FEW))
     layer_bytes = [4.0 * call.num_weights for call in graph.calls]
     return Profile(
@@ -31,25 +32,21 @@ def measure_layers(model: keras.Model) -> Profile:
 
 
 def activation_bytes(model: keras.Model) -> list[float]:
-    """The activation bytes per sample at the cut after each layer: all tensors created before it
-    and used after it.
-    """
+    """Returns the bytes per sample of the tensors that cross the cut after each layer."""
     calls, inputs, outputs = graph_of(model, inline=True)
-    created = [(-1, tensor) for tensor in inputs] + [
-        (index, tensor) for index, call in enumerate(calls) for tensor in call.outputs
-    ]
-    last_use = {id(tensor): index for index, call in enumerate(calls) for tensor in call.inputs}
+    created = [(-1, tensor) for tensor in inputs]
+    last_use: dict[int, int] = {}
+    for index, call in enumerate(calls):
+        created += [(index, tensor) for tensor in call.outputs]
+        last_use |= {id(tensor): index for tensor in call.inputs}
     last_use |= {id(tensor): len(calls) for tensor in outputs}
-    return [
-        float(
-            sum(
-                _size_bytes(tensor.symbolic)
-                for index, tensor in created
-                if index <= end < last_use.get(id(tensor), -1)
-            )
-        )
-        for end in range(len(calls))
-    ]
+
+    cut_bytes = [0.0] * len(calls)
+    for cut in range(len(calls)):
+        for index, tensor in created:
+            if index <= cut < last_use.get(id(tensor), -1):
+                cut_bytes[cut] += _size_bytes(tensor.symbolic)
+    return cut_bytes
 
 
 def _size_bytes(tensor: keras.KerasTensor) -> int:

@@ -1,6 +1,4 @@
-"""The network constants for `tfdist plan`: read from a file, measured in the running job, or
-assumed.
-"""
+"""The network constants for `tfdist plan`: read from a file, measured in the job, or assumed."""
 
 import dataclasses
 import json
@@ -42,11 +40,12 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
         raise InvalidArgumentError(
             f"--network takes a JSON file from --save-network ({error}).", network=str(path)
         ) from error
-    remark, exchange_s = (
-        (values.pop("remark", ""), values.pop("exchange_s", None))
-        if isinstance(values, dict)
-        else ("", None)
-    )
+
+    remark = ""
+    exchange_s = None
+    if isinstance(values, dict):
+        remark = values.pop("remark", "")
+        exchange_s = values.pop("exchange_s", None)
     if exchange_s is not None and not (
         type(exchange_s) in (int, float) and 0 <= exchange_s <= sys.float_info.max
     ):
@@ -64,17 +63,21 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
     return NetworkEstimate(dataclasses.replace(network, across=across), "", 0, exchange_s)
 
 
-def write_network(found: NetworkEstimate, path: pathlib.Path) -> None:
+def write_network(estimate: NetworkEstimate, path: pathlib.Path) -> None:
     """Writes the constants and their remark as JSON."""
-    remark = {"remark": found.remark} if found.remark else {}
-    exchange = {} if found.exchange_s is None else {"exchange_s": found.exchange_s}
-    path.write_text(json.dumps(found.network.to_dict() | remark | exchange, indent=1) + "\n")
+    values = estimate.network.to_dict()
+    if estimate.remark:
+        values["remark"] = estimate.remark
+    if estimate.exchange_s is not None:
+        values["exchange_s"] = estimate.exchange_s
+    path.write_text(json.dumps(values, indent=1) + "\n")
 
 
 def find_network(gbit_per_s: float | None) -> NetworkEstimate:
     """Measures the network between this job's ranks.
 
     A missing link between hosts is assumed to have `gbit_per_s`, or 10.
+    This is a collective: every rank must call it.
     """
     communicator = create_communicator()
     hosts = communicator.control.all_gather_host_names()
@@ -95,9 +98,8 @@ def find_network(gbit_per_s: float | None) -> NetworkEstimate:
 
 def _remark(what: str, gbit_per_s: float | None) -> str:
     assumed = f"{what}: {gbit_per_s or _GBIT_PER_S:g} Gbit/s between hosts is assumed."
-    given = (
-        ""
-        if gbit_per_s
-        else " Set yours with --gbit-per-s, or measure it: tfdist run -H a,b tfdist plan ..."
+    if gbit_per_s:
+        return assumed
+    return (
+        assumed + " Set yours with --gbit-per-s, or measure it: tfdist run -H a,b tfdist plan ..."
     )
-    return assumed + given

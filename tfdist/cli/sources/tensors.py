@@ -1,6 +1,4 @@
-"""Finds the weights and saved activations of a model by tracing its forward and backward pass,
-which never run.
-"""
+"""Finds a model's weights and saved activations by tracing, but not running, both passes."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from tfdist.plans.memory import Layer, Size, Weight
 
 _VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
 _SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
-# As a batch size, one shows which tensors grow with the batch.
+# A prime batch size shows which tensors grow with the batch.
 _PRIMES = (211, 223, 227, 229, 233, 239, 241)
 _BACKWARD = "tfdist_backward"
 
@@ -25,9 +23,7 @@ _BACKWARD = "tfdist_backward"
 def trace_layers(
     name: str, sequence_length: int | None = None, lora_rank: int | None = None
 ) -> tuple[list[Layer], list[str]]:
-    """The layers of a model in the order in which they run, and remarks on what could not be
-    counted.
-    """
+    """Loads a model; returns its layers in execution order, and remarks on what was not counted."""
     with tf.device("CPU:0"):  # it may not fit into a GPU
         model = load_model(name)
         backbone = getattr(model, "backbone", model)
@@ -51,26 +47,28 @@ def trace_layers(
 def layers_of(
     model: keras.Model, sequence_length: int | None = None
 ) -> tuple[list[Layer], list[str]]:
-    """The same for a model in memory; `sequence_length` stands for each unknown dimension of a
-    sample.
+    """Returns a model's layers in execution order, and remarks on what could not be counted.
+
+    `sequence_length` stands for each unknown dimension of a sample.
     """
-    variables = {id(first_copy(unwrap(each)).handle): each for each in model_variables(model)}
+    variables = {
+        id(first_copy(unwrap(variable)).handle): variable for variable in model_variables(model)
+    }
     if not variables or not getattr(model, "inputs", None):
         raise InvalidArgumentError(
             "--memory needs a model with weights that was built from a `keras.Input`.",
             model=model.name,
         )
-    shapes = [tuple(each.shape) for each in model.inputs]
+    shapes = [tuple(tensor.shape) for tensor in model.inputs]
     if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
         message = (
             "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
         )
         raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
-    sizes = [
-        size or sequence_length or 1
-        for each in (*model.inputs, *variables.values())
-        for size in each.shape
-    ]
+
+    sizes = []
+    for value in (*model.inputs, *variables.values()):
+        sizes += [length or sequence_length or 1 for length in value.shape]
     samples = shapes[0][0] or min(
         _PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes)
     )
@@ -84,13 +82,13 @@ def layers_of(
     trained = set(map(id, model.trainable_variables))
     owners = {id(variable): layer for layer in _leaves(model) for variable in layer.variables}
     weights = {
-        key: _weight(each, id(each) in trained, handles.get(key), samples)
-        for key, each in variables.items()
+        key: _weight(variable, id(variable) in trained, handles.get(key), samples)
+        for key, variable in variables.items()
     }
     keys = {inner.name: key for key, inner in handles.items()}
-    input_bytes, output_bytes = (
-        _sample_bytes(each, sequence_length) for each in (model.inputs, model.outputs)
-    )
+    input_bytes = _sample_bytes(model.inputs, sequence_length)
+    output_bytes = _sample_bytes(model.outputs, sequence_length)
+
     # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose
     # targets are labels.
     layers = [Layer([], [], input_bytes + min(input_bytes, output_bytes))]
@@ -100,25 +98,35 @@ def layers_of(
         for key in [keys[tensor.name] for tensor in op.inputs if tensor.name in keys]:
             previous = owner
             owner = owners.get(id(variables[key]), owner)
-            layers += [Layer([], [])] if previous is not None and owner is not previous else []
+            if previous is not None and owner is not previous:
+                layers.append(Layer([], []))
             layers[-1].weights.append(weights[key])
-        for tensor in op.outputs if op.type not in ("ReadVariableOp", "Const") else ():
+        if op.type in ("ReadVariableOp", "Const"):
+            continue
+        for tensor in op.outputs:
             if tensor.name in saved and tensor.dtype != tf.resource and not _is_scratch(tensor):
                 size = _size(tensor, samples)
-                unknown += size is None
-                layers[-1].saved.extend([size] if size else [])
+                if size is None:
+                    unknown += 1
+                else:
+                    layers[-1].saved.append(size)
+
     read = {weight for layer in layers for weight in layer.weights}
-    layers[-1].weights.extend(each for each in weights.values() if each not in read)
-    return layers, [
+    layers[-1].weights.extend(weight for weight in weights.values() if weight not in read)
+    if not unknown:
+        return layers, []
+    remark = (
         f"Activation memory is underestimated: {unknown} tensors of loops or of dynamic shape are "
         "left out."
-    ] if unknown else []
+    )
+    return layers, [remark]
 
 
 def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None) -> int:
     return sum(
-        tf.as_dtype(each.dtype).size * math.prod(n or sequence_length or 1 for n in each.shape[1:])
-        for each in tensors
+        tf.as_dtype(tensor.dtype).size
+        * math.prod(n or sequence_length or 1 for n in tensor.shape[1:])
+        for tensor in tensors
     )
 
 
@@ -132,21 +140,23 @@ def _trace(
             )
             # Like most losses, this one saves a tensor of the size of each output.
             losses = [
-                tf.nn.l2_loss(tf.cast(each, tf.float32))
-                for each in outputs
-                if each.dtype.is_floating
+                tf.nn.l2_loss(tf.cast(tensor, tf.float32))
+                for tensor in outputs
+                if tensor.dtype.is_floating
             ]
         tf.no_op(_BACKWARD)
-        return list(tape.gradient(losses, [unwrap(each) for each in model.trainable_variables]))
+        return list(
+            tape.gradient(losses, [unwrap(variable) for variable in model.trainable_variables])
+        )
 
-    def forward(given: object) -> object:
-        return model(given, training=True)
+    def forward(batch: object) -> object:
+        return model(batch, training=True)
 
     call = tf.autograph.to_graph(forward)  # as in `fit`, layers may branch on tensors
     inputs = model.inputs[0] if isinstance(model, keras.Sequential) else model.input
     specs = [
-        tf.TensorSpec([samples, *(n or sequence_length for n in each.shape[1:])], each.dtype)
-        for each in tf.nest.flatten(inputs)
+        tf.TensorSpec([samples, *(n or sequence_length for n in tensor.shape[1:])], tensor.dtype)
+        for tensor in tf.nest.flatten(inputs)
     ]
     try:
         return tf.function(step, autograph=False).get_concrete_function(*specs)
@@ -158,9 +168,7 @@ def _trace(
 
 
 def _saved(backward: list[tf.Operation], gradients: list[tf.Tensor]) -> set[str]:
-    """The names of the tensors whose values a backward pass needs; TensorFlow prunes the operations
-    for frozen weights.
-    """
+    """Names the tensors whose values the backward pass needs, once frozen weights are pruned."""
     needed = {_base(tensor).name for tensor in gradients}
     for op in reversed(backward):
         if op.type not in _SHAPES and any(tensor.name in needed for tensor in op.outputs):
@@ -170,7 +178,10 @@ def _saved(backward: list[tf.Operation], gradients: list[tf.Tensor]) -> set[str]
 
 def _leaves(model: keras.Model) -> Iterator[keras.layers.Layer]:
     for layer in model.layers:
-        yield from _leaves(layer) if isinstance(layer, keras.Model) else [layer]
+        if isinstance(layer, keras.Model):
+            yield from _leaves(layer)
+        else:
+            yield layer
 
 
 def _weight(
@@ -193,15 +204,17 @@ def _weight(
 
 def _readers(tensor: tf.Tensor) -> Iterator[tf.Operation]:
     for op in tensor.consumers():
-        if op.type not in _SHAPES:
-            yield from (
-                _readers(op.outputs[0]) if op.type in ("ReadVariableOp", "Identity") else [op]
-            )
+        if op.type in ("ReadVariableOp", "Identity"):
+            yield from _readers(op.outputs[0])
+        elif op.type not in _SHAPES:
+            yield op
 
 
 def _base(tensor: tf.Tensor) -> tf.Tensor:
-    """The tensor whose buffer it shares."""
-    return _base(tensor.op.inputs[0]) if tensor.op.type in _VIEWS else tensor
+    """Follows views back to the tensor that owns the buffer."""
+    while tensor.op.type in _VIEWS:
+        tensor = tensor.op.inputs[0]
+    return tensor
 
 
 def _is_scratch(tensor: tf.Tensor) -> bool:
