@@ -22,7 +22,7 @@ def short_name(name: str) -> str:
 
 
 def known_devices(kind: str = "") -> list[str]:
-    """The names of this process's logical devices, of one kind or of all."""
+    """Returns the names of this process's logical devices, of one kind or of all."""
     names = [device.name for device in tf.config.list_logical_devices()]
     if any("/job:worker" in name for name in names):
         # TensorFlow has connected the processes, and lists the devices of all.
@@ -33,18 +33,17 @@ def known_devices(kind: str = "") -> list[str]:
 
 
 def default_devices() -> list[str]:
-    """This process's GPUs; without any, all its logical CPUs."""
+    """Returns this process's GPUs; without any, all its logical CPUs."""
     return known_devices("GPU") or known_devices("CPU")
 
 
 def has_started() -> bool:
-    """Whether TensorFlow has created its devices, after which they cannot be configured."""
+    """Returns whether TensorFlow has created its devices, after which they cannot be configured."""
     return context.context()._context_handle is not None
 
 
 def gpu_identity() -> str:
-    """Names the GPUs that this process can use; processes of a host with the same name have to
-    share them.
+    """Identifies this process's GPUs; processes of a host with the same identity share them.
 
     Launchers assign GPUs by CUDA_VISIBLE_DEVICES, as Ray does, or by cgroups, in which each task's
     first GPU is number 0.
@@ -84,7 +83,7 @@ def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
     short = [short_name(name) for name in names]
     if has_started() or any(map(tf.config.get_logical_device_configuration, gpus)):
         return short
-    named = {name: gpu for index, gpu in enumerate(gpus) if (name := f"GPU:{index}") in short}
+    named = {f"GPU:{index}": gpu for index, gpu in enumerate(gpus) if f"GPU:{index}" in short}
     # `find_devices` refuses wrong names.
     if not hides_others or not named or len(named) < len(short):
         _show_only(gpus)
@@ -94,7 +93,7 @@ def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
 
 
 def _show_only(gpus: list[tf.config.PhysicalDevice]) -> None:
-    """Also turns memory growth on, unless the user has set a memory limit or has turned it off."""
+    """Hides all other GPUs, and enables memory growth unless it is off or memory is limited."""
     tf.config.set_visible_devices(gpus, "GPU")
     has_limit = any(map(tf.config.get_logical_device_configuration, gpus))
     if not has_limit and False not in map(tf.config.experimental.get_memory_growth, gpus):
@@ -114,16 +113,16 @@ def find_devices(names: Sequence[str]) -> list[str]:
 
 
 def stage_devices(devices: Sequence[str] | int | None, mine: list[str]) -> list[str]:
-    """The devices of pipeline stages, given by name, by count or as all of `mine`; stages may share
-    a device.
+    """Resolves the devices of pipeline stages from names, a count, or None for all of `mine`.
+
+    Stages may share a device.
     """
     if devices is None:
         return mine
-    names = (
-        mine[: max(devices, 0)]
-        if isinstance(devices, int)
-        else [short_name(name) for name in devices]
-    )
+    if isinstance(devices, int):
+        names = mine[: max(devices, 0)]
+    else:
+        names = [short_name(name) for name in devices]
     known = known_devices()
     if (
         not names

@@ -12,26 +12,22 @@ _DEVICES = pathlib.Path("/dev")
 
 
 def count_gpus() -> int:
-    """How many GPUs the driver has."""
+    """Returns how many GPUs the driver has."""
     return sum(1 for _ in _GPUS.glob("*"))
 
 
 def accessible_gpus() -> list[str]:
-    """The device files of the GPUs that this process may open: a cgroup or a container leaves it
-    only its own.
-    """
-    found = []
+    """Lists the GPU device files that this process may open, which a cgroup may restrict."""
+    names = []
     for path in sorted(_DEVICES.glob("nvidia[0-9]*")):
         try:
             os.close(os.open(path, os.O_RDONLY))
         except OSError:
             continue
-        found.append(path.name)
-    return found
+        names.append(path.name)
+    return names
 
 
 def expects_gpus(environ: Mapping[str, str]) -> bool:
-    """Whether TensorFlow should find a GPU: this process can open one, and the user has not hidden
-    them all.
-    """
+    """Returns whether this process can open a GPU, and the user has not hidden them all."""
     return environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1") and bool(accessible_gpus())

@@ -34,7 +34,7 @@ STATE_REFUSED = 78  # a callback's state cannot be sent to this joining worker, 
 
 
 def timeout_s(environ: Mapping[str, str], name: str, default_s: float) -> float:
-    """The time-out that a variable sets; 0 for no limit."""
+    """Returns the time-out that a variable sets; 0 for no limit."""
     text = environ.get(name) or str(default_s)
     if not text.replace(".", "", 1).isdecimal():
         raise InvalidArgumentError(
@@ -44,9 +44,7 @@ def timeout_s(environ: Mapping[str, str], name: str, default_s: float) -> float:
 
 
 def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
-    """The slot on its host that the launcher has given this process, and the number of slots; None
-    if it has given none.
-    """
+    """Returns this process's slot on its host and the slot count; None if the launcher set none."""
     slot, _, count = environ.get(LOCAL_SLOT, "").partition("/")
     if not slot:
         return None
@@ -58,7 +56,7 @@ def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
 
 
 def collective_ports(environ: Mapping[str, str], count: int) -> range:
-    """So many ports from the one that the user has opened for TensorFlow; none if any will do."""
+    """Returns `count` ports from the one that the user chose; empty if any port will do."""
     text = environ.get(COLLECTIVE_PORT)
     if not text:
         return range(0)
@@ -70,7 +68,7 @@ def collective_ports(environ: Mapping[str, str], count: int) -> range:
 
 
 def secret(environ: Mapping[str, str]) -> str:
-    """The job's shared secret without whitespace; "" if there is none."""
+    """Returns the job's shared secret without whitespace; "" if there is none."""
     return "".join(environ.get(KEY, "").split())
 
 
@@ -133,41 +131,50 @@ _LAUNCHERS = (
 
 def read_launch(environ: Mapping[str, str]) -> Launch | None:
     """Detects the launcher, rank and job size; None if no known launcher's variables are set."""
-    found = _detect(environ)
+    launch = _detect(environ)
     # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there
     # takes precedence.
-    is_connected = found is not None and found.size > 1 and found.backend not in (None, "tcp")
+    is_connected = launch is not None and launch.size > 1 and launch.backend not in (None, "tcp")
     if environ.get("TF_CONFIG") and not is_connected:
         return _read_tf_config(environ["TF_CONFIG"])
-    if found is not None and found.size > 1 and found.backend == "tcp":
-        return dataclasses.replace(found, addresses=slurm.read_addresses(environ))
-    return found
+    if launch is not None and launch.size > 1 and launch.backend == "tcp":
+        return dataclasses.replace(launch, addresses=slurm.read_addresses(environ))
+    return launch
 
 
 def _detect(environ: Mapping[str, str]) -> Launch | None:
-    rows = [each for each in _LAUNCHERS if {each.rank, each.size, *each.needs} <= environ.keys()]
-    if not rows or not rows[0].name.startswith("srun"):
-        return _read(environ, rows[0]) if rows else None
+    matches = [
+        launcher
+        for launcher in _LAUNCHERS
+        if {launcher.rank, launcher.size, *launcher.needs} <= environ.keys()
+    ]
+    if not matches:
+        return None
+    if not matches[0].name.startswith("srun"):
+        return _read(environ, matches[0])
+
     # With MpiDefault=pmix, plain srun sets PMIx's variables too.
     if (
-        rows[0].backend == "mpi"
-        and any(each.name == "srun" for each in rows)
+        matches[0].backend == "mpi"
+        and any(launcher.name == "srun" for launcher in matches)
         and not importlib.util.find_spec("mpi4py")
     ):
-        del rows[0]
+        del matches[0]
     # The ranks of MPICH, Intel MPI and torchrun inherit the variables of the one process per node
     # that srun has started.
     larger = [
-        each
-        for each in rows
-        if each.name != "srun" and _number(environ, each.size) > _number(environ, rows[0].size)
+        launcher
+        for launcher in matches
+        if launcher.name != "srun"
+        and _number(environ, launcher.size) > _number(environ, matches[0].size)
     ]
-    return _read(environ, (larger or rows)[0])
+    return _read(environ, (larger or matches)[0])
 
 
 def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
     names = (launcher.rank, launcher.size, *launcher.needs)
-    rank, size = (_number(environ, name) for name in names[:2])
+    rank = _number(environ, launcher.rank)
+    size = _number(environ, launcher.size)
     variables = tuple(f"{name}={environ[name]}" for name in names)
     if not 0 <= rank < size:
         raise InvalidArgumentError(
@@ -184,14 +191,14 @@ def _number(environ: Mapping[str, str], name: str) -> int:
 
 
 def _read_tf_config(text: str) -> Launch | None:
-    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it: the chief
-    first, then workers by index.
+    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it.
 
     Returns None for a process that trains with no other, such as an evaluator.
     """
     try:
         values = json.loads(text.lstrip("\ufeff"))
-        cluster, task = dict(values.get("cluster") or {}), dict(values.get("task") or {})
+        cluster = dict(values.get("cluster") or {})
+        task = dict(values.get("task") or {})
     except (AttributeError, TypeError, ValueError) as error:
         raise InvalidArgumentError(
             f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text
@@ -218,22 +225,29 @@ def _read_tf_config(text: str) -> Launch | None:
                 TF_CONFIG=text,
             )
         return None
-    if misspelt := [
+    return _read_cluster(cluster, task)
+
+
+def _read_cluster(cluster: Mapping[str, object], task: Mapping[str, object]) -> Launch:
+    """Finds a task's rank in a cluster: the chief comes first, then the workers by index."""
+    misspelt = [
         name
         for name in cluster
         if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING
-    ]:
+    ]
+    if misspelt:
         raise InvalidArgumentError(
             f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.", jobs=misspelt
         )
-    addresses = {
-        (name, str(number)): address
-        for name in _TRAINING
-        for number, address in _read_job(name, cluster.get(name))
-    }
+
+    addresses = {}
+    for name in _TRAINING:
+        for number, address in _read_job(name, cluster.get(name)):
+            addresses[name, str(number)] = address
     tasks = list(addresses)
     workers = list(addresses.values())
-    if (kind, index) not in tasks:
+    own_task = (str(task.get("type")), str(task.get("index")))
+    if own_task not in tasks:
         raise InvalidArgumentError(
             "TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster
         )
@@ -241,11 +255,13 @@ def _read_tf_config(text: str) -> Launch | None:
         raise InvalidArgumentError(
             "Each task of TF_CONFIG needs a different address.", cluster=cluster
         )
-    if wrong := [address for address in workers if not str(address).rpartition(":")[2].isdecimal()]:
+    wrong = [address for address in workers if not address.rpartition(":")[2].isdecimal()]
+    if wrong:
         raise InvalidArgumentError(
             "TF_CONFIG must specify each task's address as host:port.", addresses=wrong
         )
-    rank = tasks.index((kind, index))
+
+    rank = tasks.index(own_task)
     return Launch(
         "TF_CONFIG",
         rank,
@@ -257,7 +273,7 @@ def _read_tf_config(text: str) -> Launch | None:
 
 
 def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
-    """The index and address of each task of a job of TF_CONFIG, in order."""
+    """Returns the index and address of each task of a job of TF_CONFIG, in order."""
     if isinstance(tasks, dict) and all(map(str.isdecimal, tasks)):
         return sorted((int(index), str(address).strip()) for index, address in tasks.items())
     if isinstance(tasks, list):

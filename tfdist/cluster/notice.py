@@ -4,8 +4,9 @@ import logging
 
 
 def notice(log: logging.Logger, message: str, *args: object) -> None:
-    """Logs at INFO level, or to standard error if the program has not configured logging; call it
-    on rank 0 only.
+    """Logs at INFO level, or to standard error if logging is not configured.
+
+    Call it on rank 0 only.
     """
     if log.hasHandlers() or logging.lastResort is None:
         log.info(message, *args)

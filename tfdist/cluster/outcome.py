@@ -18,7 +18,7 @@ Outcome = Literal["training", "interrupted", "trained", "saving", "saved"]
 
 
 def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> None:
-    """Leaves it for the wrapper of `tfdist run`, which reads it when this process has exited."""
+    """Writes the outcome to a file that `tfdist run` reads after this process has exited."""
     if os.environ.get(SAVES):
         with contextlib.suppress(OSError):  # a script in a container may not see that folder
             file = pathlib.Path(os.environ[SAVES])
@@ -27,13 +27,15 @@ def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> No
 
 
 def exit_code(outcomes: Collection[str]) -> int:
-    """The job's code, by the outcomes that were reported.
+    """Returns the job's code, by the outcomes that were reported.
 
     A chief that is lost with its host reports none.
 
     Example:
-        >>> exit_code({"training", "trained", "saved"}), exit_code({"trained"}), exit_code({"interrupted"})
-        (0, 70, 75)
+        >>> exit_code({"training", "trained", "saved"})
+        0
+        >>> exit_code({"trained"}), exit_code({"interrupted"})
+        (70, 75)
     """
     if "interrupted" in outcomes and "saved" not in outcomes:
         return TOO_FEW

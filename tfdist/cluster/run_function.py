@@ -29,7 +29,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     """Calls a function on several new processes of this machine, and returns their results by rank.
 
     ```
-    here      run(train, 0.1, np=2)                                      [history of rank 0, history of rank 1]
+    here      run(train, 0.1, np=2)                                      [history 0, history 1]
     rank 0         train(0.1)   model.fit ... its output is shown here  /
     rank 1         train(0.1)   model.fit ...                          /
     ```
@@ -77,7 +77,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     with tempfile.TemporaryDirectory(prefix="tfdist-") as name:
         folder = pathlib.Path(name)
         try:
-            given = cloudpickle.dumps((sys.path, function, arguments))
+            pickled = cloudpickle.dumps((sys.path, function, arguments))
         except Exception as error:
             names = ", ".join(_unpicklable(function, arguments, cloudpickle.dumps)) or repr(
                 function
@@ -86,7 +86,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
                 f"An object cannot be pickled ({error}): create it inside the function.",
                 unpicklable=names,
             ) from error
-        (folder / _FUNCTION_FILE).write_bytes(given)
+        (folder / _FUNCTION_FILE).write_bytes(pickled)
         code = _run_with_output(
             [sys.executable, "-c", _COMMAND, "run", "-np", str(np), "-m", __name__, name]
         )
@@ -102,8 +102,8 @@ def _unpicklable(
     """Names the arguments and referenced objects that cannot be pickled."""
     referenced = {f"argument {number}": value for number, value in enumerate(arguments)}
     if inspect.isfunction(function):
-        found = inspect.getclosurevars(function)
-        referenced |= {**found.globals, **found.nonlocals}
+        closure = inspect.getclosurevars(function)
+        referenced |= {**closure.globals, **closure.nonlocals}
     for name, value in referenced.items():
         try:
             dumps(value)
@@ -112,9 +112,7 @@ def _unpicklable(
 
 
 def _run_with_output(command: list[str]) -> int:
-    """Runs a command and copies its output to `sys.stdout`, the only output that a notebook
-    shows.
-    """
+    """Runs a command and copies its output to `sys.stdout`, where a notebook can show it."""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
     # A notebook may run in a Slurm job, whose variables would spread the ranks over all its nodes.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")}
@@ -133,7 +131,7 @@ def _run_with_output(command: list[str]) -> int:
 
 
 def main() -> None:
-    """The entry point of a rank: calls the function and writes its result."""
+    """Calls the function on one rank, and writes its result."""
     import cloudpickle
 
     folder = pathlib.Path(sys.argv[1])
@@ -141,13 +139,13 @@ def main() -> None:
     sys.path[:] = paths
     result = function(*arguments)
     try:
-        sent = cloudpickle.dumps(result)
+        pickled = cloudpickle.dumps(result)
     except Exception as error:
         raise ArgumentTypeError(
             f"The function's result cannot be pickled ({error}).", result=type(result).__name__
         ) from error
     launch = read_launch(os.environ)
-    (folder / _RESULT_FILE.format(launch.rank if launch else 0)).write_bytes(sent)
+    (folder / _RESULT_FILE.format(launch.rank if launch else 0)).write_bytes(pickled)
 
 
 if __name__ == "__main__":

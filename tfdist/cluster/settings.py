@@ -7,8 +7,7 @@ _ABSENT = object()
 
 
 def differences(settings: Sequence[Mapping[str, object]]) -> list[str]:
-    """Lists the settings that differ between ranks, with their values by rank; beyond `MAX_LINES`
-    they are only counted.
+    """Lists the settings that differ between ranks, and only counts those beyond `MAX_LINES`.
 
     Example:
         >>> differences([{"fit": {"epochs": 2}}, {"fit": {"epochs": 3}}])
@@ -41,8 +40,9 @@ def _differing(settings: Sequence[Mapping[str, object]]) -> Iterator[tuple[str, 
 
 
 def _shorten(lines: list[str]) -> list[str]:
-    rest = lines[MAX_LINES:]
-    return lines[:MAX_LINES] + ([f"and {len(rest)} more"] if rest else [])
+    if len(lines) <= MAX_LINES:
+        return lines
+    return [*lines[:MAX_LINES], f"and {len(lines) - MAX_LINES} more"]
 
 
 def _flatten(value: object, name: str = "") -> Iterator[tuple[str, object]]:
@@ -60,10 +60,12 @@ def _by_rank(values: Sequence[object]) -> str:
     ranks: dict[str, list[str]] = {}
     for rank, value in enumerate(values):
         ranks.setdefault(_name(value), []).append(str(rank))
-    return ", ".join(
-        f"{value} on rank{'s' * (len(where) > 1)} {' and '.join(where)}"
-        for value, where in ranks.items()
-    )
+
+    parts = []
+    for name, holders in ranks.items():
+        noun = "ranks" if len(holders) > 1 else "rank"
+        parts.append(f"{name} on {noun} {' and '.join(holders)}")
+    return ", ".join(parts)
 
 
 def _name(value: object) -> str:

@@ -12,13 +12,13 @@ _SHELL = "4294967290"  # the step ID of the interactive shell that `salloc` open
 
 
 def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str, ...]:
-    """The nodes of an allocation as node:tasks; empty within a step, whose tasks are already
-    running.
+    """Lists an allocation's nodes as node:tasks; empty within a step, whose tasks already run.
 
     With more `processes` than tasks the counts are left out, so that nodes are oversubscribed.
 
     Example:
-        >>> read_allocation({"SLURM_JOB_NODELIST": "n[1-2]", "SLURM_NTASKS": "8", "SLURM_TASKS_PER_NODE": "4(x2)"})
+        >>> job = {"SLURM_JOB_NODELIST": "n[1-2]", "SLURM_NTASKS": "8"}
+        >>> read_allocation(job | {"SLURM_TASKS_PER_NODE": "4(x2)"})
         ('n1:4', 'n2:4')
     """
     if "SLURM_JOB_NODELIST" not in environ or environ.get("SLURM_STEP_ID", _SHELL) != _SHELL:
@@ -26,27 +26,25 @@ def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str
     nodes = expand_nodes(environ["SLURM_JOB_NODELIST"])
     # The counts that the user requested, else one a node: without a request, Slurm reports the
     # number of cores.
-    counts = (
-        expand_counts(environ.get("SLURM_TASKS_PER_NODE", "")) if "SLURM_NTASKS" in environ else []
-    )
+    counts = []
+    if "SLURM_NTASKS" in environ:
+        counts = expand_counts(environ.get("SLURM_TASKS_PER_NODE", ""))
     if len(counts) != len(nodes) or "SLURM_STEP_ID" in environ:
         counts = [int(environ.get("SLURM_NTASKS_PER_NODE", 1))] * len(nodes)
-    return (
-        tuple(nodes)
-        if processes > sum(counts)
-        else tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
-    )
+    if processes > sum(counts):
+        return tuple(nodes)
+    return tuple(f"{node}:{count}" for node, count in zip(nodes, counts, strict=True))
 
 
 def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """The host:port of each task of a step, by rank.
+    """Returns the host:port of each task of a step, by rank.
 
     Ports are those that `srun --resv-ports` has reserved, or follow from the numbers of the job and
     its step.
 
     Example:
-        >>> step = {"SLURM_STEP_NODELIST": "n[1-2]", "SLURM_STEP_TASKS_PER_NODE": "2(x2)", "SLURM_STEP_RESV_PORTS": "12000-12001"}
-        >>> read_addresses(step)
+        >>> step = {"SLURM_STEP_NODELIST": "n[1-2]", "SLURM_STEP_TASKS_PER_NODE": "2(x2)"}
+        >>> read_addresses(step | {"SLURM_STEP_RESV_PORTS": "12000-12001"})
         ('n1:12000', 'n1:12001', 'n2:12000', 'n2:12001')
     """
     nodes = expand_nodes(environ["SLURM_STEP_NODELIST"])
@@ -56,9 +54,9 @@ def read_addresses(environ: Mapping[str, str]) -> tuple[str, ...]:
     if distribution in ("block", "pack", "nopack", "*", ""):
         node_by_rank = [node for node, count in enumerate(counts) for _ in range(count)]
     elif distribution == "cyclic":
-        node_by_rank = [
-            node for turn in range(max(counts)) for node, count in enumerate(counts) if turn < count
-        ]
+        node_by_rank = []
+        for turn in range(max(counts)):
+            node_by_rank += [node for node, count in enumerate(counts) if turn < count]
     else:
         raise InvalidArgumentError(
             "Ranks find each other only if tasks are placed by `srun --distribution=block` or "
@@ -88,8 +86,8 @@ def expand_nodes(text: str) -> list[str]:
 
 def expand_counts(text: str) -> list[int]:
     """Expands Slurm's counts by node, such as 4(x2),1."""
-    found = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
-    return [int(count) for count, times in found for _ in range(int(times or 1))]
+    matches = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    return [int(count) for count, times in matches for _ in range(int(times or 1))]
 
 
 def _expand(name: str) -> Iterator[str]:

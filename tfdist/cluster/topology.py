@@ -10,8 +10,8 @@ class Topology:
     """Where each rank runs and how many devices it holds.
 
     ```
-    hosts=("a", "a", "b", "b"), devices=(1, 1, 1, 1)      two hosts, two processes each, one device per process
-    hosts=("a", "b"),           devices=(2, 2)            two hosts, one process each, two devices per process
+    hosts=("a", "a", "b", "b"), devices=(1, 1, 1, 1)    2 hosts x 2 processes x 1 device
+    hosts=("a", "b"),           devices=(2, 2)          2 hosts x 1 process x 2 devices
     ```
 
     Args:
@@ -53,21 +53,25 @@ class Topology:
         return sum(self.devices)
 
     def ranks_on(self, host: str) -> tuple[int, ...]:
-        """The ranks that run on one host, ascending."""
+        """Returns the ranks that run on one host, ascending."""
         return tuple(rank for rank, name in enumerate(self.hosts) if name == host)
 
     def local_rank(self, rank: int) -> int:
-        """The index of a rank among those of its host."""
+        """Returns the index of a rank among those of its host."""
         return self.ranks_on(self.hosts[rank]).index(rank)
 
     def turn(self, rank: int) -> int:
-        """The phase in which a rank runs a chief-first block: rank 0 (0), the first of each other
-        host (1), the rest (2).
+        """Returns the phase in which a rank runs a chief-first block.
+
+        Rank 0 runs in phase 0, the first rank of every other host in phase 1, and the rest in phase
+        2.
         """
-        return (rank > 0) + (self.local_rank(rank) > 0)
+        if rank == 0:
+            return 0
+        return 1 if self.local_rank(rank) == 0 else 2
 
     def local_size(self, rank: int) -> int:
-        """The number of ranks on this rank's host."""
+        """Returns the number of ranks on this rank's host."""
         return len(self.ranks_on(self.hosts[rank]))
 
     def __str__(self) -> str:
@@ -81,7 +85,7 @@ class Topology:
 
 
 def device_share(count: int, local_rank: int, local_size: int) -> range:
-    """The indices of a host's devices that one of its processes gets.
+    """Returns the indices of a host's devices that one of its processes gets.
 
     The shares of all differ by at most one.
 
@@ -99,7 +103,5 @@ def device_share(count: int, local_rank: int, local_size: int) -> range:
 
 
 def has_cores_to_spare(cores: int, processes: int) -> bool:
-    """Whether each process of a host can afford a busy-polling thread without taking a core from
-    computation.
-    """
+    """Returns whether each process of a host can spare a core for a busy-polling thread."""
     return cores >= 4 * processes
