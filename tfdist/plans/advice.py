@@ -99,10 +99,13 @@ def predict_settings(
     """Predicts the default setting and its alternatives.
 
     ```
-    default         the slowest rank's compute + the all-reduce that the backward pass does not hide (see `mean_step_s`) + overhead
+    default         the slowest rank's compute + overhead
+                    + the all-reduce that the backward pass does not hide (see `mean_step_s`);
                     packing and copying count as compute, and nothing hides the last bucket
-    compressed      fewer bytes between hosts, plus the time to encode and decode; "none" is the cost of packing alone
-    sharded         half of the all-reduce follows the step: the all-gather of the new weights, never compressed
+    compressed      fewer bytes between hosts, plus the time to encode and decode;
+                    "none" is the cost of packing alone
+    sharded         half of the all-reduce follows the step:
+                    the all-gather of the new weights, never compressed
     sync policy     an all-reduce of all weights every H steps, without overlap
     ```
 
@@ -110,42 +113,43 @@ def predict_settings(
 
     Example:
         >>> wire = Network(inside=Link(1e-5, 1e10), across=Link(1e-4, 1e7), add_bytes_per_s=1e10)
-        >>> found = predict_settings(Job([10**6] * 10, 2, ranks_per_host=1, step_s=0.5), wire, {"int8": Compression(4, 0.01)})
-        >>> [setting.write for setting in found[:4]]
+        >>> job = Job([10**6] * 10, 2, ranks_per_host=1, step_s=0.5)
+        >>> settings = predict_settings(job, wire, {"int8": Compression(4, 0.01)})
+        >>> [setting.write for setting in settings[:4]]
         ['', 'shard_optimizer=True', "compression='int8'", 'sync=tfdist.sync.LocalSGD(8)']
-        >>> advise(found).write
+        >>> advise(settings).write
         "compression='int8'"
     """
     plain = _exchange(job, network, compressions.get("none", Compression(1, 0)))
-    found = [_replicated(job, "", plain)]
+    settings = [_replicated(job, "", plain)]
     if job.ranks_per_host > 1:
         fewer = job._replace(ranks_per_host=1)
-        found.append(
+        settings.append(
             _replicated(fewer, "one process a host", _exchange(fewer, network, plain.codec))
         )
     # Only traffic between hosts is compressed.
     codecs = {
-        name: _exchange(job, network, each)
-        for name, each in compressions.items()
+        name: _exchange(job, network, codec)
+        for name, codec in compressions.items()
         if name != "none" and job.hosts > 1
     }
     dgc = codecs.pop("dgc", None)
-    found += _sharded(job, "", plain, plain)
-    found += [_replicated(job, f"compression={name!r}", each) for name, each in codecs.items()]
-    # It is momentum SGD, so it does not train as an optimizer with more state does.
+    settings += _sharded(job, "", plain, plain)
+    settings += [
+        _replicated(job, f"compression={name!r}", exchange) for name, exchange in codecs.items()
+    ]
     if dgc is not None:
-        found.append(
-            _replicated(job._replace(slots=1), DGC, dgc, last_share=1)._replace(
-                changes=1 if job.slots <= 1 else 2
-            )
-        )
-    found += _with_sync_policy(job, "", plain)
-    for name, each in codecs.items():
-        found += _sharded(job, f", compression={name!r}", each, plain, is_whole=name == "powersgd")
-        found += (
-            _with_sync_policy(job, f", compression={name!r}", each) if name != "powersgd" else ()
-        )
-    return found
+        setting = _replicated(job._replace(slots=1), DGC, dgc, last_share=1)
+        # DGC is momentum SGD, so it does not train as an optimizer with more state does.
+        settings.append(setting._replace(changes=1 if job.slots <= 1 else 2))
+    settings += _with_sync_policy(job, "", plain)
+
+    for name, exchange in codecs.items():
+        suffix = f", compression={name!r}"
+        settings += _sharded(job, suffix, exchange, plain, all_reduces=name == "powersgd")
+        if name != "powersgd":
+            settings += _with_sync_policy(job, suffix, exchange)
+    return settings
 
 
 def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Setting | None:
@@ -155,19 +159,21 @@ def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Se
     host; None is unlimited.
     """
     fitting = [
-        each for each in settings if memory_bytes is None or each.memory_bytes <= memory_bytes
+        setting
+        for setting in settings
+        if memory_bytes is None or setting.memory_bytes <= memory_bytes
     ]
     if not fitting:
         return None
     good = _within(fitting, _AS_GOOD)
-    least = min(each.changes for each in good)
-    return _within([each for each in good if each.changes == least], _EQUAL)[0]
+    least = min(setting.changes for setting in good)
+    return _within([setting for setting in good if setting.changes == least], _EQUAL)[0]
 
 
 def sample_shapes(shapes: Sequence[Sequence[int]]) -> Shapes:
-    """Gradients that stand for all in a timing: every n-th by size, with huge ones cropped.
+    """Picks representative gradients to time: every n-th by size, with huge ones cropped.
 
-    A small model stays whole.
+    All gradients of a small model are kept.
 
     Example:
         >>> sample_shapes([(3, 4), (0,), (10**6, 1024)])
@@ -189,8 +195,8 @@ def sample_shapes(shapes: Sequence[Sequence[int]]) -> Shapes:
 
 
 def _within(settings: Sequence[Setting], factor: float) -> list[Setting]:
-    fastest_s = min(each.step_s for each in settings)
-    return [each for each in settings if each.step_s <= factor * fastest_s]
+    fastest_s = min(setting.step_s for setting in settings)
+    return [setting for setting in settings if setting.step_s <= factor * fastest_s]
 
 
 class _Exchange(NamedTuple):
@@ -211,83 +217,95 @@ def _exchange(job: Job, network: Network, codec: Compression) -> _Exchange:
     )
 
 
-def _replicated(job: Job, write: str, each: _Exchange, last_share: float | None = None) -> Setting:
+def _replicated(
+    job: Job, write: str, exchange: _Exchange, last_share: float | None = None
+) -> Setting:
     return _setting(
-        job, write, each, functools.partial(_overlapped_s, job, each, last_share), job.slots
+        job, write, exchange, functools.partial(_overlapped_s, job, exchange, last_share), job.slots
     )
 
 
 def _sharded(
-    job: Job, suffix: str, each: _Exchange, plain: _Exchange, *, is_whole: bool = False
+    job: Job, suffix: str, exchange: _Exchange, plain: _Exchange, *, all_reduces: bool = False
 ) -> Iterator[Setting]:
-    """A codec that `is_whole` all-reduces the gradients; the others reduce-scatter them."""
-    share = 1 if is_whole else 0.5
-    work_s = (
-        each.work_s + plain.work_s / 2
-        if is_whole
-        else plain.work_s + _SCATTER_SHARE * (each.work_s - plain.work_s)
-    )
-    half = _Exchange(
-        each.codec, share * each.wire_s, work_s, share * each.sent_bytes + plain.sent_bytes / 2
+    """Predicts `shard_optimizer`; gradients are reduce-scattered unless the codec `all_reduces`."""
+    if all_reduces:
+        share = 1.0
+        work_s = exchange.work_s + plain.work_s / 2
+    else:
+        share = 0.5
+        work_s = plain.work_s + _SCATTER_SHARE * (exchange.work_s - plain.work_s)
+    sharded = _Exchange(
+        exchange.codec,
+        share * exchange.wire_s,
+        work_s,
+        share * exchange.sent_bytes + plain.sent_bytes / 2,
     )
 
     def step_s(factor: float) -> float:
-        return _overlapped_s(job, half, None, factor) + plain.wire_s / 2
+        return _overlapped_s(job, sharded, None, factor) + plain.wire_s / 2
 
     if job.ranks > 1 and job.slots:
-        yield _setting(job, f"shard_optimizer=True{suffix}", half, step_s, job.slots / job.ranks)
+        yield _setting(job, f"shard_optimizer=True{suffix}", sharded, step_s, job.slots / job.ranks)
 
 
-def _with_sync_policy(job: Job, suffix: str, each: _Exchange) -> Iterator[Setting]:
+def _with_sync_policy(job: Job, suffix: str, exchange: _Exchange) -> Iterator[Setting]:
     def step_s(policy: dict[str, int], factor: float) -> float:
         every = policy.get("every_steps", 1)
         # A round also copies and updates the weights.
-        work_s = each.work_s + (job.copy_s * job.weight_bytes if every > 1 else 0)
+        work_s = exchange.work_s + (job.copy_s * job.weight_bytes if every > 1 else 0)
         compute_s = job.step_s + factor * work_s / every
         return (
-            mean_step_s(job.ranks, compute_s, job.spread_s, each.wire_s, **policy)
+            mean_step_s(job.ranks, compute_s, job.spread_s, exchange.wire_s, **policy)
             + factor * job.exchange_s / every
         )
 
-    for write, (policy, copies) in SYNC_POLICIES.items() if job.ranks > 1 else ():
+    if job.ranks <= 1:
+        return
+    for write, (policy, copies) in SYNC_POLICIES.items():
         setting = _setting(
-            job, write + suffix, each, functools.partial(step_s, policy), job.slots + copies
+            job, write + suffix, exchange, functools.partial(step_s, policy), job.slots + copies
         )
         every = policy.get("every_steps", 1)
         high_s = setting.high_s + (_ROUND_ERROR_S / every if every > 1 else 0)
-        yield setting._replace(changes=2, sent_bytes=each.sent_bytes / every, high_s=high_s)
+        yield setting._replace(changes=2, sent_bytes=exchange.sent_bytes / every, high_s=high_s)
 
 
 def _setting(
-    job: Job, write: str, each: _Exchange, step_s: Callable[[float], float], state: float
+    job: Job, write: str, exchange: _Exchange, step_s: Callable[[float], float], state: float
 ) -> Setting:
-    """`step_s` takes a factor for all overheads; `state` counts arrays besides the weights,
-    gradients and residuals.
+    """Builds a setting with its memory and the likely range of its step time.
+
+    `step_s` takes a factor for all overheads. `state` counts the arrays besides weights, gradients
+    and residuals.
     """
-    memory_bytes = (2 + state + each.codec.residuals) * job.weight_bytes * job.ranks_per_host
-    likely_s = (
-        step_s(_TIME_ERROR / _OVERHEAD_ERROR) / _TIME_ERROR,
-        step_s(_OVERHEAD_ERROR / _TIME_ERROR) * _TIME_ERROR,
-    )
+    memory_bytes = (2 + state + exchange.codec.residuals) * job.weight_bytes * job.ranks_per_host
     return Setting(
-        write, int(each.codec.ratio != 1), step_s(1), each.sent_bytes, memory_bytes, *likely_s
+        write=write,
+        changes=0 if exchange.codec.ratio == 1 else 1,
+        step_s=step_s(1),
+        sent_bytes=exchange.sent_bytes,
+        memory_bytes=memory_bytes,
+        low_s=step_s(_TIME_ERROR / _OVERHEAD_ERROR) / _TIME_ERROR,
+        high_s=step_s(_OVERHEAD_ERROR / _TIME_ERROR) * _TIME_ERROR,
     )
 
 
-def _overlapped_s(job: Job, each: _Exchange, last_share: float | None, factor: float) -> float:
-    """The backward pass hides the transfer, but for its `last_share`: by default that of the last
-    bucket.
+def _overlapped_s(job: Job, exchange: _Exchange, last_share: float | None, factor: float) -> float:
+    """Predicts the time of a step whose backward pass overlaps with the transfer.
+
+    The `last_share` of the transfer, by default the last bucket, cannot overlap.
     """
     last_share = last_share or sum(job.bucket_bytes[-1:]) / max(1, job.weight_bytes)
     mean_s = functools.partial(
-        mean_step_s, job.ranks, job.step_s + factor * each.work_s, job.spread_s
+        mean_step_s, job.ranks, job.step_s + factor * exchange.work_s, job.spread_s
     )
-    overhead_s = factor * job.exchange_s * each.codec.messages if job.ranks > 1 else 0.0
-    return max(mean_s(each.wire_s), mean_s(0) + last_share * each.wire_s) + overhead_s
+    overhead_s = factor * job.exchange_s * exchange.codec.messages if job.ranks > 1 else 0.0
+    return max(mean_s(exchange.wire_s), mean_s(0) + last_share * exchange.wire_s) + overhead_s
 
 
 def _all_reduce_s(job: Job, network: Network) -> float:
-    """Uses the fastest algorithm for each bucket."""
+    """Predicts the all-reduce time, with the fastest algorithm for each bucket."""
     hosts = [
         range(first, first + job.ranks_per_host)
         for first in range(0, job.ranks, job.ranks_per_host)

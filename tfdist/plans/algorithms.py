@@ -24,23 +24,21 @@ PLANS: dict[str, Callable[[Hosts, int], Plan]] = {
 
 
 def names_for(hosts: Hosts) -> list[str]:
-    """The algorithms that can run on these hosts: "hierarchical" needs the same number of ranks on
-    each.
-    """
+    """Lists the algorithms for these hosts; "hierarchical" needs equally many ranks on each."""
     even = len({len(ranks) for ranks in hosts}) == 1
     return [name for name in PLANS if even or name != "hierarchical"]
 
 
 @functools.lru_cache(maxsize=256)  # pure, and slow for thousands of ranks
 def profile_of(name: str, hosts: tuple[tuple[int, ...], ...]) -> Profile:
-    """The traffic profile of an algorithm on these hosts."""
+    """Returns the traffic profile of an algorithm on these hosts."""
     return profile(PLANS[name](hosts, 64 * sum(map(len, hosts))), hosts)
 
 
 def predict_s(
     hosts: Sequence[Sequence[int]], size_bytes: int, network: Network
 ) -> dict[str, float]:
-    """The predicted time of each algorithm, for an array of some size.
+    """Returns the predicted time of each algorithm, for an array of some size.
 
     Example:
         >>> from tfdist.plans.cost import Link
@@ -60,6 +58,6 @@ def predict_s(
 
 
 def choose(hosts: Sequence[Sequence[int]], size_bytes: int, network: Network) -> str:
-    """The algorithm with the lowest predicted time; ties go to the first in `PLANS`."""
+    """Returns the algorithm with the lowest predicted time; ties go to the first in `PLANS`."""
     times_s = predict_s(hosts, size_bytes, network)
     return min(times_s, key=lambda name: times_s[name])

@@ -7,8 +7,8 @@ def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
     """Assigns each item to a rank; the highest load is at most 4/3 - 1/(3 ranks) times the optimum.
 
     ```
-    costs [8, 7, 6, 5, 4]        largest first, each to the least loaded rank:      rank 0  8 + 5 + 4
-                                                                                    rank 1  7 + 6
+    costs [8, 7, 6, 5, 4]    largest first, each to the least loaded rank:    rank 0  8 + 5 + 4
+                                                                              rank 1  7 + 6
     ```
 
     Example:
@@ -63,8 +63,9 @@ def assign_within_hosts(sizes: Sequence[int], hosts: Mapping[int, str]) -> list[
         >>> assign_within_hosts([5, 4], hosts={0: "a", 1: "a", 2: "b"})
         [[0, 2], [1, 2]]
     """
-    groups = [
-        [rank for rank in hosts if hosts[rank] == host] for host in dict.fromkeys(hosts.values())
-    ]
-    by_host = [[ranks[place] for place in assign_to_ranks(sizes, len(ranks))] for ranks in groups]
+    by_host = []
+    for host in dict.fromkeys(hosts.values()):
+        host_ranks = [rank for rank in hosts if hosts[rank] == host]
+        owners = assign_to_ranks(sizes, len(host_ranks))
+        by_host.append([host_ranks[owner] for owner in owners])
     return [list(ranks) for ranks in zip(*by_host, strict=True)]

@@ -1,6 +1,4 @@
-"""Binary blocks all-reduce: halving and doubling for any number of ranks, without sending a byte
-twice.
-"""
+"""Binary blocks all-reduce: halving and doubling for any rank count, sending no byte twice."""
 
 import itertools
 
@@ -19,17 +17,18 @@ from tfdist.plans.plan import (
 
 
 def binary_blocks(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks, split into blocks of powers of two:
-    600 = 512 + 64 + 16 + 8.
+    """Plans an all-reduce of `length` elements over p = `size` ranks, in blocks of powers of two.
 
     ```
     p = 6 = 4 + 2, shards A B C D; the large block is ranks 0 to 3, the small one 4 and 5
-    add        0 -CD> 1   0 <AB- 1   2 -CD> 3   2 <AB- 3   4 -CD> 5   4 <AB- 5     halving in each block
+    add        halving in each block
+               0 -CD> 1   0 <AB- 1   2 -CD> 3   2 <AB- 3   4 -CD> 5   4 <AB- 5
                0 -B>  2   0 <A-  2   1 -D>  3   1 <C-  3
-               4 -A>  0   4 -B>  2   5 -C>  1   5 -D>  3                            small block's sums to the large one
-    replace    0 -A>  4   2 -B>  4   1 -C>  5   3 -D>  5                            the same way back
+               4 -A>  0   4 -B>  2   5 -C>  1   5 -D>  3   small block's sums to the large one
+    replace    0 -A>  4   2 -B>  4   1 -C>  5   3 -D>  5   the same way back
+               doubling in each block
                0 -A>  2   0 <B-  2   1 -C>  3   1 <D-  3
-               0 -AB> 1   0 <CD- 1   2 -AB> 3   2 <CD- 3   4 -AB> 5   4 <CD- 5     doubling in each block
+               0 -AB> 1   0 <CD- 1   2 -AB> 3   2 <CD- 3   4 -AB> 5   4 <CD- 5
 
     p = 4: one block, which is `halving_doubling`
     ```
@@ -57,18 +56,15 @@ def binary_blocks(size: int, length: int) -> Plan:
 
 
 def blocks(size: int) -> list[int]:
-    """The powers of two that add up to a size, the largest first."""
+    """Returns the powers of two that add up to a size, the largest first."""
     return [1 << bit for bit in reversed(range(size.bit_length())) if size >> bit & 1]
 
 
 def _between(small: range, large: range, size: int, length: int) -> Plan:
-    """Sends the shards of a small block, in pieces, to their owners in the next larger block, after
-    that block's halving.
-    """
+    """Sends a small block's shards to their owners in the next larger block, after its halving."""
     pieces = shard_of(np.arange(len(large)), len(large))
-    owners = np.argsort(shard_of(np.arange(len(small)), len(small)))[
-        pieces * len(small) // len(large)
-    ]
+    owner_by_shard = np.argsort(shard_of(np.arange(len(small)), len(small)))
+    owners = owner_by_shard[pieces * len(small) // len(large)]
     bounds = shard_bounds(length, len(large))
     pieces_sent = transfers(
         small.start + owners, np.array(large), bounds[pieces], bounds[pieces + 1], add=True

@@ -1,6 +1,4 @@
-"""Gradient bucketing: which gradients are all-reduced, or reduce-scattered to their owners,
-together.
-"""
+"""Gradient bucketing: which gradients are all-reduced or reduce-scattered together."""
 
 import bisect
 import collections
@@ -17,8 +15,7 @@ _CUT_BYTES = 256  # a slice that starts at a multiple of this is no copy
 def plan_gradients(
     sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES
 ) -> list[list[int]]:
-    """Plans the buckets of a step: small ones at both ends, and at most an eighth of all bytes in
-    each.
+    """Plans a step's buckets: small ones at both ends, at most an eighth of all bytes in each.
 
     A backward pass produces gradients in reverse layer order. `benchmarks/backward.py` measures
     that, and how much earlier the all-reduce would end with buckets planned from the measured
@@ -34,7 +31,7 @@ def plan_gradients(
 
 
 def full_bytes(total_bytes: int, fusion_bytes: int) -> int:
-    """The bucket capacity.
+    """Returns the bucket capacity.
 
     The last bucket cannot overlap with the backward pass, so it should be a small part of the
     total.
@@ -52,9 +49,9 @@ def plan_buckets(
     """Groups tensors, given in layer order, into buckets that are reduced as one message each.
 
     ```
-    layer          1        2        3        4         backward produces the gradient of layer 4 first
-    sizes_bytes   [40,      8,       8,       8]        fusion_bytes = 16
-    buckets       [[3, 2],           [1], [0]]          reverse order; what exceeds the threshold goes alone
+    layer          1        2        3        4     backward produces layer 4's gradient first
+    sizes_bytes   [40,      8,       8,       8]    fusion_bytes = 16
+    buckets       [[3, 2],           [1], [0]]      reverse order; a larger tensor goes alone
                     8+8               8    40
     ```
 
@@ -94,13 +91,12 @@ def plan_buckets(
 def plan_owner_buckets(
     sizes_bytes: Sequence[int], dtypes: Sequence[str], owners: Sequence[int], fusion_bytes: int
 ) -> list[list[int]]:
-    """Groups tensors, given in layer order, into buckets of one dtype in which all owners have
-    shards of similar size.
+    """Groups tensors, in layer order, into buckets of one dtype with shards of similar size.
 
     ```
     owner         0   0   1   1
-    sizes_bytes  [8,  8,  8,  8]      a reduce-scatter gives each rank equally much, so all shards are padded
-    buckets      [[3, 1], [2, 0]]     to the longest one: [3, 2] would send 16 bytes of padding
+    sizes_bytes  [8,  8,  8,  8]      a reduce-scatter pads all shards to the longest one:
+    buckets      [[3, 1], [2, 0]]     [3, 2] would send 16 bytes of padding
     ```
 
     The shortest shard takes its owner's last remaining tensor, which the backward pass produces
@@ -109,16 +105,12 @@ def plan_owner_buckets(
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
-        left = {
-            owner: [
-                index
-                for index, each in enumerate(owners)
-                if each == owner and dtypes[index] == dtype
-            ]
-            for owner in owners
-        }
-        while any(left.values()):
-            buckets.append(_fill(left, sizes_bytes, fusion_bytes))
+        remaining: dict[int, list[int]] = {owner: [] for owner in owners}
+        for index, owner in enumerate(owners):
+            if dtypes[index] == dtype:
+                remaining[owner].append(index)
+        while any(remaining.values()):
+            buckets.append(_fill(remaining, sizes_bytes, fusion_bytes))
     return buckets
 
 
@@ -149,27 +141,34 @@ def cut_owner_bucket(
         if not size:
             messages[0].append((index, range(0)))
         for number in range(start // step, -(-(start + size) // step)):
-            cuts = (
-                -((start - each * step) // _CUT_BYTES) * _CUT_BYTES for each in (number, number + 1)
-            )
-            if span := range(*(min(max(cut, 0), size) for cut in cuts)):
-                messages[number].append((index, span))
+            first = _aligned_cut(number * step - start, size)
+            end = _aligned_cut((number + 1) * step - start, size)
+            if first < end:
+                messages[number].append((index, range(first, end)))
     return [message for message in messages if message]
 
 
-def _fill(left: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: int) -> list[int]:
+def _aligned_cut(offset: int, size: int) -> int:
+    """Rounds an offset up to a multiple of `_CUT_BYTES`, within a tensor of `size` bytes."""
+    aligned = (offset + _CUT_BYTES - 1) // _CUT_BYTES * _CUT_BYTES
+    return min(max(aligned, 0), size)
+
+
+def _fill(
+    remaining: dict[int, list[int]], sizes_bytes: Sequence[int], fusion_bytes: int
+) -> list[int]:
     """Removes the tensors of one bucket from the owners' remaining ones."""
     bucket: list[int] = []
-    shard_bytes = dict.fromkeys(left, 0)
-    while any(left.values()):
+    shard_bytes = dict.fromkeys(remaining, 0)
+    while any(remaining.values()):
         total_bytes = sum(shard_bytes.values())
         sent_bytes = max(shard_bytes.values()) * len(shard_bytes)
         if bucket and total_bytes >= fusion_bytes and sent_bytes <= _MAX_PADDING * total_bytes:
             break
         owner = min(
-            (owner for owner in left if left[owner]),
-            key=lambda owner: (shard_bytes[owner], -left[owner][-1]),
+            (owner for owner in remaining if remaining[owner]),
+            key=lambda owner: (shard_bytes[owner], -remaining[owner][-1]),
         )
-        bucket.append(left[owner].pop())
+        bucket.append(remaining[owner].pop())
         shard_bytes[owner] += sizes_bytes[bucket[-1]]
     return bucket

@@ -35,9 +35,7 @@ class Network:
 
     @classmethod
     def from_dict(cls, values: dict[str, dict[str, float]]) -> Network:
-        """The inverse of `to_dict`; raises `InvalidArgumentError` if a value is missing, unknown or
-        out of range.
-        """
+        """Inverts `to_dict`; raises `InvalidArgumentError` for a missing, unknown or bad value."""
         try:
             links = {name: Link(**values[name]) for name in ("inside", "across")}
             network = cls(**{**values, **links})  # type: ignore[arg-type]
@@ -69,19 +67,18 @@ class Network:
 
 @dataclasses.dataclass(frozen=True)
 class Profile:
-    """The load of the busiest rank or host in each round of a plan, as fractions of the array's
-    length.
-    """
+    """The load of the busiest rank or host in each round, as fractions of the array's length."""
 
     inside: np.ndarray  # sent or received by one rank inside its host
     across: np.ndarray  # sent or received by one host
     added: np.ndarray  # added by one rank
 
     def time_s(self, size_bytes: float, network: Network) -> float:
-        """The predicted time of the plan for an array of some size.
+        """Returns the predicted time of the plan for an array of some size.
 
         ```
-        a round:  latency + max(n_in / beta_in, n_out / beta_out, n_add / gamma) + min(n_add, chunk) / gamma
+        a round:  latency + max(n_in / beta_in, n_out / beta_out, n_add / gamma)
+                  + min(n_add, chunk) / gamma
         a plan:   the sum over its rounds
         ```
 
@@ -99,13 +96,9 @@ class Profile:
         across_s = self.across * size_bytes / network.across.bytes_per_s
         added_s = self.added * size_bytes / network.add_bytes_per_s
         chunk_s = network.chunk_bytes / network.add_bytes_per_s
-        return float(
-            (
-                latency_s
-                + np.maximum.reduce([inside_s, across_s, added_s])
-                + np.minimum(added_s, chunk_s)
-            ).sum()
-        )
+        slowest_s = np.maximum.reduce([inside_s, across_s, added_s])
+        rounds_s = latency_s + slowest_s + np.minimum(added_s, chunk_s)
+        return float(rounds_s.sum())
 
 
 def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:

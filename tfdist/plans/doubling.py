@@ -14,7 +14,7 @@ class Turn(NamedTuple):
 
 
 def doubling(rank: int, size: int) -> list[Turn]:
-    """The rounds of one rank; each doubles the number of ranks that its partial sum covers.
+    """Returns the rounds of one rank; each doubles the number of ranks that its partial sum covers.
 
     ```
     6 ranks     4 > 0  5 > 1     ranks above the greatest power of two send to one below it
@@ -38,8 +38,9 @@ def doubling(rank: int, size: int) -> list[Turn]:
 
 
 def doubling_s(size: int, ranks_per_host: int, network: Network) -> float:
-    """Predicts its time from latencies alone, since messages are tiny; neighbouring ranks share a
-    host.
+    """Predicts the time of recursive doubling, assuming that neighbouring ranks share a host.
+
+    Only latencies count, since the messages are tiny.
 
     Example:
         >>> from tfdist.plans.cost import Link

@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 
 class Failures(NamedTuple):
-    """A failure model: ranks fail independently and at random, so the job's mean time between
-    failures is M = mtbf_s / ranks.
+    """A model in which ranks fail independently and at random.
+
+    The job's mean time between failures is M = mtbf_s / ranks.
     """
 
     ranks: int
@@ -41,8 +42,9 @@ class Failures(NamedTuple):
         return math.sqrt(2 * write_s * mean_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - write_s
 
     def slowdown(self, interval_s: float) -> float:
-        """Training time relative to a run without failures and checkpoints; infinite if it would
-        practically never end.
+        """Returns the training time relative to a run without failures and checkpoints.
+
+        The result is infinite if training would practically never end.
 
         ```
         M exp(R / M) (exp((tau + C) / M) - 1) / tau
@@ -63,11 +65,12 @@ class Failures(NamedTuple):
             return math.inf
 
     def slowdown_in_place(self, pause_s: float) -> float:
-        """The slowdown of an elastic job, which continues without a lost rank until its replacement
-        joins.
+        """Returns the slowdown of an elastic job, which runs on until a lost rank is replaced.
+
+        All ranks pause until the step is retried, and one rank is missing for the restart time R.
 
         ```
-        exp((pause + R / ranks) / M)       all ranks pause until the step is retried, and one rank is missing for R
+        exp((pause + R / ranks) / M)
         ```
         """
         try:

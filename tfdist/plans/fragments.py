@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 
 def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
-    """Splits a list of weights into `count` contiguous fragments of similar size; fewer if there
-    are fewer weights.
+    """Splits weights into `count` contiguous fragments of similar size, at most one per weight.
 
     Example:
         >>> plan_fragments([4, 4, 2, 6, 8], count=3)
@@ -26,7 +25,7 @@ def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
 
 
 def count_fragment_syncs(steps: int, every_steps: int, fragments: int) -> int:
-    """The number of fragment synchronizations that are due after `steps` steps.
+    """Returns the number of fragment synchronizations that are due after `steps` steps.
 
     Example:
         >>> [count_fragment_syncs(steps, every_steps=6, fragments=4) for steps in range(7)]

@@ -1,6 +1,4 @@
-"""Recursive halving and doubling: fewest bytes in few rounds, best where the number of ranks is a
-power of two.
-"""
+"""Recursive halving and doubling: fewest bytes in few rounds, best for a power of two of ranks."""
 
 from collections.abc import Iterator
 
@@ -10,13 +8,14 @@ from tfdist.plans.plan import in_turn, Plan, shard_bounds, there_and_back, trans
 
 
 def halving_doubling(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks, which exchange halves with ever
-    farther partners, and back.
+    """Plans an all-reduce of `length` elements over p = `size` ranks.
+
+    Ranks exchange halves with ever farther partners, and then retrace their steps.
 
     ```
-    p = 4, shards A B C D; rank i ends the first half with shard: 0 A, 1 C, 2 B, 3 D (the rank's bits reversed)
-    add        0 -CD> 1   0 <AB- 1   2 -CD> 3   2 <AB- 3         half of the array, to the neighbour
-               0 -B>  2   0 <A-  2   1 -D>  3   1 <C-  3         half of the half, to the rank at distance 2
+    p = 4, shards A B C D; after adding, ranks own 0 A, 1 C, 2 B, 3 D (the rank's bits reversed)
+    add        0 -CD> 1   0 <AB- 1   2 -CD> 3   2 <AB- 3    half of the array, to the neighbour
+               0 -B>  2   0 <A-  2   1 -D>  3   1 <C-  3    a quarter, to the rank at distance 2
     replace    0 -A>  2   0 <B-  2   1 -C>  3   1 <D-  3
                0 -AB> 1   0 <CD- 1   2 -AB> 3   2 <CD- 3
 
@@ -51,9 +50,7 @@ def halving_doubling(size: int, length: int) -> Plan:
 
 
 def halving(size: int, length: int) -> Plan:
-    """Reduce-scatter over a power of two of ranks: rank i ends with the sum of shard
-    `shard_of(i, size)`.
-    """
+    """Plans a reduce-scatter over 2^k ranks, which leaves shard `shard_of(i, size)` on rank i."""
 
     def rounds() -> Iterator[np.ndarray]:
         ranks = np.arange(size)
@@ -70,7 +67,7 @@ def halving(size: int, length: int) -> Plan:
 
 
 def shard_of(ranks: np.ndarray, size: int) -> np.ndarray:
-    """The shard that each rank owns after `halving`: its bits reversed.
+    """Returns the shard that each rank owns after `halving`: its bits reversed.
 
     Example:
         >>> shard_of(np.arange(8), 8).tolist()

@@ -1,6 +1,4 @@
-"""Hierarchical all-reduce: inside the hosts first, then across them, since the network between
-hosts is the slow part.
-"""
+"""Hierarchical all-reduce: inside the hosts first, then over the slower network between them."""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -15,13 +13,12 @@ from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 def hierarchical(
     hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
 ) -> Plan:
-    """All-reduce in three phases: reduce-scatter in each host, all-reduce of each shard across
-    hosts, all-gather in each host.
+    """Plans a reduce-scatter in each host, an all-reduce across hosts, and a local all-gather.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B
     inside    0 -B> 1   0 <A- 1          2 -B> 3   2 <A- 3           add
-    across    0 -A"> 2  0 <A'- 2         1 -B"> 3  1 <B'- 3          add: halves A' A" of A, B' B" of B
+    across    0 -A"> 2  0 <A'- 2         1 -B"> 3  1 <B'- 3          add (A' A" are halves of A)
               0 -A'> 2  0 <A"- 2         1 -B'> 3  1 <B"- 3          replace
     inside    0 -A> 1   0 <B- 1          2 -A> 3   2 <B- 3           replace
 
@@ -72,8 +69,7 @@ def hierarchical(
 def hierarchical_master(
     hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
 ) -> Plan:
-    """All-reduce in three phases: reduce to a master in each host, all-reduce among the masters,
-    broadcast in each host.
+    """Plans a reduce to each host's master, an all-reduce among masters, and a local broadcast.
 
     ```
     p = 4, hosts (0 1) (2 3), shards A B

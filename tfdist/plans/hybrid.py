@@ -8,13 +8,15 @@ from tfdist.plans.ring import ring
 
 
 def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) -> Plan:
-    """All-reduces a small array by `hierarchical_master`, which has few rounds, and a large one by
-    `ring`, which spreads the load.
+    """Plans an all-reduce by `hierarchical_master` for a small array, and by `ring` otherwise.
+
+    The former has few rounds, and the latter spreads the load.
 
     ```
     p = 4, hosts (0 1) (2 3), or p = 6, hosts (0 1 2) (3 4 5)
     length <= threshold      the drawing of hierarchical_master
-    length >  threshold      the drawing of ring, 0 > 1 > 2 ... > 0, so that one link enters and one leaves each host
+    length >  threshold      the drawing of ring, 0 > 1 > 2 ... > 0,
+                             so that one link enters and one leaves each host
     ```
 
     `threshold` is in elements, and defaults to 1 MiB of float32. `tfdist plan` prints where the two
@@ -28,6 +30,6 @@ def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) 
         Jia et al. 2018, arXiv 1807.11205, section 3.3 (hybrid all-reduce). The switch there is
         found by measurement, and not given.
     """
-    return (
-        hierarchical_master(hosts, length) if length <= threshold else on_all(ring, hosts, length)
-    )
+    if length <= threshold:
+        return hierarchical_master(hosts, length)
+    return on_all(ring, hosts, length)

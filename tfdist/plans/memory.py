@@ -1,5 +1,6 @@
-"""Estimates the peak memory of a rank under each way to divide a model, above a process that has
-imported TensorFlow.
+"""Estimates the peak memory of a rank under each way to divide a model.
+
+Estimates exclude the memory of a process that has only imported TensorFlow.
 """
 
 import bisect
@@ -104,7 +105,7 @@ class Limits(NamedTuple):
     device_bytes: float | None = None
 
     def usage(self, estimate: Estimate, ranks_per_host: int) -> float:
-        """The fraction that it takes of the scarcer memory."""
+        """Returns the fraction of the scarcer memory that an estimate takes."""
         on_host = ranks_per_host * (
             estimate.host_bytes if self.device_bytes else estimate.cpu_bytes
         )
@@ -114,40 +115,35 @@ class Limits(NamedTuple):
         )
 
     def cheapest(self, estimates: Sequence[Estimate], ranks_per_host: int) -> Estimate | None:
-        return next((each for each in estimates if self.usage(each, ranks_per_host) <= 1), None)
+        return next(
+            (estimate for estimate in estimates if self.usage(estimate, ranks_per_host) <= 1), None
+        )
 
 
 def estimate_options(job: Training) -> list[Estimate]:
-    """Estimates the data-parallel options, cheapest first: each waits for more communication than
-    the one before.
+    """Estimates the data-parallel options, in order of increasing communication.
 
     Example:
-        >>> job = Training([Layer([Weight((1000, 1000))], []) for _ in range(4)], 32, slots=2, hosts=1, ranks_per_host=4)
-        >>> [(each.write, each.step_bytes.optimizer_state / 1e6) for each in estimate_options(job)]
+        >>> layers = [Layer([Weight((1000, 1000))], []) for _ in range(4)]
+        >>> options = estimate_options(Training(layers, 32, slots=2, hosts=1, ranks_per_host=4))
+        >>> [(option.write, option.step_bytes.optimizer_state / 1e6) for option in options]
         [('', 32.0), ('shard_optimizer=True', 8.0), ('shard_weights=True', 8.0)]
     """
-    groups = (
-        {"'hosts'": job.ranks_per_host, "True": job.ranks} if job.hosts > 1 else {"True": job.ranks}
-    )
+    groups = {}
+    if job.hosts > 1:
+        groups["'hosts'"] = job.ranks_per_host
+    groups["True"] = job.ranks
+
     weights = weights_of(job.layers)
-    found = [
-        _estimate(
-            job,
-            "",
-            _step(job, _replicated(job, weights)),
-            _building(weights),
-            _with_state(job, weights),
-        )
-    ]
+    step = _step(job, _replicated(job, weights))
+    estimates = [_estimate(job, "", step, _building(weights), _with_state(job, weights))]
     for option in (_shard_optimizer, _shard_weights):
-        found += [option(job, value, ranks) for value, ranks in groups.items() if ranks > 1]
-    return found
+        estimates += [option(job, value, ranks) for value, ranks in groups.items() if ranks > 1]
+    return estimates
 
 
 def fewest_hosts(job: Training, limits: Limits, max_ranks: int) -> tuple[int, Estimate] | None:
-    """The smallest larger job in which a data-parallel option fits, at the same global batch
-    size.
-    """
+    """Finds the smallest larger job in which a data-parallel option fits the same global batch."""
 
     def cheapest(hosts: int) -> Estimate | None:
         return limits.cheapest(estimate_options(job._replace(hosts=hosts)), job.ranks_per_host)
@@ -156,7 +152,12 @@ def fewest_hosts(job: Training, limits: Limits, max_ranks: int) -> tuple[int, Es
     hosts = counts.start + bisect.bisect_left(
         counts, True, key=lambda count: cheapest(count) is not None
     )
-    return (hosts, found) if hosts in counts and (found := cheapest(hosts)) else None
+    if hosts not in counts:
+        return None
+    estimate = cheapest(hosts)
+    if estimate is None:
+        return None
+    return hosts, estimate
 
 
 def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
@@ -167,10 +168,10 @@ def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
     """
     weights = weights_of(job.layers)
     pipelines = job.ranks // len(starts)
-    found = []
+    estimates = []
     for start, end in itertools.pairwise([*starts, len(job.layers)]):
         own = weights_of(job.layers[start:end])
-        trained = [each.size_bytes for each in own if each.is_trainable]
+        trained = [weight.size_bytes for weight in own if weight.is_trainable]
         step = Parts(
             _total(weights) + _total(own),
             2 * sum(trained),  # those of a micro-batch, and the sum
@@ -178,71 +179,78 @@ def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
             len(starts) * _activations(job.layers[start:end], job, micro_batches=len(starts)),
             (sum(trained) if pipelines > 1 else 0) + 2 * max(trained, default=0),
         )
-        each = _estimate(job, f"pipelined={len(starts)}", step, _total(weights) + _building(own), 0)
+        estimate = _estimate(
+            job, f"pipelined={len(starts)}", step, _total(weights) + _building(own), 0
+        )
         others = _with_state(job, weights) - _with_state(job, own)
-        found.append(
-            each._replace(
-                training_bytes=each.training_bytes + _total(weights) - _total(own),
-                cpu_bytes=each.cpu_bytes + others,
-                host_bytes=each.host_bytes + others,
+        estimates.append(
+            estimate._replace(
+                training_bytes=estimate.training_bytes + _total(weights) - _total(own),
+                cpu_bytes=estimate.cpu_bytes + others,
+                host_bytes=estimate.host_bytes + others,
             )
         )
-    return max(found, key=lambda each: each.device_bytes)._replace(
-        training_bytes=max(each.training_bytes for each in found),
-        cpu_bytes=max(each.cpu_bytes for each in found),
-        host_bytes=max(each.host_bytes for each in found),
+    return max(estimates, key=lambda estimate: estimate.device_bytes)._replace(
+        training_bytes=max(estimate.training_bytes for estimate in estimates),
+        cpu_bytes=max(estimate.cpu_bytes for estimate in estimates),
+        host_bytes=max(estimate.host_bytes for estimate in estimates),
     )
 
 
 def weights_of(layers: Sequence[Layer]) -> list[Weight]:
-    """The weights of some layers, tied ones once."""
+    """Returns the weights of some layers, tied ones once."""
     return list(dict.fromkeys(weight for layer in layers for weight in layer.weights))
 
 
 def _shard_optimizer(job: Training, value: str, ranks: int) -> Estimate:
     weights = weights_of(job.layers)
     tables = [
-        each
-        for each in weights
-        if each.is_embedding and each.is_trainable and each.size_bytes >= MIN_TABLE_BYTES
+        weight
+        for weight in weights
+        if weight.is_embedding and weight.is_trainable and weight.size_bytes >= MIN_TABLE_BYTES
     ]
     step = _step(
         job,
-        _owned(job, [each for each in weights if each not in tables], ranks),
+        _owned(job, [weight for weight in weights if weight not in tables], ranks),
         _sharded(job, tables, ranks),
     )
-    found = _estimate(
+    estimate = _estimate(
         job, f"shard_optimizer={value}", step, _building(weights), _with_state(job, weights)
     )
-    return found._replace(host_bytes=found.host_bytes + _total(tables))
+    return estimate._replace(host_bytes=estimate.host_bytes + _total(tables))
 
 
 def _shard_weights(job: Training, value: str, ranks: int) -> Estimate:
-    """Each weight is initialized on the device, and waits whole on the host until `fit`."""
+    """Estimates `shard_weights`.
+
+    Each weight is initialized on the device, and stays unsharded on the host until `fit`.
+    """
     weights = weights_of(job.layers)
     large = [
-        each
-        for each in weights
-        if each.is_float and each.size_bytes >= min_sharded_bytes(job.fusion_bytes)
+        weight
+        for weight in weights
+        if weight.is_float and weight.size_bytes >= min_sharded_bytes(job.fusion_bytes)
     ]
     small = list(set(weights) - set(large))
     layers = [
-        layer._replace(saved=[each for each in layer.saved if not each.is_cast_weight])
+        layer._replace(saved=[size for size in layer.saved if not size.is_cast_weight])
         for layer in job.layers
     ]
     step = _step(job._replace(layers=layers), _replicated(job, small), _sharded(job, large, ranks))
-    found = _estimate(job, f"shard_weights={value}", step, _building(weights), 0)
-    building = _total(small) + max((_building([each]) for each in weights), default=0)
-    return found._replace(
-        device_bytes=max(sum(step), building), host_bytes=found.host_bytes + _total(large)
+    estimate = _estimate(job, f"shard_weights={value}", step, _building(weights), 0)
+    building = _total(small) + max((_building([weight]) for weight in weights), default=0)
+    return estimate._replace(
+        device_bytes=max(sum(step), building), host_bytes=estimate.host_bytes + _total(large)
     )
 
 
 def _estimate(
     job: Training, write: str, step: Parts, building: float, after_fit: float
 ) -> Estimate:
-    """On a CPU, malloc keeps freed memory for the thread that had it: variables and a step's
-    tensors never reuse each other's.
+    """Estimates the peaks from the bytes in a step, while building the model, and after `fit`.
+
+    On a CPU, malloc keeps freed memory for the thread that had it, so variables and a step's
+    tensors never reuse each other's memory.
     """
     weights = weights_of(job.layers)
     runtime = _RUNTIME_BYTES + _RUNTIME_BYTES_PER_VARIABLE * len(weights)
@@ -251,7 +259,7 @@ def _estimate(
         * math.ceil(job.batch_size / job.ranks)
         * sum(layer.sample_bytes for layer in job.layers)
     )
-    kept = _building([each for each in weights if each.size_bytes < _MMAP_BYTES])
+    kept = _building([weight for weight in weights if weight.size_bytes < _MMAP_BYTES])
     training = max(building, sum(step), kept + step.gradients + step.activations + step.buffers)
     on_cpu = max(training, after_fit + step.gradients)
     return Estimate(
@@ -266,10 +274,12 @@ def _estimate(
 
 
 def _replicated(job: Training, weights: Sequence[Weight]) -> Parts:
-    """All dense gradients are copied into buckets, which a pool keeps."""
-    trained = [each for each in weights if each.is_trainable]
-    buckets = sum(_wire_bytes(each) for each in trained if not each.lookups) if job.ranks > 1 else 0
-    gradients = sum(_gradient_bytes(job, each) for each in trained)
+    """Counts the bytes of replicated weights, whose dense gradients also fill pooled buckets."""
+    trained = [weight for weight in weights if weight.is_trainable]
+    buckets = (
+        sum(_wire_bytes(weight) for weight in trained if not weight.lookups) if job.ranks > 1 else 0
+    )
+    gradients = sum(_gradient_bytes(job, weight) for weight in trained)
     return Parts(
         _total(weights),
         gradients,
@@ -280,49 +290,56 @@ def _replicated(job: Training, weights: Sequence[Weight]) -> Parts:
 
 
 def _owned(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
-    """A rank has all its local gradients, the sums of those that it owns, and two buckets, each
-    packed and unpacked.
+    """Counts the bytes of weights whose optimizer state is sharded.
+
+    A rank has all its local gradients, the sums of those that it owns, and two buckets, each packed
+    and unpacked.
     """
-    trained = [each for each in weights if each.is_trainable]
+    trained = [weight for weight in weights if weight.is_trainable]
     fair_bytes = _total(trained) / ranks
     split = {
-        each
-        for each in trained
-        if each.size_bytes > fair_bytes and len(each.shape) > 1 and each.shape[0] >= ranks
+        weight
+        for weight in trained
+        if weight.size_bytes > fair_bytes and len(weight.shape) > 1 and weight.shape[0] >= ranks
     }
-    whole = [each for each in trained if each not in split]
-    loads = [0] * min(ranks, len(whole))
-    for each, owner in zip(
-        whole, assign_to_ranks([each.size_bytes for each in whole], len(loads)), strict=True
-    ):
-        loads[owner] += each.size_bytes
-    own = max(loads, default=0) + sum(_shard_bytes(each, ranks) for each in split)
-    update = max(_update_bytes(job, whole), _update_bytes(job, list(split)) / ranks)
+    unsplit = [weight for weight in trained if weight not in split]
+    loads = [0] * min(ranks, len(unsplit))
+    owners = assign_to_ranks([weight.size_bytes for weight in unsplit], len(loads))
+    for weight, owner in zip(unsplit, owners, strict=True):
+        loads[owner] += weight.size_bytes
+    own = max(loads, default=0) + sum(_shard_bytes(weight, ranks) for weight in split)
+    update = max(_update_bytes(job, unsplit), _update_bytes(job, list(split)) / ranks)
     buffers = own + 4 * full_bytes(_total(trained), job.fusion_bytes) + update
     return Parts(_total(weights), _total(trained), job.slots * own, 0, buffers)
 
 
 def _sharded(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
-    """Besides its shards a rank has two blocks of whole weights, their gradients, and the copy of
-    one that is being summed.
+    """Counts the bytes of sharded weights.
+
+    Besides its shards, a rank has two blocks of unsharded weights, their gradients, and a copy of
+    the gradient that is being summed.
     """
-    trained = [each for each in weights if each.is_trainable]
+    trained = [weight for weight in weights if weight.is_trainable]
     blocks: list[list[Weight]] = [[], []]
-    for each in weights:
+    for weight in weights:
         if _total(blocks[-1]) >= job.fusion_bytes:
             blocks.append([])
-        blocks[-1] += [] if each.lookups else [each]
+        if not weight.lookups:
+            blocks[-1].append(weight)
     pairs = [first + second for first, second in itertools.pairwise(blocks)]
     gradients = sum(
-        _gradient_bytes(job, each) if each.lookups else _shard_bytes(each, ranks)
-        for each in trained
+        _gradient_bytes(job, weight) if weight.lookups else _shard_bytes(weight, ranks)
+        for weight in trained
     )
-    gradients += max(sum(each.size_bytes for each in pair if each.is_trainable) for pair in pairs)
+    gradients += max(
+        sum(weight.size_bytes for weight in pair if weight.is_trainable) for pair in pairs
+    )
     gathered = max(map(_total, pairs)) + sum(
-        size.at(job.batch_size) for each in weights for size in each.lookups
+        size.at(job.batch_size) for weight in weights for size in weight.lookups
     )
-    summed = max((_wire_bytes(each) for each in trained if not each.lookups), default=0)
-    shards, state = (sum(_shard_bytes(each, ranks) for each in some) for some in (weights, trained))
+    summed = max((_wire_bytes(weight) for weight in trained if not weight.lookups), default=0)
+    shards = sum(_shard_bytes(weight, ranks) for weight in weights)
+    state = sum(_shard_bytes(weight, ranks) for weight in trained)
     return Parts(
         shards,
         gradients,
@@ -333,9 +350,7 @@ def _sharded(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
 
 
 def _activations(layers: Sequence[Layer], job: Training, micro_batches: int = 1) -> float:
-    """The saved tensors, and for one micro-batch at a time the gradients that enter and leave the
-    largest operation.
-    """
+    """Counts the saved tensors, and one micro-batch's gradients around the largest operation."""
     sizes = [
         size.at(math.ceil(job.batch_size / job.ranks)) for layer in layers for size in layer.saved
     ]
@@ -343,8 +358,8 @@ def _activations(layers: Sequence[Layer], job: Training, micro_batches: int = 1)
 
 
 def _building(weights: Sequence[Weight]) -> int:
-    """A random initializer draws, scales and shifts, which makes two temporary tensors."""
-    sizes = [each.size_bytes for each in weights]
+    """Returns the peak while building weights; a random initializer makes two temporary tensors."""
+    sizes = [weight.size_bytes for weight in weights]
     return max(
         (total + 2 * size for total, size in zip(itertools.accumulate(sizes), sizes, strict=True)),
         default=0,
@@ -352,17 +367,15 @@ def _building(weights: Sequence[Weight]) -> int:
 
 
 def _update_bytes(job: Training, trained: Sequence[Weight]) -> float:
-    """An update has two temporary tensors; optimizer state makes them dense even if the gradient is
-    sparse.
-    """
+    """Counts the two temporary tensors of an update, which optimizer state always makes dense."""
     return 2 * max(
-        (each.size_bytes if job.slots else _gradient_bytes(job, each) for each in trained),
+        (weight.size_bytes if job.slots else _gradient_bytes(job, weight) for weight in trained),
         default=0,
     )
 
 
 def _gradient_bytes(job: Training, weight: Weight) -> float:
-    """The rows of a sparse gradient are gathered from all ranks, and then merged."""
+    """Counts a gradient's bytes; sparse rows are gathered from all ranks, and then merged."""
     rows_bytes = sum(size.at(job.batch_size) for size in weight.lookups)
     return rows_bytes + min(rows_bytes, weight.size_bytes) if weight.lookups else weight.size_bytes
 
@@ -377,14 +390,14 @@ def _wire_bytes(weight: Weight) -> int:
 
 
 def _with_state(job: Training, weights: Sequence[Weight]) -> int:
-    return sum(each.size_bytes * (1 + job.slots * each.is_trainable) for each in weights)
+    trained = [weight for weight in weights if weight.is_trainable]
+    return _total(weights) + job.slots * _total(trained)
 
 
 def _total(weights: Sequence[Weight]) -> int:
-    return sum(each.size_bytes for each in weights)
+    return sum(weight.size_bytes for weight in weights)
 
 
 def _step(job: Training, *parts: Parts) -> Parts:
-    return Parts(*(sum(each) for each in zip(*parts, strict=True)))._replace(
-        activations=_activations(job.layers, job)
-    )
+    totals = [sum(sizes) for sizes in zip(*parts, strict=True)]
+    return Parts(*totals)._replace(activations=_activations(job.layers, job))

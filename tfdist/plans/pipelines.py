@@ -7,8 +7,7 @@ from tfdist.errors import InvalidArgumentError
 
 
 def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> list[tuple[int, ...]]:
-    """Divides `size` ranks into pipelines of `ranks` ranks, and returns the ranks of each pipeline
-    by stage.
+    """Divides `size` ranks into pipelines of `ranks` ranks, each listed in stage order.
 
     ```
     8 ranks, 4 per pipeline       stage 0   1   2   3
@@ -32,8 +31,9 @@ def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> lis
 
 
 def neighbours(pipelines: Sequence[Sequence[int]], first: int) -> list[tuple[int, ...]]:
-    """Pairs each stage with the next one, from stage `first` on; unpaired ranks are alone. 0 and 1
-    together cover all neighbours.
+    """Pairs each stage with the next, from stage `first` on; unpaired ranks are alone.
+
+    Calls with `first=0` and `first=1` together cover all neighbours.
 
     Example:
         >>> neighbours([(0, 1, 2)], 0), neighbours([(0, 1, 2)], 1)

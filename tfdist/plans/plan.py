@@ -20,7 +20,7 @@ TRANSFER = np.dtype(
         ("add", np.bool_),
     ]
 )
-_WHOLE = np.dtype((np.void, TRANSFER.itemsize))
+_RAW_TRANSFER = np.dtype((np.void, TRANSFER.itemsize))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -28,7 +28,8 @@ class Plan:
     """An all-reduce, or a part of one, as data: rounds of transfers between ranks.
 
     ```
-    each rank holds an array of `length` elements; in each round, at once for all transfers (s, d, [a, b), add):
+    each rank holds an array of `length` elements;
+    in each round, at once for all transfers (s, d, [a, b), add):
         add:      array of d [a, b)  +=  array of s [a, b) as it was when the round started
         replace:  array of d [a, b)   =  array of s [a, b) as it was when the round started
     ```
@@ -56,22 +57,21 @@ class Plan:
         return self.make_rounds()
 
     def rounds(self) -> list[np.ndarray]:
-        """All rounds at once."""
+        """Returns all rounds at once."""
         return list(self.make_rounds())
 
     def placed(self, ranks: Sequence[int], start: int, size: int, length: int) -> Plan:
-        """Embeds the plan in a job of `size` ranks: rank i becomes `ranks[i]`, and its array starts
-        at `start` of `length`.
+        """Embeds the plan in a job of `size` ranks and an array of `length` elements.
+
+        Rank i becomes `ranks[i]`, and all slices are shifted by `start`.
         """
         names = np.asarray(ranks, np.int32)
 
         def rounds() -> Iterator[np.ndarray]:
             for before in self:
                 after = before.copy()
-                after["source"], after["destination"] = (
-                    names[before["source"]],
-                    names[before["destination"]],
-                )
+                after["source"] = names[before["source"]]
+                after["destination"] = names[before["destination"]]
                 after["start"] += start
                 after["stop"] += start
                 yield after
@@ -87,20 +87,16 @@ def transfers(
     The arguments are arrays of equal length, or scalars.
     """
     result = np.empty(np.broadcast(source, destination, start, stop).shape, TRANSFER)
-    result["source"], result["destination"], result["start"], result["stop"], result["add"] = (
-        source,
-        destination,
-        start,
-        stop,
-        add,
-    )
+    result["source"] = source
+    result["destination"] = destination
+    result["start"] = start
+    result["stop"] = stop
+    result["add"] = add
     return result[result["start"] < result["stop"]]
 
 
 def there_and_back(plan: Plan) -> Plan:
-    """Completes a reduction to an all-reduce: runs the plan, then its rounds in reverse order and
-    direction.
-    """
+    """Extends a reduction to an all-reduce by adding its rounds in reverse order and direction."""
 
     def rounds() -> Iterator[np.ndarray]:
         there = plan.rounds()
@@ -115,7 +111,7 @@ def there_and_back(plan: Plan) -> Plan:
 
 
 def in_turn(*plans: Plan) -> Plan:
-    """One plan after the other, on the same ranks and array."""
+    """Runs plans one after the other, on the same ranks and array."""
     return Plan(plans[0].size, plans[0].length, lambda: itertools.chain.from_iterable(plans))
 
 
@@ -125,7 +121,7 @@ def side_by_side(*plans: Plan) -> Plan:
     def rounds() -> Iterator[np.ndarray]:
         for parts in itertools.zip_longest(*plans, fillvalue=np.empty(0, TRANSFER)):
             # Concatenating field by field would take longer than all the rest of a plan.
-            yield np.concatenate([part.view(_WHOLE) for part in parts]).view(TRANSFER)
+            yield np.concatenate([part.view(_RAW_TRANSFER) for part in parts]).view(TRANSFER)
 
     return Plan(plans[0].size, plans[0].length, rounds)
 
@@ -149,5 +145,5 @@ def on_all(
 
 
 def shard_bounds(length: int, shards: int) -> np.ndarray:
-    """The `shards + 1` boundaries of shards of nearly equal size."""
+    """Returns the `shards + 1` boundaries of shards of nearly equal size."""
     return np.arange(shards + 1, dtype=np.int64) * length // shards

@@ -8,15 +8,14 @@ from tfdist.plans.plan import in_turn, Plan, shard_bounds, transfers
 
 
 def ring(size: int, length: int) -> Plan:
-    """All-reduce of `length` elements over p = `size` ranks: a reduce-scatter, then an all-gather
-    around a ring.
+    """Plans a ring reduce-scatter and all-gather of `length` elements over p = `size` ranks.
 
     ```
-    p = 4, shards A B C D                      each rank sends one shard to the next rank in each round
+    p = 4, shards A B C D; each rank sends one shard to the next rank in each round
                 rank 0   rank 1   rank 2   rank 3
     add         D>1      A>2      B>3      C>0      round r: rank i sends shard i - r - 1 ...
                 C>1      D>2      A>3      B>0
-                B>1      C>2      D>3      A>0      ... after p - 1 rounds, rank i has the sum of shard i
+                B>1      C>2      D>3      A>0      ... until rank i has the sum of shard i
     replace     A>1      B>2      C>3      D>0      round r: rank i sends shard i - r
                 D>1      A>2      B>3      C>0
                 C>1      D>2      A>3      B>0
@@ -40,14 +39,12 @@ def ring(size: int, length: int) -> Plan:
 
 
 def ring_reduce_scatter(size: int, length: int) -> Plan:
-    """The first half of `ring`: rank i ends with the sum of shard i of
-    `shard_bounds(length, size)`.
-    """
+    """Plans the first half of `ring`: rank i ends with the sum of shard i of `shard_bounds`."""
     return Plan(size, length, lambda: _rounds(size, length, first=1, add=True))
 
 
 def ring_all_gather(size: int, length: int) -> Plan:
-    """The second half of `ring`: rank i begins with shard i, and all end with all shards."""
+    """Plans the second half of `ring`: rank i begins with shard i, and ends with all shards."""
     return Plan(size, length, lambda: _rounds(size, length, first=0, add=False))
 
 

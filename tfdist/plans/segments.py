@@ -1,6 +1,4 @@
-"""Cuts the graph of a step into segments that XLA compiles, between the operations that must run
-outside of it.
-"""
+"""Cuts a step's graph into segments for XLA, between the operations that it cannot compile."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -34,13 +32,16 @@ def plan_segments(nodes: Sequence[Node]) -> list[list[int]]:
 
     Example:
         >>> forward, barrier, backward = Node([], "GPU:0"), Node([], None), Node([0, 1], "GPU:0")
-        >>> all_reduce, read_state, update = Node([2], None), Node([], "GPU:0"), Node([3, 4], "GPU:0")
+        >>> all_reduce, read_state = Node([2], None), Node([], "GPU:0")
+        >>> update = Node([3, 4], "GPU:0")
         >>> plan_segments([forward, barrier, backward, all_reduce, read_state, update])
         [[0, 2], [4, 5]]
     """
 
     def rise(source: int, target: int) -> int:
-        return nodes[target].device is not None and nodes[source].device != nodes[target].device
+        device = nodes[target].device
+        enters_segment = device is not None and nodes[source].device != device
+        return 1 if enters_segment else 0
 
     lowest: list[int] = []
     for index, node in enumerate(nodes):

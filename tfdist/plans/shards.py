@@ -9,9 +9,7 @@ MIN_TABLE_BYTES = 16 * 2**20
 
 
 def min_sharded_bytes(fusion_bytes: int) -> int:
-    """A smaller variable stays replicated: its three messages in each step would cost more than its
-    memory.
-    """
+    """Returns the size below which a variable is not worth three messages a step to shard."""
     return fusion_bytes // 256
 
 
@@ -21,7 +19,7 @@ class Layout(NamedTuple):
     Only the last ranks may have fewer, or none.
 
     Example:
-        >>> [Layout.of((10, 4), 3).rows_of(place) for place in range(3)]
+        >>> [Layout.of((10, 4), 3).rows_of(rank) for rank in range(3)]
         [range(0, 4), range(4, 8), range(8, 10)]
     """
 
@@ -31,14 +29,10 @@ class Layout(NamedTuple):
 
     @classmethod
     def of(cls, shape: Sequence[int], ranks: int) -> "Layout":
-        """A matrix keeps its rows, so that they can be looked up; any other tensor is divided by
-        elements.
-        """
-        return (
-            cls(shape[0], shape[1], ranks)
-            if len(shape) == 2 and shape[0] >= ranks
-            else cls(math.prod(shape), 1, ranks)
-        )
+        """Divides a matrix by rows, which allows lookups, and any other tensor by elements."""
+        if len(shape) == 2 and shape[0] >= ranks:
+            return cls(shape[0], shape[1], ranks)
+        return cls(math.prod(shape), 1, ranks)
 
     @property
     def padded_rows(self) -> int:
@@ -49,19 +43,20 @@ class Layout(NamedTuple):
         rows = -(-self.rows // self.ranks)
         return rows + rows * self.width % 2
 
-    def rows_of(self, place: int) -> range:
-        return range(
-            min(place * self.padded_rows, self.rows), min((place + 1) * self.padded_rows, self.rows)
-        )
+    def rows_of(self, group_rank: int) -> range:
+        """Returns the rows of a rank's shard."""
+        start = group_rank * self.padded_rows
+        return range(min(start, self.rows), min(start + self.padded_rows, self.rows))
 
     def span_of(self, rows: range) -> range:
-        """The elements of some rows in the flattened tensor."""
+        """Returns the elements of some rows in the flattened tensor."""
         return range(rows.start * self.width, rows.stop * self.width)
 
 
 def backup_ranks(hosts: Sequence[str]) -> list[int]:
-    """The rank that keeps a copy of each rank's shards: one of another host, unless its own has
-    more than half of all ranks.
+    """Returns, for each rank, the rank that keeps a copy of its shards.
+
+    The copy is on another host, unless the rank's own host has more than half of all ranks.
 
     Example:
         >>> backup_ranks("aabb"), backup_ranks("aaa")

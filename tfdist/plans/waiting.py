@@ -17,14 +17,16 @@ def mean_step_s(
     every_steps: int = 1,
     staleness: int = 0,
 ) -> float:
-    """Simulates a few hundred steps of ranks that wait for each other, and returns the mean step
-    time.
+    """Returns the mean time of a few hundred simulated steps of ranks that wait for each other.
 
     ```
-    rank k starts step t      after its step t - 1, and after the all-reduce of step t - 1 - s if there was one
-    an all-reduce ends        c after the slowest rank's step; with s = 0 and H = 1 it overlaps with the backward pass
+    rank k starts step t    after its step t - 1, and after any all-reduce of step t - 1 - s
+    an all-reduce ends      c after the slowest rank's step;
+                            with s = 0 and H = 1 it overlaps with the backward pass
 
-    c: reduce_s    H: every_steps, the steps between exchanges    s: staleness, the steps until a result is applied
+    c: reduce_s
+    H: every_steps, the steps between exchanges
+    s: staleness, the steps until a result is applied
     ```
 
     `step_s` is the mean compute time of a step, and `spread_s` its standard deviation over steps
@@ -41,10 +43,9 @@ def mean_step_s(
     arrived = [0.0] * (staleness + 1)
     for step, step_times in enumerate(times, 1):
         done = np.maximum(done, arrived[-1 - staleness]) + step_times
-        is_sent = step % every_steps == 0
-        arrived.append(
-            max(done.max(), max(done.max() - overlap_s, arrived[-1]) + reduce_s)
-            if is_sent
-            else arrived[-1]
-        )
+        if step % every_steps == 0:
+            start_s = max(done.max() - overlap_s, arrived[-1])
+            arrived.append(max(done.max(), start_s + reduce_s))
+        else:
+            arrived.append(arrived[-1])
     return float(max(done.max(), arrived[-1] if staleness == 0 else 0.0)) / steps
