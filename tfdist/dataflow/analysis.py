@@ -1,5 +1,6 @@
-"""Finds how a tensor depends on the batch, and rebuilds it where the replicas' values would not
-combine to that of one process.
+"""Finds how a tensor depends on the batch, and rebuilds it if necessary.
+
+A tensor is rebuilt if the replicas' values would not combine to the single-process value.
 
 ```
 mean(a) + l2(w)           nothing changes: a weighted average over replicas is exact
@@ -60,9 +61,7 @@ class Analysis:
         self.is_inlining = False
 
     def group(self, tensors: Sequence[tf.Tensor]) -> None:
-        """Declares labelled tensors that are all-reduced together as soon as one of them is needed,
-        such as gradients.
-        """
+        """Groups labelled tensors, such as gradients, to be all-reduced once any is needed."""
         self._groups.update((id(tensor), tensors) for tensor in tensors)
 
     @contextlib.contextmanager
@@ -111,8 +110,10 @@ class Analysis:
         return self._known(tensor) or Value(tensor, Dependence())
 
     def exact(self, value: Value, *, of_batch: bool = True) -> Value:
-        """The value of one process: all-reduced if it is a reduction, rescaled if it has a batch
-        axis; see `Conversions.totals`.
+        """Returns the single-process value.
+
+        A reduction is all-reduced, and a value with a batch axis is rescaled. See
+        `Conversions.totals`.
         """
         dependence = value.dependence
         if dependence.form is Form.SIZE:
@@ -274,8 +275,9 @@ class Analysis:
         return output if self.is_inlining else as_recorded(output, operation.outputs[index])
 
     def _inside(self, tensor: tf.Tensor, operation: Operation, inputs: list[Value]) -> Value | None:
-        """Follows a tensor into the graphs that its operation calls; None to treat the operation
-        like any other.
+        """Follows a tensor into the graphs that its operation calls.
+
+        Returns None if the operation should be treated like any other.
         """
         graphs, index = (self.sources.called_graphs(operation), _index(tensor, operation))
         is_call = operation.type in _CALLS
@@ -316,8 +318,9 @@ class Analysis:
         return Value(tensor, dependent[0].but(is_constant=False, is_zero=False))
 
     def _carried(self, body: tf.Graph, given: list[Dependence | None]) -> list[Dependence | None]:
-        """The arguments of a loop's later iterations, in which a sum may have passed from one
-        variable to another.
+        """Returns the dependences of a loop's arguments in later iterations.
+
+        By then a sum may have passed from one loop variable to another.
         """
         args = [
             arg
@@ -372,9 +375,7 @@ class Analysis:
 
 
 def _of_shapes(operation: Operation, inputs: list[Dependence], index: int) -> Dependence | None:
-    """The result of an operation that reads only shapes, or computes with them; None for any
-    other.
-    """
+    """Returns the dependence of an operation that only reads or computes shapes, or else None."""
     kind = operation.type
     if kind in sizes.MEASURES:
         return sizes.measure(kind, operation.inputs[index], inputs[index])

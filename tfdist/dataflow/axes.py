@@ -84,9 +84,7 @@ def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Fl
 
 
 def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
-    """Looks for a dimension of the output that is as long as the batch axis, or whose length is
-    just as unknown.
-    """
+    """Looks for an output dimension whose length, known or unknown, matches the batch axis."""
     shape = operation.outputs[index].shape
     is_list = operation.inputs[source.arg].dtype == tf.variant
     if operation.outputs[index].dtype == tf.variant and "While" in operation.type and not is_list:
@@ -174,9 +172,7 @@ def _reduce(
 
 
 def _along(axes_at: int | None) -> Rule:
-    """The rule of an operation that mixes elements along the axes that an input names, or along the
-    last one.
-    """
+    """Returns the rule for mixing elements along the axes in an input, or along the last axis."""
 
     def rule(
         operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
@@ -220,9 +216,7 @@ def _contract(
 
 
 def _subscripts(spec: str, rank: int) -> list[str]:
-    """One name for each axis; those of an ellipsis are numbered from the right, as they
-    broadcast.
-    """
+    """Names each axis; the axes of an ellipsis are numbered from the right, as they broadcast."""
     before, dots, after = spec.partition("...")
     return [
         *before,
@@ -327,8 +321,9 @@ def _strided_slice(
 
 
 def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], entry: int) -> Flow:
-    """A slice along the batch axis: all of it, a multiple of the batch size, or samples chosen by
-    their position.
+    """Classifies a slice along the batch axis.
+
+    It takes the full axis, a multiple of the batch size, or samples chosen by position.
     """
     is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << entry
     strides = tf.get_static_value(operation.inputs[3])
@@ -375,9 +370,7 @@ def _gather(
 def _scatter(
     operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
 ) -> Flow | None:
-    """Values that are added into bins: one bin for each sample, or bins of the whole batch, as of a
-    confusion matrix.
-    """
+    """Classifies a sum into bins, which are per sample or, as in a confusion matrix, per batch."""
     shape = operation.outputs[0].shape
     if operation.type == "UnsortedSegmentSum" and batched[0].arg == 0:
         indexed = operation.inputs[1].shape.rank
@@ -402,9 +395,7 @@ def _scatter(
 
 
 def _split(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
-    """Along the batch axis, it either undoes a concatenation, or picks samples by their
-    position.
-    """
+    """Classifies a split, which along the batch axis undoes a concatenation or picks samples."""
     source = batched[0]
     axes = static_axes(operation, 0 if operation.type == "Split" else 2, source.rank) or []
     is_by_position = (

@@ -25,9 +25,7 @@ class Replica(Protocol):
 
     @property
     def averages(self) -> bool:
-        """Whether the step's gradients are averaged over replicas, weighted by their samples; else
-        they are summed.
-        """
+        """Whether gradients are averaged over replicas by sample count, instead of summed."""
 
     @property
     def share(self) -> tf.Tensor:
@@ -59,20 +57,14 @@ class Replica(Protocol):
 
     @property
     def has_branched(self) -> bool:
-        """Whether Python has chosen a path by the local batch, after which replicas may not reach
-        the same collectives.
-        """
+        """Whether Python branched on the local batch, so replicas may reach other collectives."""
 
     @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
-        """Whose code has read `num_replicas_in_sync` for a purpose that could not be seen, if
-        any.
-        """
+        """The code, if any, that has read `num_replicas_in_sync` for an unknown purpose."""
 
     def mask_dummy(self, tensor: tf.Tensor, neutral: float = 0) -> tf.Tensor:
-        """The tensor, or the neutral element of a reduction if the replica has no samples and
-        computes on a dummy.
-        """
+        """Returns the tensor, or `neutral` if the replica has only a dummy sample."""
 
     def can_scale(self) -> bool:
         """Whether the current graph may use `share`."""
@@ -116,9 +108,7 @@ def multiply(tensor: tf.Tensor, weight: tf.Tensor | float) -> tf.Tensor:
 
 
 class Conversions:
-    """Changes the degree of a value, or turns it into the value of one process; see
-    `dependence`.
-    """
+    """Conversions of a value to another degree or to one process's value; see `dependence`."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -129,9 +119,7 @@ class Conversions:
         return 0 if self.replica.averages else 1
 
     def settle(self, dependence: Dependence, *, is_loss: bool = False) -> Dependence:
-        """Resolves what the Python constants in a term may hide, with a warning, since that cannot
-        be known.
-        """
+        """Guesses what the Python constants in a term stand for, with a warning."""
         replica, constants = self.replica, dependence.constants
         if constants is None or dependence.factor != 1:
             return dependence
@@ -182,10 +170,9 @@ class Conversions:
         return weight if factor == 1 else weight / factor
 
     def totals(self, values: Sequence[Value], *, of_batch: bool = True) -> list[Value]:
-        """What one process has in place of some sums, means or counts, by one all-reduce; tapes
-        differentiate through it.
+        """Returns the single-process sums, means or counts, by one differentiable all-reduce.
 
-        Unless they are `of_batch`, they come from earlier steps, and count even if the replica has
+        Without `of_batch`, the values come from earlier steps, and count even if the replica has
         no samples now.
         """
         if not self.replica.can_communicate():
@@ -256,8 +243,9 @@ class Conversions:
         return Value(self._with_gradient(local, tf.stop_gradient(weight), best), Dependence())
 
     def on_one_replica(self, mean: tf.Tensor) -> tf.Tensor:
-        """A tensor with the same weighted average over replicas, which is zero on all but the first
-        with the most samples.
+        """Moves a mean to one replica, preserving its weighted average over replicas.
+
+        The result is zero on all replicas but the first one with the most samples.
         """
         share = self.replica.share
         (total,) = self.replica.all_reduce([multiply(mean, share)])

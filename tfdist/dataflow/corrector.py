@@ -1,6 +1,4 @@
-"""Corrects what leaves a replica's step: losses on their way into a tape, gradients, values for
-variables, metrics and logs.
-"""
+"""Corrects a replica's losses, gradients, variable updates, metrics and logs."""
 
 from __future__ import annotations
 
@@ -29,9 +27,7 @@ _thread = threading.local()  # each replica runs in a thread of its own
 
 
 def current_corrector() -> Corrector | None:
-    """The corrector of the step that this thread runs; None if there is none, or while it is
-    paused.
-    """
+    """Returns the corrector of this thread's step; None if there is none or it is paused."""
     return getattr(_thread, "corrector", None)
 
 
@@ -131,8 +127,9 @@ class Corrector:
         return False
 
     def as_degree(self, value: Value, degree: int) -> Value:
-        """A value whose weighted average over replicas (degree 0), or whose sum (degree 1), is that
-        of one process.
+        """Converts a value so that combining it over replicas gives the single-process value.
+
+        Degree 0 is combined by a weighted average, and degree 1 by a sum.
         """
         dependence = value.dependence
         if dependence.form not in (Form.SHARED, Form.PARTIAL) or not value.tensor.dtype.is_floating:
@@ -142,8 +139,9 @@ class Corrector:
         return self.conversions.rescale(value, degree)
 
     def for_average(self, tensor: tf.Tensor) -> Value:
-        """A value whose weighted average over replicas is that of one process; samples stay
-        samples.
+        """Converts a tensor so that its weighted average over replicas is one process's value.
+
+        Per-sample values stay per-sample.
         """
         return self.convert(tensor, lambda value: self.as_degree(value, 0))
 
@@ -154,8 +152,7 @@ class Corrector:
         recording: contextlib.AbstractContextManager[object],
         gradients_of: Callable[[list[tf.Tensor], list[tf.Tensor | tf.Variable]], list[Gradient]],
     ) -> list[Gradient]:
-        """Gradients of the targets, scaled for the step's all-reduce if they are those of
-        variables.
+        """Computes gradients, and scales those of variables for the step's all-reduce.
 
         Args:
             targets: The losses.
@@ -249,8 +246,9 @@ class Corrector:
         return self.convert(target, conversion)
 
     def _lookups(self, gradient: tf.IndexedSlices) -> list[Lookup]:
-        """The lookups behind a sparse gradient, which are noted for its all-reduce unless
-        concatenation is right.
+        """Returns the lookups behind a sparse gradient.
+
+        They are recorded for its all-reduce, unless concatenating the slices is already correct.
         """
         if noted := lookups_of(gradient):
             return noted
@@ -276,9 +274,7 @@ class Corrector:
         return dependence is not None and dependence.is_invariant
 
     def _label_slices(self, gradient: tf.IndexedSlices, partial: Dependence) -> None:
-        """An embedding's gradient has a slice for each lookup, which is one for each sample unless
-        all look up the same.
-        """
+        """Labels an embedding's gradient slices: per-sample, unless the lookup is shared."""
         kinds = {lookup.sharing for lookup in self._lookups(gradient)}
         is_shared = kinds == {Sharing.SHARED}
         label(
@@ -288,8 +284,9 @@ class Corrector:
         label(gradient.indices, Dependence(Form.SHARED if is_shared else Form.SAMPLES))
 
     def _with_whole_slices(self, gradient: tf.IndexedSlices) -> tf.IndexedSlices:
-        """For a table that is used both ways, gives one replica the sums of the shared slices, and
-        the others zeros.
+        """Gives one replica the sums of the shared slices, and the others zeros.
+
+        This applies to a table with both shared and per-sample lookups.
 
         Then every slice is whole on one replica, like those of samples, and a custom step may clip
         it.
@@ -320,9 +317,7 @@ class Corrector:
             return tf.IndexedSlices(tf.concat(parts, 0), gradient.indices, gradient.dense_shape)
 
     def for_optimizer(self, gradient: Gradient, *, is_reduced: bool) -> Gradient:
-        """A gradient as an optimizer needs it: for the step's all-reduce, or as in one process if
-        it `is_reduced` already.
-        """
+        """Scales a gradient for the step's all-reduce, or as in one process if it `is_reduced`."""
         if isinstance(gradient, tf.IndexedSlices):
             # The indices may have passed a function or an identity since the tape.
             self._lookups(gradient)
@@ -396,9 +391,7 @@ class Corrector:
     def for_variable(
         self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices
     ) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
-        """What a replica must write into its copy of a variable, and whether the copies must be
-        averaged after the step.
-        """
+        """Returns the update of a replica's copy, and whether to average copies after the step."""
         # A gradient.
         if isinstance(update, tf.IndexedSlices) and label_of(update.indices) is not None:
             term = self.convert(

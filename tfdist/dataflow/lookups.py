@@ -41,9 +41,7 @@ class LookupFinder:
         self._static_count, self._warn = static_count, warn
 
     def find(self, indices: tf.Tensor) -> list[Lookup]:
-        """The lookups in the indices of a gradient; TensorFlow concatenates those of a table that
-        is used several times.
-        """
+        """Returns the lookups in a gradient's indices, where TensorFlow has concatenated them."""
         source = self._recorder.producer(self._behind(indices, _VIEWS))
         if source is not None and source.type == "ConcatV2":
             return [lookup for part in source.inputs[:-1] for lookup in self.find(part)]
@@ -96,9 +94,7 @@ class LookupFinder:
 def note_lookups_in_graph(
     gradient: tf.IndexedSlices, static_count: int | None, warn: Callable[[str], None]
 ) -> None:
-    """Notes the lookups of a gradient in a step that is not analyzed, where any input of the graph
-    may hold samples.
-    """
+    """Records a gradient's lookups in an unanalyzed step, where any input may hold samples."""
     sources = Sources()
 
     def is_constant(indices: tf.Tensor) -> bool:

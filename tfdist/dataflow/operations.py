@@ -1,6 +1,4 @@
-"""The operation behind a tensor, in a graph or executed eagerly, and how to run it again on other
-inputs.
-"""
+"""Finds the graph or eager operation behind a tensor, and replays it on other inputs."""
 
 import contextlib
 import dataclasses
@@ -54,14 +52,17 @@ class Recorder:
         self._on_read = on_read
 
     def producer(self, tensor: tf.Tensor) -> Operation | None:
-        """The operation that made a tensor; None for an eager one that was made from Python values
-        or before recording began.
+        """Returns the operation that made a tensor.
+
+        Returns None for an eager tensor made from Python values, or before recording began.
         """
         return tensor.op if tf.is_symbolic_tensor(tensor) else self._producers.get(id(tensor))
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Records in here; operations that miss the fast path only while `execute` is
+        """Records the eager operations that run in this context.
+
+        Operations that miss the fast path are seen only while `execute` is
         `execute_with_callbacks`.
         """
         context.context().add_op_callback(self._record)
@@ -166,9 +167,7 @@ def as_recorded(rebuilt: tf.Tensor, original: tf.Tensor) -> tf.Tensor:
 def for_any_batch_size(
     function: Callable[..., object], samples: Sequence[tf.Tensor]
 ) -> tf.types.experimental.PolymorphicFunction:
-    """A `tf.function` of tensors like `samples`, which does not know the length of their first
-    axis.
-    """
+    """Returns a `tf.function` of tensors like `samples`, with a first axis of unknown length."""
     signature = [tf.TensorSpec([None, *tensor.shape[1:]], tensor.dtype) for tensor in samples]
     # TensorFlow counts how often the functions of one code object are traced, and would warn of
     # retracing.

@@ -1,5 +1,6 @@
-"""How one operation passes on its inputs' dependence on the batch, and which inputs must first
-become those of one process.
+"""Propagates the dependence on the batch through one operation.
+
+Some inputs must first be converted to their single-process values.
 """
 
 from __future__ import annotations
@@ -38,9 +39,7 @@ _OF_FIRST = frozenset(
 
 
 class Propagation:
-    """The rule for an operation that calls no function, within an analysis that converts values for
-    it.
-    """
+    """The rule for an operation that calls no function; an `Analysis` converts its inputs."""
 
     def __init__(self, analysis: Analysis) -> None:
         self._analysis = analysis
@@ -140,8 +139,9 @@ class Propagation:
     def _linearize(
         self, operation: Operation, inputs: list[Value]
     ) -> tuple[list[Value], Dependence]:
-        """Makes the inputs exact that the operation is not linear in; also returns the degree and
-        factor of its result.
+        """Converts the inputs in which the operation is not linear to single-process values.
+
+        Returns the inputs, and the degree and factor of the result.
         """
         if operation.type in _PRODUCTS | _QUOTIENTS:
             partial = [
@@ -298,9 +298,7 @@ class Propagation:
 
 
 def _terms_of(operation: Operation) -> range:
-    """The inputs that an operation is jointly linear in; empty for products, quotients and all
-    else.
-    """
+    """Returns the inputs that an operation is jointly linear in; none for products or quotients."""
     kind, count = operation.type, len(operation.inputs)
     if kind in _SUMS or kind == "ConcatV2":
         return range(count - (kind == "ConcatV2"))
@@ -313,8 +311,9 @@ def _terms_of(operation: Operation) -> range:
 
 
 def _product(operation: Operation, inputs: Sequence[Dependence]) -> Dependence:
-    """Degree, factor and constants of a product or quotient, in which at most one input is a sum or
-    mean.
+    """Returns the degree, factor and constants of a product or quotient.
+
+    At most one input may be a sum or a mean.
     """
     powers = (1, -1) if operation.type in _QUOTIENTS else (1,) * len(inputs)
     constants: set[float] | None = None
@@ -368,8 +367,9 @@ def _has_doubt(inputs: list[Value]) -> bool:
 
 
 def _is_part_of_sum(term: Dependence) -> bool:
-    """A sum, or what is divided by the number of replicas: as they are, the replicas' terms add up
-    where each has samples.
+    """Returns whether a term is a sum, or is divided by the number of replicas.
+
+    These terms add up over replicas without correction, provided that every replica has samples.
     """
     return term.form is not Form.SAMPLES and (
         term.scale == (1, 1) or (term.degree == 0 and term.factor < 1)

@@ -110,9 +110,7 @@ def _track(value: Number, reading: Reading, factor: float) -> Number:
 
 
 def as_tensor(number: object, dtype: tf.DType) -> object:
-    """A number that was made of the replicas as a tensor that is recognized; anything else as it
-    is.
-    """
+    """Converts a number derived from the replica count to a tracked tensor; leaves others alone."""
     return (
         tf.convert_to_tensor(number, dtype_hint=dtype) if isinstance(number, _Tracked) else number
     )

@@ -34,9 +34,7 @@ def measure(kind: str, tensor: tf.Tensor, source: Dependence) -> Dependence:
 
 
 def is_arithmetic(operation: Operation, inputs: Sequence[Dependence]) -> bool:
-    """Whether an operation computes integers from sizes, as opposed to making a tensor of that
-    size.
-    """
+    """Returns whether an operation computes integers from sizes, and not a tensor of that size."""
     is_shape_argument = operation.type == "Reshape" and inputs[0].form is not Form.SIZE
     output = operation.outputs[0]
     # A shape that was cast to floats as a whole is still taken apart.

@@ -1,6 +1,4 @@
-"""Where the analysis of a step begins: constants, captured tensors, the arguments of functions, and
-variables.
-"""
+"""The starting points of the analysis: constants, captures, function arguments and variables."""
 
 import re
 from collections.abc import Callable
@@ -35,9 +33,7 @@ class Sources:
         self._captures: dict[tf.Graph, dict[int, tf.Tensor]] = {}
 
     def captured(self, tensor: tf.Tensor) -> tf.Tensor | None:
-        """The outer tensor that a placeholder or constant of a function's graph stands for, if
-        any.
-        """
+        """Returns the outer tensor that a function's placeholder or constant captures, if any."""
         graph = tensor.graph
         known = self._captures.get(graph, {})
         if id(tensor) not in known and len(known) != len(getattr(graph, "internal_captures", ())):
@@ -94,9 +90,7 @@ class Sources:
 
     @staticmethod
     def called_graphs(operation: Operation) -> list[tf.Graph]:
-        """The graphs that compute an operation's outputs: those of its branches, or the body of its
-        loop; empty if not known.
-        """
+        """Returns the graphs of an operation's branches or loop body; empty if they are unknown."""
         graphs = called_graphs(operation) if isinstance(operation, tf.Operation) else []
         graphs = graphs[1:] if "While" in operation.type else graphs
         is_known = all(
@@ -111,9 +105,7 @@ class Sources:
 
 
 def declare_metric_state(handle: tf.Tensor) -> None:
-    """Declares that a handle is one replica's copy of a variable that is summed over replicas when
-    it is read.
-    """
+    """Marks a handle as a replica's copy of a variable that is summed over replicas on read."""
     handle.tfdist_is_summed = True
 
 
