@@ -1,6 +1,4 @@
-"""Analysis of the traced graph of a `tf.data.Dataset.map` function: is it pure, and does it work
-per sample?
-"""
+"""Checks whether a traced `tf.data.Dataset.map` function is pure and works per sample."""
 
 import re
 from collections.abc import Callable
@@ -30,7 +28,10 @@ SEEDLESS = frozenset(
 )
 REASONS = {
     r"PyFunc": "calls Python, which may be stateful: use numpy_function(..., stateful=False)",
-    r"Random|Uniform|Normal|Multinomial|Rng|Distorted|Seed|Shuffle|Sampl|Fractional|NonDeterministic": "draws random numbers",
+    (
+        r"Random|Uniform|Normal|Multinomial|Rng|Distorted|Seed|Shuffle|Sampl|Fractional"
+        r"|NonDeterministic"
+    ): "draws random numbers",
     r"Assign|Scatter(?!Nd$)|Insert|Remove|Import|Apply|Write|Enqueue": "modifies state",
     r"": "may be stateful",
 }
@@ -58,15 +59,14 @@ def trace(
 
 
 def why_not_pure(graph: tf.Graph) -> str:
-    """Why a function, or one that it calls, cannot be applied to only some elements, or in another
-    process; "" if it can.
+    """Returns why a function, or one that it calls, is not pure; "" if it is pure.
+
+    A pure function can be applied to only some elements, or in another process.
     """
     for op in graph.get_operations():
         if (op.op_def.is_stateful and op.type not in ONLY_READ) or op.type in SEEDLESS:
-            return (
-                f"{next(reason for pattern, reason in REASONS.items() if re.search(pattern, op.type))} "
-                f"({op.type})"
-            )
+            reason = next(text for pattern, text in REASONS.items() if re.search(pattern, op.type))
+            return f"{reason} ({op.type})"
         for called in called_graphs(op):
             why = (
                 why_not_pure(called)
@@ -79,9 +79,7 @@ def why_not_pure(graph: tf.Graph) -> str:
 
 
 def called_graphs(op: tf.Operation) -> list[tf.Graph]:
-    """The graphs of the functions that an op calls, in the order of its attributes; None for one
-    that is not known.
-    """
+    """Returns the graphs that an op calls, in attribute order, with None for an unknown one."""
     attributes = [
         op.get_attr(each.name) for each in op.op_def.attr if each.type in ("func", "list(func)")
     ]
@@ -92,8 +90,9 @@ def called_graphs(op: tf.Operation) -> list[tf.Graph]:
 
 
 def why_not_per_sample(graph: tf.Graph) -> str:
-    """Why a function from `trace` cannot be applied to a shard; "" if that gives the same shard of
-    its result for the batch.
+    """Returns why a function from `trace` cannot be applied to a shard; "" if it can.
+
+    It can if its result for a shard equals that shard of its result for the batch.
 
     The analysis is conservative: the effect of every op must be known for certain. Values may
     differ in the last bit, since TensorFlow computes some ops (`exp`, `matmul`) differently for
@@ -137,9 +136,7 @@ def _results(graph: tf.Graph, inputs: list[Found]) -> list[Found]:
 
 
 def _may_fail_for_a_shard(op: tf.Operation, kinds: list[Found]) -> bool:
-    """Whether it is an assertion, such as on the batch size, that may fail for a shard though it
-    holds for the batch.
-    """
+    """Returns whether an op asserts something, like the batch size, that only a shard may fail."""
     graphs = called_graphs(op) if op.type == "If" else []
     checks = op.type == "Assert" or any(
         inner.type == "Assert" for graph in graphs for inner in graph.get_operations()

@@ -1,5 +1,6 @@
-"""The ops whose effect on samples is known, each with a rule: from the `Kind` of its inputs to that
-of its results, or None.
+"""Rules for the ops whose effect on samples is known.
+
+A rule maps the `Kind` of an op's inputs to the `Kind` of its results, or to None.
 """
 
 import enum
@@ -42,8 +43,9 @@ def is_known(op: tf.Operation, index: int, condition: Callable[[np.ndarray], obj
 def skip_batch_axis(
     axes: int | list[int] | np.ndarray | None, tensor: tf.Tensor, *, new: bool = False
 ) -> bool:
-    """Whether all these axes are valid for a tensor, and none is the batch axis; `new`: after an
-    axis is inserted.
+    """Returns whether all axes are valid for a tensor, and none is the batch axis.
+
+    With `new`, the axes refer to the tensor after one axis has been inserted.
     """
     if axes is None or tensor.shape.rank is None:
         return axes is not None and all(axis > 0 for axis in np.ravel(axes))
@@ -52,9 +54,7 @@ def skip_batch_axis(
 
 
 def _broadcasts_samples(op: tf.Operation, kinds: list[Kind]) -> bool:
-    """Whether each sample is combined only with the same sample of other inputs, and with constants
-    common to all samples.
-    """
+    """Returns whether a sample is combined only with itself and with constants common to all."""
     if not set(kinds) <= {SAMPLES, CONSTANT}:
         return False
     ranks = [
@@ -114,9 +114,7 @@ def along_last_axis(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
 
 
 def along_axes(axes_at: int, data_at: int) -> Rule:
-    """The rule for ops that work along the axes that input `axes_at` names, on the samples of input
-    `data_at`.
-    """
+    """Returns the rule for ops that work on input `data_at` along the axes in input `axes_at`."""
 
     def rule(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
         others = {kind for index, kind in enumerate(kinds) if index != data_at}
@@ -132,8 +130,9 @@ def all_true(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
 
 
 def gather(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
-    """Each sample gathers from a constant, from itself, or at the same indices as all others; or a
-    shape is indexed.
+    """Accepts a gather that indexes a shape, or that keeps the samples apart.
+
+    A sample may gather from a constant, from itself, or at the same indices as all other samples.
     """
     if kinds[2] is not CONSTANT:
         return None
@@ -173,9 +172,7 @@ def concat(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
 
 
 def pack(op: tf.Operation, kinds: list[Kind]) -> Kind | None:
-    """A shape is built from the batch size and constants, or samples are stacked along a new axis
-    that is not the first.
-    """
+    """Accepts stacking samples on a later axis, or the batch size and constants into a shape."""
     if kinds[0] is COUNT and set(kinds[1:]) <= {CONSTANT}:
         return SHAPE
     return (
@@ -307,7 +304,9 @@ OF_BATCHES = (
 
 
 def _is_fixed_and_dense(op: tf.Operation) -> bool:
-    """Sparse and ragged features have other axes, and those of unknown length are padded to the
+    """Returns whether all parsed features are dense and have a fixed shape.
+
+    Sparse and ragged features have other axes, and features of unknown length are padded to the
     longest of the batch.
     """
     fixed = all(tf.TensorShape(shape).is_fully_defined() for shape in op.get_attr("dense_shapes"))
