@@ -29,10 +29,10 @@ _POLL_S = 0.2
 # One integer counts the present ranks, the leaving ones, and those that stay after a failure.
 _LEAVING = 2**21
 _FAILED = 2**42
-# Likewise for join requests, preempted ranks and those of `request`.
+# Another integer counts join requests, preempted ranks, and ranks that have called `request`.
 _PREEMPTED = 2**21
 _REQUEST = 2**42
-# process-wide, as `sys.excepthook` is, which reports to them.
+# Process-wide: `sys.excepthook` reports an uncaught exception to all of these.
 _coordinators: list["Coordinator"] = []
 
 
@@ -40,13 +40,12 @@ class DataReport(NamedTuple):
     """Diagnoses why ranks have read different data."""
 
     facts: Callable[[], str]  # describes this rank's input
-    # Given the fingerprints and the facts of all ranks.
+    # Builds the error message from the fingerprints and the facts of all ranks.
     explain: Callable[[Sequence[int], Sequence[str]], str]
 
 
 class Coordinator:
-    """A barrier with a consistency check, which raises the same error on all ranks if they
-    disagree.
+    """A barrier that raises the same error on all ranks if they disagree.
 
     Mismatched collectives hang, or mix up data. So every step, and every other use of the network,
     begins with a barrier: an all-reduce of 96 bytes, which shows whether all ranks have the same
@@ -55,7 +54,8 @@ class Coordinator:
 
     ```
     rank 0   barrier("fit: train_step")   barrier("fit: train_step")   both raise:
-    rank 1   barrier("fit: train_step")   leave("ValueError: ...")     rank 1 left (ValueError: ...); rank 0 was about to ...
+    rank 1   barrier("fit: train_step")   leave("ValueError: ...")     rank 1 left (ValueError...);
+                                                                       rank 0 was about to ...
     ```
 
     Attributes:
@@ -74,9 +74,10 @@ class Coordinator:
         self.is_elastic = is_elastic
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
-        self._peer_has_left = self.has_join_requests = self.is_preempted = self.is_any_preempted = (
-            False
-        )
+        self._peer_has_left = False
+        self.has_join_requests = False
+        self.is_preempted = False
+        self.is_any_preempted = False
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.data = DataReport(
@@ -94,8 +95,9 @@ class Coordinator:
             self._watch_exit()
 
     def barrier(self, purpose: str, value: int = 0, fingerprint: int = 0) -> int:
-        """Waits for all ranks, and returns the sum of their values; raises on all of them if one
-        has left.
+        """Waits for all ranks, and returns the sum of their values.
+
+        This is a collective: every rank must call it. It raises on all ranks if one has left.
 
         Args:
             purpose: What this rank is about to do; must be equal on all ranks.
@@ -104,21 +106,23 @@ class Coordinator:
                 for none.
         """
         if self._control.size == 1:
-            self.has_join_requests, self.is_any_preempted = (
-                self.has_join_request(),
-                self.is_preempted,
-            )
+            self.has_join_requests = self.has_join_request()
+            self.is_any_preempted = self.is_preempted
             return value
         return self._exchange(purpose, value, fingerprint)
 
     def gather(self, purpose: str, value: int) -> list[int]:
-        """A barrier that returns the values of all ranks, by rank."""
+        """Runs a barrier, and returns the values of all ranks, by rank.
+
+        This is a collective: every rank must call it.
+        """
         self.barrier(purpose)
         return self._communicate(np.array([value], np.int64), purpose).tolist()
 
     def first_text(self, purpose: str, text: str) -> str:
-        """A barrier that returns the text of the first rank that has one; only that text is
-        sent.
+        """Returns the text of the first rank that has one; only that text is sent.
+
+        This is a collective: every rank must call it.
         """
         lengths = self.gather(purpose, len(text))
         is_first = not any(lengths[: self._control.rank])
@@ -136,8 +140,10 @@ class Coordinator:
         self._exchange(text, is_request=True)
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:
-        """Raises unless the settings, nested dictionaries and lists of plain values, are equal on
-        all ranks.
+        """Raises unless the settings are equal on all ranks.
+
+        This is a collective: every rank must call it. Settings are nested dictionaries and lists of
+        plain values.
         """
         text = json.dumps(settings, sort_keys=True, default=str)
         if len(set(self.gather(f"compare settings: {purpose}", zlib.crc32(text.encode())))) == 1:
@@ -163,11 +169,13 @@ class Coordinator:
 
     def reconfigure(self) -> None:
         """Continues with the remaining ranks."""
-        self._is_closed = self.has_join_requests = False
+        self._is_closed = False
+        self.has_join_requests = False
 
     def _release(self, number: int, reason: str) -> None:
-        """Enters the barrier of this number, in which others wait for a `fit` that has raised here,
-        while the script runs on.
+        """Enters barrier `number` on a thread, while the script runs on.
+
+        This releases the ranks that wait there for a `fit` that has raised on this rank.
         """
 
         def enter() -> None:
@@ -200,29 +208,49 @@ class Coordinator:
                     or releaser is threading.current_thread()
                     or not releaser.is_alive()
                 ):
-                    self.monitor.enter_barrier(wait := Wait(text, leaves, is_request))
+                    wait = Wait(text, leaves, is_request)
+                    self.monitor.enter_barrier(wait)
                     break
             releaser.join()
         total = self._reduce(wait, value, fingerprint)
-        # No sooner, since Horovod's connections initialize TensorFlow.
+        # The mailbox opens no sooner, since Horovod's connections initialize TensorFlow.
         if self._lacks_mailbox and not leaves:
-            self._lacks_mailbox, self.monitor.mailbox = False, self._control.open_mailbox()
+            self.monitor.mailbox = self._control.open_mailbox()
+            self._lacks_mailbox = False
         return total
+
+    def _encode_barrier(
+        self, wait: Wait, value: int, fingerprint: int, *, stays: bool
+    ) -> np.ndarray:
+        """Returns the integers that this rank contributes to a barrier's all-reduce."""
+        purpose_terms = terms(f"{wait.leaves} {wait.purpose}")
+        if fingerprint:
+            data_terms = (1, *terms(str(fingerprint)))
+        else:
+            data_terms = (0, 0, 0, 0, 0)
+
+        asks = 0
+        if not wait.leaves and self.has_join_request():
+            asks += 1
+        if self.is_preempted:
+            asks += _PREEMPTED
+        if wait.is_request:
+            asks += _REQUEST
+
+        state = 1
+        if wait.leaves:
+            state += _LEAVING
+        if stays or self.monitor.interrupt.reason:
+            state += _FAILED
+        return np.array([value, state, asks, *purpose_terms, *data_terms], np.int64)
 
     def _reduce(
         self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False
     ) -> int:
+        """Runs a barrier's all-reduce, serves requests, and raises if the ranks disagree."""
         text, leaves, is_request = wait
-        purpose_terms = terms(f"{leaves} {text}")
-        data_terms = (1, *terms(str(fingerprint))) if fingerprint else (0, 0, 0, 0, 0)
-        asks = (
-            (not leaves and self.has_join_request())
-            + self.is_preempted * _PREEMPTED
-            + is_request * _REQUEST
-        )
+        local = self._encode_barrier(wait, value, fingerprint, stays=stays)
         interrupt = self.monitor.interrupt
-        state = 1 + leaves * _LEAVING + bool(stays or interrupt.reason) * _FAILED
-        local = np.array([value, state, asks, *purpose_terms, *data_terms], np.int64)
         try:
             while True:
                 total, present, all_asks, *sums = self._communicate(
@@ -236,11 +264,15 @@ class Coordinator:
                 self.monitor.resume_barrier(wait)
         finally:
             self.monitor.exit_barrier()
-        self.monitor.num_barriers += is_request  # refused, it has ended the others' barrier
+
+        if is_request:
+            # The request was refused, and so has ended the others' barrier.
+            self.monitor.num_barriers += 1
         leaving, count = divmod(present % _FAILED, _LEAVING)  # a rank may have been lost since
-        self.is_any_preempted, self.has_join_requests = map(
-            bool, divmod(all_asks % _REQUEST, _PREEMPTED)
-        )
+        num_preempted, num_join_requests = divmod(all_asks % _REQUEST, _PREEMPTED)
+        self.is_any_preempted = bool(num_preempted)
+        self.has_join_requests = bool(num_join_requests)
+
         if present >= _FAILED and not leaving:
             interrupt.reason = max(self._gather_texts(interrupt.reason))
             interrupt.check()
@@ -248,7 +280,8 @@ class Coordinator:
             texts = self._gather_texts(text)
             left, stayed = self._communicate(np.array([[leaves, stays]]), text).T
             self._peer_has_left = bool(left.any()) and not stays
-            self._is_closed |= bool((left != stayed).any() or not left.any())
+            if (left != stayed).any() or not left.any():
+                self._is_closed = True
             raise mismatch(texts, left)
         if not are_equal(sums[5:], sums[4]):
             facts = self._gather_texts(self.data.facts())
@@ -259,11 +292,9 @@ class Coordinator:
 
     def _communicate(self, array: np.ndarray, purpose: str, *, reduces: bool = False) -> np.ndarray:
         try:
-            return (
-                self._control.all_reduce_array(array)
-                if reduces
-                else self._control.all_gather_array(array)
-            )
+            if reduces:
+                return self._control.all_reduce_array(array)
+            return self._control.all_gather_array(array)
         except Exception as error:
             self._is_closed = True
             raise RankMismatchError(
@@ -305,7 +336,10 @@ class Coordinator:
     def _leave_at_exit(self) -> None:
         # A launcher ends the job at the first failure, which should be that of the rank with the
         # cause. That rank may still be waiting for this one to leave, so the delay comes last.
-        delay_s = _EXIT_DELAY_S * bool(self._peer_has_left or self.monitor.interrupt.reason)
+        delay_s = 0.0
+        if self._peer_has_left or self.monitor.interrupt.reason:
+            delay_s = _EXIT_DELAY_S
+
         if self._failure:
             self._leave_or_abort()
         else:

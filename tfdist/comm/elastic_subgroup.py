@@ -25,8 +25,8 @@ class ElasticSubgroup:
     """The ranks of this host, or all ranks, on TCP connections of their own.
 
     Ranks notice a loss in different local steps, so there is no step that all could repeat.
-    Instead, each all-reduce returns this rank's own values from then on, until the ranks meet, make
-    their state equal, and `connect` again.
+    Instead, each all-reduce returns this rank's own values from then on, until the ranks
+    synchronize their state and `connect` again.
 
     Attributes:
         is_broken: Whether this rank is on its own.
@@ -48,9 +48,8 @@ class ElasticSubgroup:
         self.stop()
         world = self._group.global_world
         reducer = self._group.elastic_reducer
-        ranks = self._group.all_gather_stacked(
-            np.array(self._mesh.rank), "connect for local steps"
-        ).tolist()
+        own_rank = np.array(self._mesh.rank)
+        ranks = self._group.all_gather_stacked(own_rank, "connect for local steps").tolist()
         host = next(group for group in world.topology.groups if world.rank in group)
         peers = [ranks[index] for index in host] if self._by_host else ranks
         if self._transport is None:
@@ -61,9 +60,8 @@ class ElasticSubgroup:
             PlanRunner(self._transport), lambda length, itemsize: ring(len(peers), length)
         )
         if reducer is not None and reducer.is_connected and not self._by_host:
-            self._compressed = self._compressed or ElasticReducer(
-                self._group.reducers.compression, reducer
-            )
+            if self._compressed is None:
+                self._compressed = ElasticReducer(self._group.reducers.compression, reducer)
             self._compressed.connect(self._mesh, ranks, world.topology)
         self._is_alone = len(peers) == 1
         self.is_broken = False
@@ -71,7 +69,8 @@ class ElasticSubgroup:
     def stop(self) -> None:
         """Waits until nothing is in flight, and sends nothing more."""
         if self._queue is not None:
-            self._queue.put((lambda: np.zeros(0), last := Future[np.ndarray]()))
+            last = Future[np.ndarray]()
+            self._queue.put((lambda: np.zeros(0), last))
             concurrent.futures.wait([last])
         self.is_broken = True
 
@@ -88,7 +87,7 @@ class ElasticSubgroup:
         return total
 
     def begin_weighted(self, packed: np.ndarray, state: ReducerState) -> Future[np.ndarray]:
-        """As `SubgroupReducer.begin_weighted`."""
+        """Starts an all-reduce of weighted values on a thread; the last element is the weight."""
 
         def reduce(array: np.ndarray) -> np.ndarray:
             if self._compressed is None or not is_worth_compressing(
@@ -108,7 +107,8 @@ class ElasticSubgroup:
             threading.Thread(
                 target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-subgroup"
             ).start()
-        self._queue.put((lambda: self._or_own(reduce, packed), future := Future[np.ndarray]()))
+        future = Future[np.ndarray]()
+        self._queue.put((lambda: self._or_own(reduce, packed), future))
         return future
 
     def _or_own(self, reduce: Callable[[np.ndarray], np.ndarray], own: np.ndarray) -> np.ndarray:

@@ -1,6 +1,4 @@
-"""The executor: divides collectives into buckets, and sends their messages in one order on all
-ranks.
-"""
+"""Divides collectives into buckets, and sends their messages in one order on all ranks."""
 
 import collections
 import contextlib
@@ -45,8 +43,8 @@ class Sequencer:
     """Runs barriers and messages, in a `tf.function` or eagerly, in one order on all ranks.
 
     ```
-    token -> barrier -> token ... -> bucket 0 -> token -> bucket 1 -> token     a backend that needs an order
-    token -> barrier -> token ... -> bucket 0, bucket 1                         one that matches by name
+    ordered backend    token -> barrier -> token ... -> bucket 0 -> token -> bucket 1 -> token
+    matching by name   token -> barrier -> token ... -> bucket 0, bucket 1
     ```
 
     A graph sends nothing before its barrier, so a rank that does something else, or has left, is
@@ -88,12 +86,10 @@ class Sequencer:
             with contextlib.nullcontext() if self.clock is None else self.clock.waiting():
                 try:
                     if maximum:
-                        return np.array(
-                            max(self._coordinator.gather(purpose(), int(number))), np.int64
-                        )
-                    return np.array(
-                        self._coordinator.barrier(purpose(), int(number), int(checksum)), np.int64
-                    )
+                        result = max(self._coordinator.gather(purpose(), int(number)))
+                    else:
+                        result = self._coordinator.barrier(purpose(), int(number), int(checksum))
+                    return np.array(result, np.int64)
                 except RankMismatchError as error:
                     self.mismatch = error
                     raise
@@ -128,8 +124,10 @@ class Sequencer:
         return self.clock.sending(values, send)
 
     def _run(self, buckets: list[Steps], *, is_bounded: bool = False) -> list[list[tf.Tensor]]:
-        """Interleaves the buckets: the first message of a new one, then the next message of each
-        active one.
+        """Interleaves the messages of the buckets, and returns each bucket's results.
+
+        Each round sends the first message of a new bucket, then the next one of every active
+        bucket.
 
         If it `is_bounded`, a bucket is packed only once the last that is no longer active is
         unpacked, so that few are in memory.
@@ -137,14 +135,14 @@ class Sequencer:
         sums: list[Copies] = [[] for _ in buckets]
         replies: dict[int, object] = {}
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
-        # Precedes the first bucket, whose preparation may start to send if it is on the host.
+        # The gate precedes the first bucket, whose preparation on the host may start to send.
         gate = []
         if not tf.executing_eagerly() and self._backend is self._backend.host:
             with outside_xla():
-                gate = [
-                    self._graph_barrier("reduce"),
-                    *([self._read_token()] if self._backend.in_order else []),
-                ]
+                gate.append(self._graph_barrier("reduce"))
+                if self._backend.in_order:
+                    gate.append(self._read_token())
+
         waiting = list(range(len(buckets)))
         active = list[int]()
         unpacked = list[object]()
@@ -155,17 +153,18 @@ class Sequencer:
                 # Buckets are prepared in this order too, or the first one would wait for the work
                 # of others.
                 reply = replies.pop(bucket, None)
-                with tf.control_dependencies(
-                    [] if is_bounded and reply is not None else gate + unpacked
-                ):
+                dependencies = gate + unpacked
+                if is_bounded and reply is not None:
+                    dependencies = []
+                with tf.control_dependencies(dependencies):
                     message, sums[bucket] = _next(buckets[bucket], reply)
                 if message is None:
-                    unpacked = [
-                        each for each in (reply, *sums[bucket]) if is_bounded and each is not None
-                    ]
+                    if is_bounded:
+                        unpacked = [value for value in (reply, *sums[bucket]) if value is not None]
                     active.remove(bucket)
                     continue
-                gate = gate if message.ready is None else [message.ready]
+                if message.ready is not None:
+                    gate = [message.ready]
                 if message.is_started:
                     in_flight.append((bucket, message))
                     active.remove(bucket)
@@ -182,14 +181,13 @@ class Sequencer:
         return sums
 
     def send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
-        """Runs one collective after the graph's barrier, under a name that is equal on all
-        ranks.
-        """
+        """Runs one collective after the graph's barrier, under the same name on all ranks."""
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
         barrier = self._graph_barrier(kind)
         notes = graph_state()
-        number = notes["sent"] = notes.get("sent", 0) + 1
+        number = notes.get("sent", 0) + 1
+        notes["sent"] = number
         with tf.control_dependencies([barrier]), distinct(number), outside_xla():
             if in_order or self._backend.in_order:
                 return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
@@ -224,7 +222,7 @@ class Sequencer:
 
 
 def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
-    """The next message of a bucket, or its results."""
+    """Returns the next message of a bucket, or its results."""
     try:
         return steps.send(reply), []
     except StopIteration as end:
@@ -267,7 +265,8 @@ class Executor(Sequencer):
         self.local = LocalDevices()
         self.host_reducer = exact_reducer
         self._fusion_bytes = fusion_bytes
-        self.overlaps = self.fills_buckets = False
+        self.overlaps = False
+        self.fills_buckets = False
         self._exact_reducer = exact_reducer
         self._compressed_reducer = compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
@@ -280,11 +279,9 @@ class Executor(Sequencer):
     def background(self) -> BackgroundReducer:
         """The reducer for arrays that are all-reduced beside the steps."""
         reducer = self.host_reducer
-        return (
-            reducer
-            if isinstance(reducer, BackgroundReducer)
-            else BackgroundReducer(BlockingAllReduce(self._backend.host))
-        )
+        if isinstance(reducer, BackgroundReducer):
+            return reducer
+        return BackgroundReducer(BlockingAllReduce(self._backend.host))
 
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]
@@ -293,8 +290,10 @@ class Executor(Sequencer):
     def all_reduce(
         self, values: list[Copies], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        """Sums each value over all devices of all ranks; given a reducer state, they are gradients
-        and may be compressed.
+        """Sums each value over all devices of all ranks.
+
+        This is a collective: every rank must call it. With a reducer state, the values are
+        gradients and may be compressed.
         """
         if self._backend.is_alone or not values:
             return self.local.all_reduce(values)
@@ -321,28 +320,23 @@ class Executor(Sequencer):
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]
             if state is None or not self.compresses or not is_worth_compressing(firsts):
-                return (
-                    exact_reducer.only_steps(on_wire)
-                    if len(bucket) == len(values)
-                    else exact_reducer.steps(on_wire)
-                )
-            return self._compressed_reducer.steps(
-                on_wire, state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes")
-            )
+                if len(bucket) == len(values):
+                    return exact_reducer.only_steps(on_wire)
+                return exact_reducer.steps(on_wire)
+            scope = state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes")
+            return self._compressed_reducer.steps(on_wire, scope)
 
         # A low-rank reducer is bound by the number of messages, not by their bytes.
-        plan = (
-            plan_buckets
-            if self.fills_buckets or (state is not None and self.is_low_rank)
-            else plan_gradients
-        )
-        return self._in_buckets(values, steps, plan)
+        if self.fills_buckets or (state is not None and self.is_low_rank):
+            return self._in_buckets(values, steps, plan_buckets)
+        return self._in_buckets(values, steps, plan_gradients)
 
     def to_owners(
         self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        """Reduce-scatter: like `all_reduce`, but each sum arrives only at its owner; other ranks
-        get None.
+        """Sums each value over all ranks for its owner; other ranks get None.
+
+        This is a collective: every rank must call it.
         """
         # Each rank needs the sums of the factors, for its residual and its next step.
         if state is not None and self.is_low_rank:
@@ -352,23 +346,25 @@ class Executor(Sequencer):
                 for total, owner in zip(totals, owners, strict=True)
             ]
 
-        def steps(number: int, tensors: list[tf.Tensor], places: Sequence[int]) -> Steps:
+        def steps(number: int, tensors: list[tf.Tensor], bucket_owners: Sequence[int]) -> Steps:
             return self._owner_reducer.to_owners(
-                tensors, places, state and state.within(f"owned {number}")
+                tensors, bucket_owners, state and state.within(f"owned {number}")
             )
 
         return self._by_owner(steps, values, owners)
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
         """Broadcasts each value from its owner."""
-        found = self._by_owner(
+        received = self._by_owner(
             lambda number, *bucket: self._owner_reducer.from_owners(*bucket),
-            [[each] for each in values],
+            [[value] for value in values],
             owners,
         )
-        return [own if value is None else value for value, own in zip(found, values, strict=True)]
+        return [
+            own if value is None else value for value, own in zip(received, values, strict=True)
+        ]
 
-    # In an update of Keras 2, it would warn of the generator.
+    # In a Keras 2 update, AutoGraph would warn about the generator.
     @tf.autograph.experimental.do_not_convert
     def _by_owner(
         self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]
@@ -377,21 +373,21 @@ class Executor(Sequencer):
         chunks = Chunks(values, dtypes, owners, self._fusion_bytes, self._owner_reducer.size)
 
         def steps(number: int, message: list[int], on_wire: list[Copies]) -> Steps:
-            places = [owners[chunks.sources[index]] for index in message]
-            results = yield from collective(number, self.local.all_reduce(on_wire), places)
+            bucket_owners = [owners[chunks.sources[index]] for index in message]
+            results = yield from collective(number, self.local.all_reduce(on_wire), bucket_owners)
             return list(map(chunks.complete, message, results))
 
         # XLA computes values straight into their buckets, and would need a segment for each one
         # that waits.
-        found = self._in_buckets(
+        chunk_results = self._in_buckets(
             chunks.values, steps, lambda *_: chunks.messages, is_bounded=not is_compiled()
         )
-        whole = {
+        by_source = {
             source: result
-            for source, result in zip(chunks.sources, found, strict=True)
+            for source, result in zip(chunks.sources, chunk_results, strict=True)
             if result is not None
         }
-        return [whole.get(source) for source in range(len(values))]
+        return [by_source.get(source) for source in range(len(values))]
 
     def _in_buckets(
         self,
@@ -417,18 +413,21 @@ class Executor(Sequencer):
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets)
         with tf.device(self.local.first):
-            each = [
+            bucket_steps = [
                 steps(number, bucket, [on_wire[index] for index in bucket])
                 for number, bucket in enumerate(buckets)
             ]
-            found = self._run(each, is_bounded=is_bounded)
-        results = dict(zip(itertools.chain(*buckets), itertools.chain(*found), strict=True))
-        given = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
-        return [None if result is None else cast(result, dtype) for result, dtype in given]
+            bucket_results = self._run(bucket_steps, is_bounded=is_bounded)
+        results = dict(
+            zip(itertools.chain(*buckets), itertools.chain(*bucket_results), strict=True)
+        )
+        with_dtypes = ((results[index], copies[0].dtype) for index, copies in enumerate(values))
+        return [None if result is None else cast(result, dtype) for result, dtype in with_dtypes]
 
     def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
-        """The dtype in which the backend adds: float32 for halves, which would overflow, and which
-        some backends add slowly.
+        """Returns the dtype in which the backend adds.
+
+        Halves become float32: they would overflow, and some backends add them slowly.
         """
         if dtype.name in self._backend.sum_dtypes:
             return dtype
@@ -436,7 +435,7 @@ class Executor(Sequencer):
 
 
 def create_local_executor(local: LocalDevices | None = None) -> Executor:
-    """An executor whose collectives stay within this process."""
+    """Returns an executor whose collectives stay within this process."""
     control, backend = connect(None)
     reducer = NativeReducer(backend, packed=False)
     executor = Executor(backend, Coordinator(control), 0, reducer, reducer)

@@ -10,8 +10,9 @@ Gather = Callable[[tf.Tensor], tf.Tensor]
 
 
 def gather_samples(copies: Sequence[Samples], gather: Gather) -> Samples:
-    """Concatenates the tensors of this rank's replicas, then those of all ranks by `gather`, which
-    takes dense ones.
+    """Concatenates the tensors of this rank's replicas, then those of all ranks.
+
+    This is a collective: every rank must call it. `gather` all-gathers a dense tensor.
     """
     if isinstance(copies[0], tf.SparseTensor):
         return _sparse(tf.sparse.concat(0, list(copies), expand_nonconcat_dims=True), gather)
@@ -29,19 +30,19 @@ def _dense_or_ragged(
                 values, local.uniform_row_length, tf.size(lengths), validate=False
             )
         return tf.RaggedTensor.from_row_lengths(values, lengths, validate=False)
-    whole = (
-        tf.cast(gather(tf.cast(local, tf.uint8)), tf.bool) if local.dtype.is_bool else gather(local)
-    )
+    if local.dtype.is_bool:
+        gathered = tf.cast(gather(tf.cast(local, tf.uint8)), tf.bool)
+    else:
+        gathered = gather(local)
     if local.shape.rank:
-        whole.set_shape([None, *local.shape[1:]])
-    return whole
+        gathered.set_shape([None, *local.shape[1:]])
+    return gathered
 
 
 def _sparse(local: tf.SparseTensor, gather: Gather) -> tf.SparseTensor:
     # Each rank's shape, and its number of values.
-    sizes = _dense_or_ragged(
-        tf.concat([local.dense_shape, tf.shape(local.values, tf.int64)], 0)[None], gather
-    )
+    own_sizes = tf.concat([local.dense_shape, tf.shape(local.values, tf.int64)], 0)
+    sizes = _dense_or_ragged(own_sizes[None], gather)
     shapes = sizes[:, :-1]
     counts = sizes[:, -1]
     indices = _dense_or_ragged(local.indices, gather)

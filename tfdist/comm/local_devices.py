@@ -26,15 +26,15 @@ class LocalDevices:
     first = ""
 
     def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
-        """The sum of each value's copies."""
+        """Returns the sum of each value's copies."""
         return sum_copies(values)
 
     def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-        """The tensors of all devices along axis 0, on the first."""
+        """Returns the tensors of all devices along axis 0, on the first."""
         return tf.concat(list(tensors), 0)
 
     def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
-        """The same tensors, where possible with a copy on each device: see `copies_of`."""
+        """Returns the same tensors, where possible with a copy on each device: see `copies_of`."""
         return tensors
 
 
@@ -67,19 +67,19 @@ class LocalCollectives(LocalDevices):
         if is_compiled():
             cut_after_buckets(values, buckets)
         for bucket in buckets:
-            packed = join_on_devices(self._group.devices, [values[index] for index in bucket])
+            bucket_values = [values[index] for index in bucket]
+            packed = join_on_devices(self._group.devices, bucket_values)
             sums = self._group.all_reduce(packed, "tfdist.local")
-            totals |= zip(
-                bucket, split_on_devices(sums, [values[index] for index in bucket]), strict=True
-            )
+            totals.update(zip(bucket, split_on_devices(sums, bucket_values), strict=True))
         return [
             totals[index] if index in totals else sum_copies([copies])[0]
             for index, copies in enumerate(values)
         ]
 
     def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-        """By the all-reduce of each tensor between zeros: TensorFlow's all-gather needs equal
-        lengths, and reorders GPUs.
+        """Concatenates the tensors by padding each with zeros and all-reducing them.
+
+        TensorFlow's all-gather needs equal lengths, and reorders GPUs.
         """
         if len(tensors) == 1 or not self._takes(tensors[0]):
             return super().concatenate(tensors)
@@ -98,26 +98,27 @@ class LocalCollectives(LocalDevices):
         return self.all_reduce([list(itertools.chain(*padded))])[0]
 
     def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
-        """By an all-reduce with zeros: TensorFlow's broadcast takes no ordering token."""
+        """Broadcasts by an all-reduce with zeros; TensorFlow's own takes no ordering token."""
         sent = [
             index
             for index, tensor in enumerate(tensors)
             if copies_of(tensor) is None and self._takes(tensor)
         ]
-        values = [
-            [tensors[i], *(_zeros_on(device, tensors[i]) for device in self._group.devices[1:])]
-            for i in sent
-        ]
-        found = dict(zip(sent, self.all_reduce(values), strict=True))
-        return [found.get(index, tensor) for index, tensor in enumerate(tensors)]
+        values = []
+        for index in sent:
+            zeros = [_zeros_on(device, tensors[index]) for device in self._group.devices[1:]]
+            values.append([tensors[index], *zeros])
+        results = dict(zip(sent, self.all_reduce(values), strict=True))
+        return [results.get(index, tensor) for index, tensor in enumerate(tensors)]
 
     def _takes(self, tensor: tf.Tensor) -> bool:
         return self._group.size > 1 and not tf.executing_eagerly() and tensor.dtype in _REDUCED
 
 
 def join_on_devices(devices: Sequence[str], values: list[Copies]) -> list[tf.Tensor]:
-    """Each device's copies of a bucket as one flat tensor, which is never empty: a collective would
-    refuse that.
+    """Joins each device's copies of a bucket into one flat tensor.
+
+    A zero is appended, because collectives refuse empty tensors.
     """
     packed = []
     for device, copies in zip(devices, zip(*values, strict=True), strict=True):

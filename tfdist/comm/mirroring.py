@@ -14,27 +14,25 @@ from tfdist.xla.placement import short_name
 def mirror(
     totals: Sequence[Gradient | None], destinations: Sequence[object], local: LocalDevices
 ) -> list[Mirrored | Gradient | None]:
-    """See `ProcessGroup.mirror`."""
-    given = [total.values if isinstance(total, tf.IndexedSlices) else total for total in totals]
-    found = iter(local.broadcast([tensor for tensor in given if tensor is not None]))
-    pairs = zip(totals, destinations, strict=True)
-    return [
-        None if total is None else _mirrored(total, copies_of(next(found)), to)
-        for total, to in pairs
-    ]
+    """Copies each sum to the devices of its destination; None stays None."""
+    tensors = [total.values if isinstance(total, tf.IndexedSlices) else total for total in totals]
+    broadcast = iter(local.broadcast([tensor for tensor in tensors if tensor is not None]))
+    results: list[Mirrored | Gradient | None] = []
+    for total, destination in zip(totals, destinations, strict=True):
+        if total is None:
+            results.append(None)
+        else:
+            results.append(_mirrored(total, copies_of(next(broadcast)), destination))
+    return results
 
 
 def _mirrored(
     total: Gradient, copies: list[tf.Tensor] | None, destination: object
 ) -> Mirrored | Gradient:
-    """Takes the copies that a collective has made, if they are on the right devices; else
-    TensorFlow copies.
-    """
-    devices = (
-        []
-        if copies is None
-        else list(map(short_name, cross_device_ops.get_devices_from(destination)))
-    )
+    """Mirrors a sum, reusing a collective's copies if they are on the right devices."""
+    devices: list[str | None] = []
+    if copies is not None:
+        devices = list(map(short_name, cross_device_ops.get_devices_from(destination)))
     if copies is None or devices != [short_name(copy.device) for copy in copies]:
         return cross_device_ops.simple_broadcast(total, destination, always_mirrored=True)
     if isinstance(total, tf.IndexedSlices):

@@ -36,8 +36,7 @@ EVEN = 2**62
 
 
 class ProcessGroup:
-    """Collectives over all devices of all ranks: on tensors, in a graph or eagerly, and on arrays
-    of the host.
+    """Collectives over all devices of all ranks, on graph or eager tensors and host arrays.
 
     All ranks must call the same methods in the same order; each barrier checks that they do.
 
@@ -53,7 +52,8 @@ class ProcessGroup:
             those of a pipeline.
     """
 
-    is_isolated = has_constants = False
+    is_isolated = False
+    has_constants = False
     ranks_per_model = 1
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
@@ -68,12 +68,15 @@ class ProcessGroup:
     @property
     def active_world(self) -> World:
         """The ranks that collectives reach now; for decisions that stay right when ranks change."""
-        return self.global_world.alone if self.is_isolated else self.global_world
+        if self.is_isolated:
+            return self.global_world.alone
+        return self.global_world
 
     @property
     def world(self) -> World:
-        """The same, for numbers that may become constants of a graph."""
-        self.has_constants |= not tf.executing_eagerly() and not self.is_isolated
+        """The active world, for numbers that may become constants of a graph."""
+        if not tf.executing_eagerly() and not self.is_isolated:
+            self.has_constants = True
         return self.active_world
 
     @property
@@ -86,7 +89,9 @@ class ProcessGroup:
 
     @property
     def _executor(self) -> Executor:
-        return self._local_executor if self.is_isolated else self._global_executor
+        if self.is_isolated:
+            return self._local_executor
+        return self._global_executor
 
     def reconfigure(self, world: World) -> None:
         """Continues with other ranks."""
@@ -99,8 +104,9 @@ class ProcessGroup:
         return self._global_executor.elastic_reducer
 
     def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
-        """Which shards of a batch this rank's replicas take, out of how many; tensors where ranks
-        may change.
+        """Returns the shards of a batch that local replicas take, and the number of shards.
+
+        They are tensors if ranks may change.
         """
         if not self.global_world.is_elastic:
             return self.active_world.parts, self.active_world.num_replicas
@@ -109,7 +115,10 @@ class ProcessGroup:
         return shards, num_replicas
 
     def split(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        """This rank's subgroup among disjoint groups of ranks."""
+        """Returns this rank's subgroup among disjoint groups of ranks.
+
+        This is a collective: every rank must call it.
+        """
         return create_subgroup(self._backend, groups)
 
     @property
@@ -117,18 +126,26 @@ class ProcessGroup:
         return self._global_executor.factory
 
     def split_reducer(self, groups: Sequence[Sequence[int]]) -> SubgroupReducer:
-        """The all-reduce of gradients within that subgroup, which compresses between hosts."""
+        """Creates the gradient reducer of this rank's group, which compresses between hosts.
+
+        This is a collective: every rank must call it.
+        """
         return self.reducers.within(groups, self.global_world.rank)
 
     def split_on_devices(self, groups: Sequence[Sequence[int]]) -> Subgroup | None:
-        """The same among the ranks' first devices; None if gradients pass through host memory."""
+        """Returns this rank's subgroup among the ranks' first devices.
+
+        This is a collective: every rank must call it. It returns None if gradients pass through
+        host memory.
+        """
         backend = self._global_executor._backend
         return None if backend is backend.host else backend.group(groups)
 
     @property
     def device(self) -> str:
-        """Where this rank's sums are, if that is a GPU or stands for one, and should not wait for
-        the host; else empty.
+        """The GPU, or its stand-in, that holds this rank's sums; empty if there is none.
+
+        Work on that device should not wait for the host.
         """
         return self._executor.local.first
 
@@ -139,13 +156,13 @@ class ProcessGroup:
     def all_reduce_max(
         self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample"
     ) -> tf.Tensor:
-        """A barrier that returns the largest of the ranks' integers."""
+        """Runs a barrier, and returns the largest of the ranks' integers."""
         return self._executor.barrier(lambda: purpose, value, maximum=True)
 
     def step_barrier(
         self, purpose: Purpose, samples: tf.Tensor, *, is_last_read: bool
     ) -> tf.Tensor:
-        """The barrier of a step, which also compares the fingerprints of the batches.
+        """Runs the barrier of a step, which also compares the fingerprints of the batches.
 
         Returns the global batch size.
 
@@ -157,7 +174,7 @@ class ProcessGroup:
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
-            # Or a collective within a host would add a barrier of all ranks.
+            # Without this entry, a collective within a host would add a barrier of all ranks.
             if self.is_isolated and not tf.executing_eagerly():
                 graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():
@@ -184,9 +201,10 @@ class ProcessGroup:
                 )
 
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
-        """The same after local steps; returns this rank's share of their samples."""
+        """Runs the barrier after local steps, and returns this rank's share of their samples."""
         total = int(self._global_executor.barrier(purpose, samples, self.last_fingerprint))
-        return self.ranks_per_model * (samples / total if total else 1 / self.global_world.size)
+        share = samples / total if total else 1 / self.global_world.size
+        return self.ranks_per_model * share
 
     def record_fingerprint(self, fingerprint: tf.Tensor) -> None:
         """Keeps the fingerprint of the batch that was read, for the next step's barrier."""
@@ -198,11 +216,9 @@ class ProcessGroup:
         return abs(int(self._fingerprint.numpy())) % EVEN
 
     def mismatch_in(self, message: str) -> RankMismatchError | None:
-        """The error behind a message of TensorFlow, which passes on only the text of what a barrier
-        raises.
-        """
-        found = self._global_executor.mismatch
-        return found if found is not None and str(found) in message else None
+        """Returns the barrier's error behind a message; TensorFlow passes on only its text."""
+        error = self._global_executor.mismatch
+        return error if error is not None and str(error) in message else None
 
     def all_reduce(
         self,
@@ -212,8 +228,10 @@ class ProcessGroup:
         *,
         merges_slices: bool = True,
     ) -> list[Gradient]:
-        """Sums each value over this rank's devices and over all ranks: dense ones in buckets,
-        sparse ones by all-gather.
+        """Sums each value over this rank's devices and over all ranks.
+
+        This is a collective: every rank must call it. Dense values are reduced in buckets, sparse
+        ones by all-gather.
 
         Args:
             values: The copies of each value, one for each device.
@@ -232,12 +250,12 @@ class ProcessGroup:
         tensors = [values[index] for index in dense]
         with outside_xla(Outside.DYNAMIC):
             others = sorted(set(range(len(values))) - set(dense))
-            sparse = {
-                i: begin_sparse(
-                    values[i], self._executor, self.active_world.has_peers, merges_slices
+            sparse = {}
+            for index in others:
+                sparse[index] = begin_sparse(
+                    values[index], self._executor, self.active_world.has_peers, merges_slices
                 )
-                for i in others
-            }
+
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
@@ -253,17 +271,24 @@ class ProcessGroup:
     def mirror(
         self, totals: Sequence[Gradient | None], destinations: Sequence[object]
     ) -> list[Mirrored | Gradient | None]:
-        """Each value on the devices of its destination, a variable or a distributed value; None
-        stays None.
+        """Copies each value to the devices of its destination; None stays None.
+
+        A destination is a variable or a distributed value.
         """
         return mirror(totals, destinations, self._executor.local)
 
     def broadcast_from(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
-        """Each value as its owner has it."""
+        """Broadcasts each value from its owner.
+
+        This is a collective: every rank must call it.
+        """
         return self._global_executor.from_owners(values, owners)
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Concatenates the tensors of all ranks along axis 0, where their lengths may differ."""
+        """Concatenates the tensors of all ranks along axis 0, where their lengths may differ.
+
+        This is a collective: every rank must call it.
+        """
         if tensor.dtype != tf.string or not self.active_world.has_peers:
             return self._executor.all_gather(tensor)
         return gather_strings(
@@ -273,23 +298,25 @@ class ProcessGroup:
         )
 
     def in_order(self, collective: Callable[[str], tf.Tensor]) -> tf.Tensor:
-        """Runs a subgroup's collective after all earlier ones, under a name that is equal on all
-        ranks.
-        """
+        """Runs a subgroup's collective after earlier ones, under the same name on all ranks."""
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
     def between_collectives(self, operation: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """Runs an operation that may use the control plane after all earlier collectives, and
-        before all later ones.
-        """
+        """Orders an operation that may use the control plane between the adjacent collectives."""
         return self._executor.between_collectives(operation)
 
     def first_text(self, text: str, purpose: str) -> str:
-        """The text of the first rank whose text is not empty."""
+        """Returns the text of the first rank whose text is not empty.
+
+        This is a collective: every rank must call it.
+        """
         return self._global_executor.first_text(text, purpose)
 
     def all_gather_samples(self, copies: Sequence[Samples]) -> Samples:
-        """The samples of all replicas in the order of the batch, given those of this rank's."""
+        """Gathers the samples of all replicas, in the order of the batch.
+
+        This is a collective: every rank must call it.
+        """
         return gather_samples(copies, self.all_gather)
 
     @property
@@ -299,13 +326,14 @@ class ProcessGroup:
 
     @property
     def is_low_rank(self) -> bool:
-        """Whether a compressed sum holds parts of earlier steps, and only a few directions of this
-        one.
-        """
+        """Whether a compressed sum holds parts of earlier steps and few directions of this one."""
         return self._executor.is_low_rank
 
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
-        """The arrays of all ranks, stacked by rank."""
+        """Returns the arrays of all ranks, stacked by rank.
+
+        This is a collective: every rank must call it.
+        """
         self.barrier(lambda: purpose or f"gather an array of {array.shape}")
         return self._control.all_gather_array(array[None])
 
@@ -314,14 +342,17 @@ class ProcessGroup:
         return self._global_executor.background.begin(array)
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
-        """The array of one rank.
+        """Returns the array of one rank.
 
         All have passed a barrier, and give an array of its shape and dtype.
         """
         return self._control.broadcast_array(array, root)
 
     def broadcast_bytes(self, message: bytes) -> bytes:
-        """The message of rank 0."""
+        """Returns the message of rank 0.
+
+        This is a collective: every rank must call it.
+        """
         self.barrier(lambda: "receive a message of rank 0")
         return self._control.broadcast_bytes(message)
 
@@ -336,9 +367,7 @@ class ProcessGroup:
 
 
 class LocalGroup(ProcessGroup):
-    """The one process of a strategy that is not ours, under which our optimizers and callbacks work
-    too.
-    """
+    """The single-process group that lets our optimizers and callbacks use other strategies."""
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
         # It may be created while a step is traced, so it has none of the variables that only our
@@ -362,10 +391,12 @@ class LocalGroup(ProcessGroup):
 
 
 def is_ours(strategy: tf.distribute.Strategy | None) -> bool:
-    """Whether a strategy is a `HierarchicalStrategy`; patches do nothing under any other."""
+    """Returns whether a strategy is a `HierarchicalStrategy`, the only kind patches affect."""
     return hasattr(getattr(strategy, "extended", None), "group")
 
 
 def group_of(strategy: tf.distribute.Strategy) -> ProcessGroup:
-    """The process group of any strategy."""
-    return strategy.extended.group if is_ours(strategy) else LocalGroup(strategy)
+    """Returns the process group of any strategy."""
+    if is_ours(strategy):
+        return strategy.extended.group
+    return LocalGroup(strategy)

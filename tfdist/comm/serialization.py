@@ -1,9 +1,11 @@
-"""Serializes the values that ranks send each other as JSON and raw arrays, so that reading one runs
-no code of the sender's choice.
+"""Serializes the values that ranks send each other as JSON and raw arrays.
+
+Reading a value runs no code of the sender's choice.
 
 ```
 4 bytes    the length of the JSON
-JSON       None, booleans, floats, strings and small integers as they are; any other value as [tag, *parts]
+JSON       None, booleans, floats, strings and small integers as they are;
+           any other value as [tag, *parts]
 the rest   the contents of arrays and bytes, in the order of the JSON
 ```
 """
@@ -28,17 +30,25 @@ MAX_DEPTH = 100
 _LENGTH = struct.Struct("!I")
 _NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
 _ML_DTYPE = re.compile(r"bfloat16|float[468]_\w+|u?int[24]")
-_FACTORIES = {repr(each): each for each in (None, int, float, list, dict, set)}
+_FACTORIES = {repr(factory): factory for factory in (None, int, float, list, dict, set)}
 
 
 class Codec(NamedTuple):
-    """How a value of exactly the type `kind` is split into serializable parts, and built from them
-    as arguments.
+    """The serialization of values of exactly the type `kind`.
+
+    `split` returns a value's serializable parts, and `build` takes them as arguments.
     """
 
     kind: type
     split: Callable[..., Iterable[object]]
     build: Callable[..., object]
+
+
+def _split_defaultdict(value: collections.defaultdict[object, object]) -> tuple[object, ...]:
+    name = repr(value.default_factory)
+    # An unknown factory stays an object, so that `dumps` refuses it and names its type.
+    factory = name if name in _FACTORIES else value.default_factory
+    return (factory, *value.items())
 
 
 _CODECS = {
@@ -57,10 +67,7 @@ _CODECS = {
     ),
     "defaultdict": Codec(
         collections.defaultdict,
-        lambda value: (
-            name if (name := repr(value.default_factory)) in _FACTORIES else value.default_factory,
-            *value.items(),
-        ),
+        _split_defaultdict,
         lambda name, *items: collections.defaultdict(_FACTORIES[name], items),
     ),
     "deque": Codec(
@@ -68,7 +75,7 @@ _CODECS = {
         lambda value: (value.maxlen, *value),
         lambda size, *items: collections.deque(items, size),
     ),
-    # Python limits the digits of decimal ones.
+    # Large integers are hexadecimal, because Python limits the digits of decimal ones.
     "int": Codec(int, lambda value: [hex(value)], lambda text: int(text, 16)),
     "complex": Codec(complex, lambda value: (value.real, value.imag), complex),
     "bytearray": Codec(
@@ -119,11 +126,8 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
                     "An array cannot be sent to another rank: use a plain dtype.",
                     dtype=str(value.dtype),
                 )
-            return "array", (
-                value.shape,
-                value.dtype.name if is_ml else value.dtype.str,
-                value.tobytes(),
-            )
+            dtype_name = value.dtype.name if is_ml else value.dtype.str
+            return "array", (value.shape, dtype_name, value.tobytes())
         has_attributes = bool(getattr(value, "__dict__", None))  # which would be lost
         if (
             isinstance(value, tuple)
@@ -131,7 +135,7 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
             and _find_named_tuple(kind.__module__, kind.__qualname__) is kind
         ):
             return "namedtuple", (kind.__module__, kind.__qualname__, *value)
-        # They wrap containers to track variables.
+        # Keras and TensorFlow wrap containers to track variables.
         if str(kind.__module__).startswith(("keras.", "tensorflow.")):
             for plain in (list, dict, tuple):
                 if isinstance(value, plain):
@@ -168,7 +172,7 @@ def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
 
 
 def loads(data: bytes, codecs: Mapping[str, Codec] | None = None) -> object:
-    """The inverse of `dumps`, in memory proportional to the length of `data`.
+    """Deserializes a value, in memory proportional to the length of `data`.
 
     Raises `CommunicationError` if it is malformed.
     """
@@ -231,15 +235,15 @@ def _objects(shape: tuple[int, ...], *items: object) -> np.ndarray:
 
 
 def _find_named_tuple(module: str, name: str) -> type[tuple[object, ...]] | None:
-    """Searches only the dictionaries of modules that are loaded, so that nothing is imported or
-    called.
-    """
-    found: object = sys.modules.get(module)
+    """Finds a named tuple class in the loaded modules, without importing or calling anything."""
+    candidate: object = sys.modules.get(module)
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    # Those written in C cannot be built alike.
-    has_names = hasattr(found, "__match_args__") and not hasattr(found, "n_fields")
-    return found if isinstance(found, type) and issubclass(found, tuple) and has_names else None
+        candidate = getattr(candidate, "__dict__", {}).get(part)
+    # Named tuples written in C have `n_fields`, and cannot be built by `tuple.__new__`.
+    has_names = hasattr(candidate, "__match_args__") and not hasattr(candidate, "n_fields")
+    if isinstance(candidate, type) and issubclass(candidate, tuple) and has_names:
+        return candidate
+    return None
 
 
 def _named_tuple(module: str, name: str, *items: object) -> tuple[object, ...]:

@@ -37,8 +37,9 @@ class Lookup(NamedTuple):
 
 
 def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
-    """Notes the lookups that a gradient consists of, on its indices, which scaling and clipping
-    keep. All ranks must do so.
+    """Records the lookups that a gradient consists of; all ranks must do so.
+
+    They are stored on its indices, which scaling and clipping keep.
     """
     gradient.indices.tfdist_lookups = [
         (None if part is gradient.indices else part, sharing) for part, sharing in lookups
@@ -46,15 +47,14 @@ def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
 
 
 def lookups_of(gradient: tf.IndexedSlices) -> list[Lookup]:
-    """What `note_lookups` has noted; empty if nothing."""
+    """Returns what `note_lookups` has noted; empty if nothing."""
     # None stands for the tensor itself, to avoid a reference cycle.
     noted = getattr(gradient.indices, "tfdist_lookups", ())
     return [Lookup(gradient.indices if part is None else part, sharing) for part, sharing in noted]
 
 
 class SliceMerger:
-    """Gives the slices of one gradient keys, which are sent in place of the indices, and merges
-    slices by them.
+    """A merger of one gradient's slices by keys, which are sent in place of the indices.
 
     Args:
         copies: The gradient of each local replica.
@@ -67,13 +67,13 @@ class SliceMerger:
         self._has_positions = not by_index and any(map(lookups_of, copies))
 
     def keys(self) -> tf.Tensor:
-        """Those of all local replicas, concatenated."""
-        return tf.concat(
-            [_keys(copy) if self._has_positions else copy.indices for copy in self._copies], 0
-        )
+        """Returns the concatenated keys of all local replicas."""
+        if self._has_positions:
+            return tf.concat([_keys(copy) for copy in self._copies], 0)
+        return tf.concat([copy.indices for copy in self._copies], 0)
 
     def merge(self, keys: tf.Tensor) -> tuple[tf.Tensor, AddRows]:
-        """The keys that remain, and a function that adds up the rows of each."""
+        """Returns the keys that remain, and a function that adds up the rows of each."""
         if self._by_index:
             merged, segments = tf.unique(keys)
         elif self._has_positions:
@@ -86,8 +86,10 @@ class SliceMerger:
         return merged, lambda rows: tf.math.unsorted_segment_sum(rows, segments, count)
 
     def indices(self, keys: tf.Tensor) -> tf.Tensor:
-        """The rows of the table that keys stand for."""
-        return tf.cast(keys % _ROWS, self._copies[0].indices.dtype) if self._has_positions else keys
+        """Returns the rows of the table that keys stand for."""
+        if self._has_positions:
+            return tf.cast(keys % _ROWS, self._copies[0].indices.dtype)
+        return keys
 
 
 def _keys(gradient: tf.IndexedSlices) -> tf.Tensor:

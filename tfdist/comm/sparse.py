@@ -24,11 +24,11 @@ def _on_host(copies: Copies, executor: Executor, has_peers: bool, merges: bool) 
     merger = SliceMerger(copies, by_index=merges)
     with tf.device(copies[0].device):
         keys, add_rows = merger.merge(merger.keys())
-        rows = add_rows(
-            executor.local.concatenate([copy.values for copy in copies])
-            if len(copies) > 1
-            else copies[0].values
-        )
+        if len(copies) > 1:
+            rows = executor.local.concatenate([copy.values for copy in copies])
+        else:
+            rows = copies[0].values
+        rows = add_rows(rows)
     if has_peers:
         rows = executor.all_gather(rows)
         keys, add_rows = merger.merge(executor.all_gather(keys))

@@ -15,28 +15,30 @@ _Result = TypeVar("_Result")
 
 
 class StepClock:
-    """Accumulates the time that steps spend on input and on other ranks, while it is set on an
-    `Executor`.
+    """The time that steps spend on input and on other ranks, while set on an `Executor`.
 
     ```
     input   until the iterator has returned the next batch
     wait    in barriers, until all ranks have arrived
-    wire    from when all inputs of a collective exist until its result does: the part that computation did not hide
+    wire    from when all inputs of a collective exist until its result does:
+            the part that computation did not hide
     ```
     """
 
     def __init__(self) -> None:
-        self._waited_s = self._read_eagerly_s = self._step_waited_s = self._step_read_s = 0.0
-        self._input_s, self._wire_s, self._idle_since_s = (
-            host_variable(0, tf.float64) for _ in range(3)
-        )
+        self._waited_s = 0.0
+        self._read_eagerly_s = 0.0
+        self._step_waited_s = 0.0
+        self._step_read_s = 0.0
+        self._input_s = host_variable(0, tf.float64)
+        self._wire_s = host_variable(0, tf.float64)
+        self._idle_since_s = host_variable(0, tf.float64)
         self._sent_bytes = host_variable(0, tf.int64)
 
     def begin_step(self) -> None:
-        """Discards the time since the last step: callbacks and epoch boundaries have barriers
-        too.
-        """
-        self._step_waited_s = self._step_read_s = 0.0
+        """Discards the time since the last step; callbacks and epoch ends have barriers too."""
+        self._step_waited_s = 0.0
+        self._step_read_s = 0.0
 
     def end_step(self) -> None:
         """Counts the time since `begin_step`."""
@@ -44,8 +46,9 @@ class StepClock:
         self._read_eagerly_s += self._step_read_s
 
     def read(self) -> tuple[float, float, float, int]:
-        """Total seconds of input, waiting and communication, and the bytes passed to the
-        backend.
+        """Returns the total seconds of input, waiting and communication, and the bytes sent.
+
+        Bytes are counted as they are passed to the backend.
         """
         input_s = self._read_eagerly_s + float(self._input_s.numpy())
         return input_s, self._waited_s, float(self._wire_s.numpy()), int(self._sent_bytes.numpy())
@@ -78,8 +81,9 @@ class StepClock:
             self._step_waited_s += time.perf_counter() - start_s
 
     def sending(self, values: Sequence[tf.Tensor], send: Callable[[], _Result]) -> _Result:
-        """Times a collective in a graph, and counts its input bytes; compression sends fewer, and
-        several rounds send more.
+        """Times a collective in a graph, and counts its input bytes.
+
+        Compression sends fewer bytes than that, and several rounds send more.
         """
         with tf.device("CPU:0"), outside_xla(), tf.control_dependencies(list(values)):
             start_s = tf.timestamp()

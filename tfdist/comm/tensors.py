@@ -29,26 +29,26 @@ def variable_on(device: str, value: object, dtype: tf.DType) -> tf.Variable:
 
 
 def size_bytes(tensor: tf.Tensor | tf.TensorSpec) -> int:
-    """The static size of a tensor; 0 if it is unknown."""
+    """Returns the static size of a tensor; 0 if it is unknown."""
     return int(tensor.shape.num_elements() or 0) * int(tensor.dtype.size)
 
 
 def with_copies(copies: Sequence[tf.Tensor]) -> tf.Tensor:
-    """The first of a collective's equal results, with a note of those on the other devices."""
+    """Returns the first of a collective's equal results, annotated with all the copies."""
     if len(copies) > 1:
         copies[0].tfdist_copies = list(copies)
     return copies[0]
 
 
 def copies_of(total: Gradient) -> list[tf.Tensor] | None:
-    """The copies of a sum on all devices of this rank, if a collective has left it there."""
+    """Returns a sum's copies on this rank's devices, if a collective has left them there."""
     return getattr(total, "tfdist_copies", None)
 
 
 def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
-    """A tensor to all-gather, with a note of every rank's number of rows, which saves a message.
+    """Annotates a tensor to all-gather with each rank's number of rows, which saves a message.
 
-    A scalar if they are equal.
+    `lengths` is a scalar if the numbers are equal.
     """
     noted = tf.identity(tensor)
     noted.tfdist_lengths = lengths
@@ -56,7 +56,7 @@ def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
 
 
 def lengths_of(tensor: tf.Tensor) -> tf.Tensor | None:
-    """What `with_lengths` has noted."""
+    """Returns what `with_lengths` has noted."""
     return getattr(tensor, "tfdist_lengths", None)
 
 
@@ -92,11 +92,9 @@ def merge_duplicates(value: Gradient) -> Gradient:
 
 def check_numbers(value: object) -> None:
     """Refuses to reduce booleans and strings."""
-    dtype: tf.DType = getattr(
-        value.values[0] if isinstance(value, tf.distribute.DistributedValues) else value,
-        "dtype",
-        None,
-    )
+    if isinstance(value, tf.distribute.DistributedValues):
+        value = value.values[0]
+    dtype: tf.DType = getattr(value, "dtype", None)
     if dtype in (tf.bool, tf.string):
         raise ArgumentTypeError(
             "Replicas can sum numbers only: cast booleans to integers, and `gather` strings.",
@@ -106,11 +104,9 @@ def check_numbers(value: object) -> None:
 
 def mean(total: Gradient, count: int) -> Gradient:
     """Divides a sum by its count; integers give a float, as in TensorFlow on one process."""
-    return (
-        scale(total, 1 / count)
-        if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating
-        else total / count
-    )
+    if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating:
+        return scale(total, 1 / count)
+    return total / count
 
 
 def gather_strings(

@@ -84,5 +84,8 @@ class Backend(abc.ABC):
         """Concatenates tensors of all ranks along axis 0, by rank; their lengths may differ."""
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        """This rank's subgroup among disjoint groups of ranks; for backends without a transport."""
+        """Returns this rank's subgroup among disjoint groups, if there is no transport.
+
+        This is a collective: every rank must call it.
+        """
         raise NotImplementedError(f"The backend {self.name!r} has no subgroups.")

@@ -62,9 +62,13 @@ def create_communicator(
         >>> create_communicator("auto", environ={}).backend.name
         'local'
     """
-    environ = os.environ if environ is None else environ
-    name = current_backend_name(name) if isinstance(name, str) else name
-    votes_horovod &= name != "tcp"
+    if environ is None:
+        environ = os.environ
+    if isinstance(name, str):
+        name = current_backend_name(name)
+    if name == "tcp":
+        votes_horovod = False
+
     if not isinstance(name, str) and hasattr(name, "cluster_spec"):
         config = {
             "cluster": name.cluster_spec().as_dict(),
@@ -74,16 +78,16 @@ def create_communicator(
         environ = {"TF_CONFIG": json.dumps(config)}
     elif environ.get("TF_CONFIG") and (name == "tcp" or is_elastic):
         # TF_CONFIG overrides a surrounding launcher, which may describe other processes.
-        name = "auto" if name == "tcp" else name
+        if name == "tcp":
+            name = "auto"
         environ = {"TF_CONFIG": environ["TF_CONFIG"]}
     if name != "auto" and name not in BACKENDS:
         raise InvalidArgumentError(
             f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}.", communicator=name
         )
     launch = read_launch(environ)
-    if name == "local" or (
-        name == "auto" and (launch is None or (launch.size == 1 and not is_elastic))
-    ):
+    is_single_process = launch is None or (launch.size == 1 and not is_elastic)
+    if name == "local" or (name == "auto" and is_single_process):
         return _connect("local", None)
     backend = name if launch is None or name != "auto" else launch.backend
     if backend is None:
@@ -115,7 +119,9 @@ def create_communicator(
 
 
 def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
-    """A joining worker follows the job.
+    """Chooses "horovod" if all ranks vote for it, else "tcp".
+
+    This is a collective: every rank must call it. A joining worker follows the job.
 
     If it cannot, it is refused when it compares its settings with the job's.
     """
@@ -141,11 +147,10 @@ def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
 
 
 def _launch_error(launch: Launch | None, problem: str, **received: object) -> LaunchError:
-    start = (
-        "No launcher's variables are set, and"
-        if launch is None
-        else f"{launch} started {launch.size} processes, but"
-    )
+    if launch is None:
+        start = "No launcher's variables are set, and"
+    else:
+        start = f"{launch} started {launch.size} processes, but"
     return LaunchError(
         f"{start} {problem} To train in this process alone, pass `communicator='local'`.",
         **received,
@@ -156,7 +161,8 @@ def _connect(backend: str, launch: Launch | None, *, is_elastic: bool = False) -
     entry = BACKENDS[backend]
     try:
         module = importlib.import_module(entry.module)
-        return Communicator(*(module.connect_elastic if is_elastic else module.connect)(launch))
+        connect = module.connect_elastic if is_elastic else module.connect
+        return Communicator(*connect(launch))
     except Exception as error:
         remedy = f" To install it: `{entry.install}`." if entry.install else ""
         problem = f"the backend failed to start ({type(error).__name__}: {error}).{remedy}"

@@ -24,8 +24,8 @@ class ControlPlane(abc.ABC):
     Attributes:
         rank: This process's rank, from 0.
         size: The number of processes.
-        tensor_interrupt: That of the backend which came with it, if any; barriers are never
-            interrupted.
+        tensor_interrupt: The interrupt of the accompanying tensor backend, if any. Barriers are
+            never interrupted.
     """
 
     rank: int
@@ -37,8 +37,9 @@ class ControlPlane(abc.ABC):
         """Concatenates the arrays of all ranks along axis 0, by rank; their lengths may differ."""
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
-        """Sums the arrays of all ranks, which have the same shape and dtype; every step's barrier
-        waits for it.
+        """Sums the arrays of all ranks, which must have the same shape and dtype.
+
+        This is a collective: every rank must call it. Each step's barrier waits for it.
         """
         return self.all_gather_array(array[None]).sum(0)
 
@@ -58,25 +59,25 @@ class ControlPlane(abc.ABC):
         return None
 
     def late_ranks(self) -> list[int]:
-        """The ranks that this one is waiting for, if known; called from another thread."""
+        """Returns the ranks that this one is waiting for, if known; called from another thread."""
         return []
 
     def all_gather_host_names(self) -> tuple[str, ...]:
-        """The name of each rank's host, by rank."""
+        """Returns the name of each rank's host, by rank."""
         name = np.frombuffer(socket.gethostname().encode()[:255].ljust(255), np.uint8)[None]
         return tuple(row.tobytes().decode().rstrip() for row in self.all_gather_array(name))
 
     def all_gather_strings(self, text: str) -> list[str]:
-        """The text of each rank, by rank."""
-        lines = self.all_gather_array(
-            np.array(bytearray(json.dumps(text).encode() + b"\n"), np.uint8)
-        )
+        """Returns the text of each rank, by rank."""
+        line = json.dumps(text).encode() + b"\n"
+        lines = self.all_gather_array(np.array(bytearray(line), np.uint8))
         return [json.loads(line) for line in lines.tobytes().splitlines()]
 
     def broadcast_bytes(self, data: bytes, root: int = 0) -> bytes:
         """Returns the bytes of rank `root`; what other ranks pass is ignored."""
         length = self.broadcast_array(np.array([len(data)]), root)[0]
-        mine = (
-            np.frombuffer(data, np.uint8) if self.rank == root else np.zeros(int(length), np.uint8)
-        )
-        return self.broadcast_array(mine, root).tobytes()
+        if self.rank == root:
+            buffer = np.frombuffer(data, np.uint8)
+        else:
+            buffer = np.zeros(int(length), np.uint8)
+        return self.broadcast_array(buffer, root).tobytes()

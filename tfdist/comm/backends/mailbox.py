@@ -16,7 +16,7 @@ class Mailbox(Protocol):
         """Sends a message to another rank."""
 
     def receive(self) -> Iterator[tuple[int, Message]]:
-        """The messages that have arrived, with their senders.
+        """Returns the messages that have arrived, with their senders.
 
         A broken connection may be reported as `{"lost": True}`.
         """

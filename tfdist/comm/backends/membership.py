@@ -41,14 +41,12 @@ class Membership:
         self.is_joining = mesh.is_joining
 
     def exit_if_evicted(self) -> None:
-        """Raises `SystemExit` if the others continue without this rank, which must then write none
-        of their files.
-        """
+        """Raises `SystemExit` if this rank was evicted, so that it writes no more files."""
         if self.mesh.is_evicted():
             self.reconfigure(None)
 
     def is_rank_failure(self, error: Exception) -> bool:
-        """Whether an error is due to a lost rank, so that the remaining ones must reconfigure."""
+        """Returns whether an error is due to a lost rank, so that the rest must reconfigure."""
         if self._is_peer_error(error):
             self.mesh.mark_broken()
         return self.mesh.is_broken
@@ -81,16 +79,16 @@ class Membership:
                 raise _exit(error, LEFT_OUT) from error
 
     def enter(self) -> list[tuple[int, Any]]:
-        """Joins the running job, and returns what `reconfigure` does; exits if no rank remains, or
-        one is lost during the join.
+        """Joins the running job, and returns the mesh rank and state of each rank.
+
+        Exits if no rank remains, or one is lost during the join.
         """
         try:
             states = self.mesh.enter()
             self._stop()
         except (ConnectionError, EvictedError) as error:
-            raise _exit(
-                error, LEFT_OUT if isinstance(error, EvictedError) else NOBODY_LEFT
-            ) from error
+            code = LEFT_OUT if isinstance(error, EvictedError) else NOBODY_LEFT
+            raise _exit(error, code) from error
         try:
             return self._connect(states)
         except ConnectionError:

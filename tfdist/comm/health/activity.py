@@ -1,5 +1,6 @@
-"""What a rank is doing, read from its stacks so that steps pay nothing; and which ranks hold up the
-others.
+"""Finds what a rank is doing, and which ranks hold up the others.
+
+The activity is read from the stacks, so that steps pay nothing.
 """
 
 import enum
@@ -33,7 +34,7 @@ class Status(NamedTuple):
 
 
 def current_frames() -> dict[int, FrameType]:
-    """The innermost frame of each thread."""
+    """Returns the innermost frame of each thread."""
     collects = gc.isenabled()
     gc.disable()  # a collection within the next call can deadlock Python 3.11
     frames = sys._current_frames()
@@ -43,42 +44,46 @@ def current_frames() -> dict[int, FrameType]:
 
 
 def running_function(thread: int) -> FrameType | None:
-    """The frame that identifies the thread's call of a TensorFlow function, if it is in one."""
+    """Returns the frame of the thread's call of a TensorFlow function, if it is in one."""
     frame = current_frames().get(thread)
-    return frame if frame and frame.f_code.co_name == "quick_execute" else None
+    if frame and frame.f_code.co_name == "quick_execute":
+        return frame
+    return None
 
 
 def find_activity(training_thread: int) -> tuple[Activity, str]:
-    """What the training thread does, or the Python functions that TensorFlow calls for it; and that
-    in words.
+    """Returns the training thread's activity and a description of it.
+
+    This includes the Python functions that TensorFlow calls on its behalf.
     """
-    found = Activity.GRAPH, "is in a TensorFlow function"
+    result = Activity.GRAPH, "is in a TensorFlow function"
     stacks = {
         thread: [(frame.f_code, line) for frame, line in traceback.walk_stack(innermost)]
         for thread, innermost in current_frames().items()
     }
     own = stacks.pop(training_thread, [])
-    for stack in [
-        *(each for each in stacks.values() if each[-1][0].co_filename.endswith("script_ops.py")),
-        own,
-    ]:
+    # TensorFlow runs Python functions on its own threads, whose outermost frame is in script_ops.
+    callbacks = [
+        stack for stack in stacks.values() if stack[-1][0].co_filename.endswith("script_ops.py")
+    ]
+    for stack in [*callbacks, own]:
         if any(_WAITS.search(code.co_filename) for code, _ in stack):
-            found = Activity.WAITING, "waits for a message"
+            result = Activity.WAITING, "waits for a message"
         elif stack and stack[0][0].co_name != "quick_execute":
-            code, line = next(
-                (each for each in stack if not _LIBRARY.search(each[0].co_filename)), stack[0]
-            )
+            user_frames = (entry for entry in stack if not _LIBRARY.search(entry[0].co_filename))
+            code, line = next(user_frames, stack[0])
             return Activity.PYTHON, f"is in {code.co_name}, {code.co_filename[-200:]}:{line}"
-    return found
+    return result
 
 
 def stalled_ranks(statuses: Mapping[int, Status], size: int) -> dict[int, str]:
-    """The ranks that the others wait for, and what they do; all if nothing tells them apart."""
-    if silent := [rank for rank in range(size) if rank not in statuses]:
+    """Returns the ranks that others wait for, and what they do; all ranks if none stands out."""
+    silent = [rank for rank in range(size) if rank not in statuses]
+    if silent:
         return dict.fromkeys(silent, "does not answer: it is stopped or unreachable")
     keys = {
-        rank: (each.activity == Activity.WAITING, each.barriers, each.activity)
-        for rank, each in statuses.items()
+        rank: (status.activity == Activity.WAITING, status.barriers, status.activity)
+        for rank, status in statuses.items()
     }
     lowest = min(keys.values())
     return {rank: statuses[rank].where for rank in range(size) if keys[rank] == lowest}

@@ -10,14 +10,13 @@ import numpy as np
 from tfdist.errors import RankMismatchError
 
 _PREAMBLE = re.compile(
-    r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: |<stack traces|\d+ root error"
+    r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: "
+    r"|<stack traces|\d+ root error"
 )
 
 
 def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
-    """The error for the purposes of all ranks; for those that have `left`, the text is the
-    reason.
-    """
+    """Builds an error from each rank's text: its purpose, or its reason if it has `left`."""
     gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
     present = [
         f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]
@@ -36,23 +35,26 @@ def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
 
 
 def describe_error(error: BaseException) -> str:
-    r"""An error in one short line, for other ranks; TensorFlow gives the cause only after the stack
-    that built the operation.
+    r"""Summarizes an error in one short line, for other ranks.
+
+    TensorFlow gives the cause only after the stack that built the operation.
 
     Example:
-        >>> describe_error(OSError("Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\n{{node a}} No memory"))
+        >>> stack = "Graph execution error:\n\nDetected at node a:\n  File b\nNode: 'a'\n"
+        >>> describe_error(OSError(stack + "{{node a}} No memory"))
         'OSError: No memory'
     """
     lines = re.sub(r"\{\{.*?\}\} ?", "", str(error)).splitlines()
     causes = dict.fromkeys(line.strip() for line in lines if not _PREAMBLE.match(line))
-    # Only TensorFlow's span several lines.
-    causes = causes if "[[" in str(error) else dict.fromkeys(list(causes)[:1])
+    # Only TensorFlow's causes span several lines.
+    if "[[" not in str(error):
+        causes = dict.fromkeys(list(causes)[:1])
     return f"{type(error).__name__}: {' '.join(causes or lines[:1])}"[:400]
 
 
 @functools.lru_cache(maxsize=64)
 def terms(text: str) -> tuple[int, int, int, int]:
-    """Four integers whose sums over ranks show whether all have the same text.
+    """Returns four integers whose sums over ranks show whether all have the same text.
 
     ```
     a, b = the two halves of a checksum of the text          terms: a, a^2, b, b^2
@@ -66,11 +68,13 @@ def terms(text: str) -> tuple[int, int, int, int]:
 
 
 def are_equal(sums: Sequence[int], count: int) -> bool:
-    """Whether `count` ranks had the same text, given the sums of their terms.
+    """Returns whether `count` ranks had the same text, given the sums of their terms.
 
     Example:
-        >>> [are_equal([sum(each) for each in zip(terms("fit"), terms(other))], 2) for other in ("fit", "evaluate")]
-        [True, False]
+        >>> are_equal([a + b for a, b in zip(terms("fit"), terms("fit"))], 2)
+        True
+        >>> are_equal([a + b for a, b in zip(terms("fit"), terms("evaluate"))], 2)
+        False
     """
     first, first_squared, second, second_squared = map(int, sums)
     return count * first_squared == first**2 and count * second_squared == second**2

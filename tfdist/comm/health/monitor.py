@@ -35,7 +35,7 @@ _ANSWER_S = 3.0
 # Until then a rank may be only slower than the failed one, and about to raise alike.
 _INTERRUPT_S = 1.9
 _ABORT_S = 2.7
-# In which a call that does not need the lost rank, or that notices the loss, can return.
+# The time for a call to return if it does not need the lost rank, or notices the loss.
 _LOST_S = 5.0
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
@@ -68,11 +68,14 @@ class Monitor:
 
     ```
     no progress    a waiting rank asks all for their status, and names those that are silent or busy
-    fit raises     that rank tells all how far it came. Ranks that raise alike never get further; one that does, and waits
-                     in a barrier      has the failed rank `release` it, and raises; the job stays usable
-                     within a step     interrupts its transports, and raises; so do all later barriers
-                     in a library      aborts the job, since a collective of Horovod or NCCL cannot be interrupted
-    a rank dies    one that then stays in a call into TensorFlow aborts the job, since NCCL would wait forever
+    fit raises     that rank reports how far it came. Ranks that raise alike never get further.
+                   One that does, and waits
+                     in a barrier    has the failed rank `release` it, and raises;
+                                     the job stays usable
+                     within a step   interrupts its transports, and raises; so do later barriers
+                     in a library    aborts the job, since Horovod and NCCL cannot be interrupted
+    a rank dies    one that then stays in a call into TensorFlow aborts the job,
+                   since NCCL would wait forever
     ```
 
     Attributes:
@@ -102,9 +105,13 @@ class Monitor:
         self._blocked_frame: FrameType | None = None
         self._blocked_s = 0.0
         self.waiting: Wait | None = None
-        # Steps since the last barrier, and in this `fit`.
-        self.num_barriers = self._steps = self._finished_steps = 0
-        self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
+        self.num_barriers = 0
+        self._steps = 0  # since the last barrier
+        self._finished_steps = 0  # in this `fit`
+        self._idle_s = 0.0
+        self._asked_s = 0.0
+        self._stuck_s = 0.0
+        self._called_s = 0.0
         self._function: FrameType | None = None
         self._method = ""
         self._have_all_entered = False
@@ -132,8 +139,7 @@ class Monitor:
     def watching(
         self, method: str, is_in_step: Callable[[BaseException], bool]
     ) -> Iterator[Callable[[BaseException], None]]:
-        """The context of a Keras method; yields a function that announces its error before the
-        context ends.
+        """Watches a Keras method, and yields a function that announces its error early.
 
         `is_in_step` says whether an error may have left a step's collectives unfinished.
         """
@@ -157,10 +163,10 @@ class Monitor:
             yield lambda error: None
             return
         if method == "fit":
-            self._fit = [
-                self.num_barriers,
-                self._fit[1] + 1 if self._fit[0] == self.num_barriers else 0,
-            ]
+            attempt = 0
+            if self._fit[0] == self.num_barriers:
+                attempt = self._fit[1] + 1
+            self._fit = [self.num_barriers, attempt]
             self._steps = 0
             self._finished_steps = 0
             self._stop_steps = {}
@@ -172,7 +178,8 @@ class Monitor:
             yield announce
         except BaseException as error:
             announce(error)
-            self._outgoing.extend([{"unwound": True}] if self.mailbox else [])
+            if self.mailbox:
+                self._outgoing.append({"unwound": True})
             raise
         finally:
             self._method = ""
@@ -202,7 +209,7 @@ class Monitor:
         self._steps += 1
 
     def end_local_step(self, *, wants_barrier: bool) -> bool:
-        """Whether all ranks hold a barrier after this step.
+        """Returns whether all ranks hold a barrier after this step.
 
         When one wants to, each names its next step, and the latest counts.
         """
@@ -223,21 +230,29 @@ class Monitor:
                 self._outgoing.append({"stop": self._finished_steps + 1, "fit": self._fit})
 
     def _note_progress(self) -> None:
-        self._idle_s = self._asked_s = self._stuck_s = self._called_s = 0.0
+        self._idle_s = 0.0
+        self._asked_s = 0.0
+        self._stuck_s = 0.0
+        self._called_s = 0.0
         self._function = None
 
     def _note_calls(self) -> None:
-        """A rank that goes from one TensorFlow function to the next, as in a callback, does not
-        hang in a collective.
+        """Restarts the timers when the training thread enters or leaves a function call.
+
+        A rank that moves between TensorFlow functions, as in a callback, does not hang in a
+        collective.
         """
-        if (function := running_function(self._training_thread)) is not self._function:
-            self._function, self._called_s, self._stuck_s = function, self._idle_s, 0.0
+        function = running_function(self._training_thread)
+        if function is not self._function:
+            self._function = function
+            self._called_s = self._idle_s
+            self._stuck_s = 0.0
 
     def _current_failures(self) -> list[tuple[int, _Failure]]:
         return [
-            (rank, each)
-            for rank, each in self._failures.items()
-            if each.fit == self._fit and self._method == "fit"
+            (rank, failure)
+            for rank, failure in self._failures.items()
+            if failure.fit == self._fit and self._method == "fit"
         ]
 
     def _is_past(self, failure: _Failure) -> bool:
@@ -257,8 +272,9 @@ class Monitor:
         if self._stopped.wait(_POLL_S):
             return False
         self._idle_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
-        for rank, message in self.mailbox.receive() if self.mailbox else ():
-            self._handle(rank, message)
+        if self.mailbox:
+            for rank, message in self.mailbox.receive():
+                self._handle(rank, message)
         while self._outgoing:
             self._send(self._outgoing.popleft())
         return True
@@ -292,44 +308,52 @@ class Monitor:
                 self._abort(reason, tells_others=False)
 
     def _check_failures(self) -> None:
-        # Read first, or they might be of the next `fit`.
+        # These are read before the failures, or they might belong to the next `fit`.
         number = self.num_barriers
         wait = self.waiting
         failures = self._current_failures()
         if wait is not None:
-            self._stuck_s += _POLL_S * bool(failures)
+            self._request_release(number, wait, failures)
+            return
+
+        for rank, failure in failures:
+            if failure.in_step or self._is_past(failure):
+                self._end_stuck_step(rank, failure)
+                return
+
+    def _request_release(
+        self, number: int, wait: Wait, failures: list[tuple[int, _Failure]]
+    ) -> None:
+        """Asks the failed ranks to enter the barrier in which this rank waits."""
+        if failures:
+            self._stuck_s += _POLL_S
+        if wait.is_request:
             # It is served in the next barrier, which the failed rank's script may soon enter.
-            number += wait.is_request
-            for rank, failure in failures:
-                if number > failure.barriers and (
-                    not wait.is_request or self._stuck_s > _INTERRUPT_S
-                ):
-                    self._send({"release": number, "fit": failure.fit}, rank)
-        elif needed := [
-            (rank, each) for rank, each in failures if each.in_step or self._is_past(each)
-        ]:
-            self._note_calls()
-            rank, failure = needed[0]
-            activity = self._status().activity
-            is_stuck = activity == Activity.WAITING or (
-                activity == Activity.GRAPH and failure.in_step and self.graphs_can_block
+            number += 1
+        for rank, failure in failures:
+            if number > failure.barriers and (not wait.is_request or self._stuck_s > _INTERRUPT_S):
+                self._send({"release": number, "fit": failure.fit}, rank)
+
+    def _end_stuck_step(self, rank: int, failure: _Failure) -> None:
+        """Interrupts a step that has waited too long for a failed rank, or aborts the job."""
+        self._note_calls()
+        activity = self._status().activity
+        is_waiting = activity == Activity.WAITING
+        if is_waiting or (activity == Activity.GRAPH and failure.in_step and self.graphs_can_block):
+            self._stuck_s += _POLL_S
+        else:
+            self._stuck_s = 0.0
+
+        # What does not compile fails on all ranks, so these get twice the time that the first
+        # one took.
+        compile_s = failure.compile_s if activity == Activity.GRAPH else 0
+        if self._stuck_s > _INTERRUPT_S and is_waiting and not self.interrupt.reason:
+            self.interrupt.reason = f"rank {rank} left ({failure.reason})"
+        elif self._stuck_s > max(_ABORT_S, compile_s):
+            self._abort(
+                f"Rank {rank} failed ({failure.reason}) while the others wait in a step; "
+                "aborting the job."
             )
-            self._stuck_s = self._stuck_s + _POLL_S if is_stuck else 0.0
-            if (
-                self._stuck_s > _INTERRUPT_S
-                and activity == Activity.WAITING
-                and not self.interrupt.reason
-            ):
-                self.interrupt.reason = f"rank {rank} left ({failure.reason})"
-            # What does not compile fails on all ranks, so these get twice the time that the first
-            # one took.
-            elif self._stuck_s > max(
-                _ABORT_S, failure.compile_s if activity == Activity.GRAPH else 0
-            ):
-                self._abort(
-                    f"Rank {rank} failed ({failure.reason}) while the others wait in a step; "
-                    "aborting the job."
-                )
 
     def _check_lost_ranks(self) -> None:
         if not (self.aborts_on_lost_rank and self._lost_ranks):
@@ -358,7 +382,7 @@ class Monitor:
         is_limited = not self._is_elastic and (
             (self._method and self._have_all_entered) or (self._is_explicit and wait)
         )
-        # No sooner, so that steps pay nothing.
+        # Calls are inspected only after half of the time-out, so that steps pay nothing.
         if is_limited and wait is None and idle_s > self.timeout_s / 2:
             self._note_calls()
             is_limited = idle_s > self._called_s + self.timeout_s / 2
@@ -373,18 +397,15 @@ class Monitor:
         stalled = self._find_stalled()
         if self._idle_s < idle_s or self._stopped.is_set():
             return
-        whom = (
-            ", ".join(
-                f"rank {other} ({what})" for other, what in list(stalled.items())[:_MAX_NAMED]
-            )
-            or "other ranks"
-        )
+
+        descriptions = [f"rank {other} ({what})" for other, what in stalled.items()]
+        whom = ", ".join(descriptions[:_MAX_NAMED]) or "other ranks"
         # The chief may save for long.
         is_alive = wait and wait.leaves and stalled.keys() <= self._statuses.keys()
         if (
             is_overdue
             and not is_alive
-            and all(each.idle_s > self.timeout_s for each in self._statuses.values())
+            and all(status.idle_s > self.timeout_s for status in self._statuses.values())
         ):
             self._abort(
                 f"Rank {rank} has waited {self.timeout_s:g} s for {whom}; aborting the job. If it "

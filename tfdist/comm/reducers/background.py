@@ -38,7 +38,7 @@ class BlockingAllReduce:
         )
 
     def begin(self, array: np.ndarray) -> types.SimpleNamespace:
-        # Like a finished `Flow`.
+        # The result has the attributes of a finished `Flow`.
         return types.SimpleNamespace(array=self._all_reduce(tf.constant(array)).numpy(), left=0)
 
     def progress(self) -> None:
@@ -56,7 +56,8 @@ class BackgroundReducer(BucketReducer):
     ```
     TensorFlow       pack 0    pack 1    pack 2      ...       wait 0    wait 1    wait 2
     this thread             sum 0 ......... sum 1 ......... sum 2 .........
-    the wire                always busy: the next all-reduce starts while the last messages of the previous one are in flight
+    the wire                always busy: the next all-reduce starts while the last messages
+                            of the previous one are in flight
     ```
 
     TensorFlow has as many threads as cores, and all may be busy with long operations when a bucket
@@ -69,7 +70,7 @@ class BackgroundReducer(BucketReducer):
         self._all_reduce = all_reduce
         self._packer = Packer()
         self._numbers = itertools.count()
-        # Weak, like all that holds a buffer.
+        # This reference is weak, so that the future's buffer can be reused.
         self._last: Callable[[], concurrent.futures.Future[np.ndarray] | None] = lambda: None
         self._started: dict[int, concurrent.futures.Future[np.ndarray]] = {}
         self._queue: queue.SimpleQueue[tuple[np.ndarray | None, concurrent.futures.Future[Any]]] = (
@@ -104,8 +105,9 @@ class BackgroundReducer(BucketReducer):
         return future
 
     def stop(self) -> None:
-        """Waits until nothing is in flight, and discards the results: they have failed with a lost
-        rank, or are not needed.
+        """Waits until nothing is in flight, and discards the results.
+
+        They have failed with a lost rank, or are not needed.
         """
         stopped = concurrent.futures.Future[None]()
         self._queue.put((None, stopped))

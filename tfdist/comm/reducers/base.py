@@ -31,7 +31,7 @@ class Message(NamedTuple):
 
 Steps = Generator[Message, Any, list[tf.Tensor]]
 FlatSteps = Generator[Message, tf.Tensor, tf.Tensor]
-"""The same for one flat tensor."""
+"""The messages of a reducer that returns one flat tensor."""
 
 
 class BucketReducer(abc.ABC):
@@ -66,7 +66,7 @@ class BucketReducer(abc.ABC):
         """
 
     def only_steps(self, values: list[Copies]) -> Steps:
-        """The same for the only bucket of an all-reduce, with which nothing can overlap."""
+        """Reduces the only bucket of an all-reduce, with which nothing can overlap."""
         return self.steps(values)
 
 
@@ -93,15 +93,13 @@ def when_due(
     if state is None or not reducer.start_step:
         return reduce(state)
     with tf.device("CPU:0"):
-        is_due = (
-            state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1)
-            > reducer.start_step
-        )
+        step = state.variable("steps", lambda: tf.zeros([], tf.int64)).assign_add(1)
+        is_due = step > reducer.start_step
     return tf.nest.flatten(tf.cond(is_due, lambda: reduce(state), lambda: reduce(None)))
 
 
 def is_worth_compressing(tensors: Sequence[tf.Tensor]) -> bool:
-    """Whether a bucket is of float32, and large enough."""
+    """Returns whether a bucket is of float32, and large enough."""
     return (
         tensors[0].dtype == tf.float32
         and are_known(tensors)
@@ -110,7 +108,7 @@ def is_worth_compressing(tensors: Sequence[tf.Tensor]) -> bool:
 
 
 def are_known(tensors: Sequence[tf.Tensor]) -> bool:
-    """Whether all shapes are static."""
+    """Returns whether all shapes are static."""
     return all(tensor.shape.is_fully_defined() for tensor in tensors)
 
 

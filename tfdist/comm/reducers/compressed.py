@@ -18,8 +18,9 @@ class CompressedCollectives:
     Each is the sum over the ranks `inside` its host.
 
     ```
-    reduce-scatter    encode H rows, all-to-all, decode, add in float32      each element is rounded once
-    all-reduce        then encode the sum, all-gather, decode                twice; all have the same bytes, and so the same sum
+    reduce-scatter    encode H rows, all-to-all, decode, add in float32: rounds each element once
+    all-reduce        then encode the sum, all-gather, decode: rounds twice;
+                      all ranks have the same bytes, and so the same sum
     ```
 
     With error feedback a rank keeps the residuals of what it encodes, on `device` if one is given.
@@ -35,34 +36,26 @@ class CompressedCollectives:
         self._divisor = inside.size * across.size if compressor.divide_first else 1
 
     def reduce_scatter(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
-        """This rank's part, out of H equal ones, of the sum of `length` elements."""
+        """Returns this rank's part, out of H equal ones, of the sum of `length` elements."""
         hosts = self.across.size
-        total = yield from self._sum_rows(
-            _widened(tf.reshape(flat, [hosts, length // hosts]), self._width(length)), state
-        )
+        rows = _widened(tf.reshape(flat, [hosts, length // hosts]), self._width(length))
+        total = yield from self._sum_rows(rows, state)
         return self._finish(total, length // hosts)
 
     def all_reduce(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
-        """The sum of `length` elements."""
+        """Returns the sum of `length` elements."""
         hosts = self.across.size
         width = self._width(length)
-        total = yield from self._sum_rows(
-            tf.reshape(_widened(tf.reshape(flat, [1, length]), hosts * width), [hosts, width]),
-            state,
-        )
+        padded = _widened(tf.reshape(flat, [1, length]), hosts * width)
+        total = yield from self._sum_rows(tf.reshape(padded, [hosts, width]), state)
+
         wire = tf.reshape(self._encode(total, state, "total"), [-1])
         gathered = yield Message(lambda name: self.across.all_gather(wire, name))
-        return self._finish(
-            tf.reshape(
-                self._compressor.decode(tf.reshape(gathered, [hosts, -1]), width), [hosts, width]
-            ),
-            length,
-        )
+        decoded = self._compressor.decode(tf.reshape(gathered, [hosts, -1]), width)
+        return self._finish(tf.reshape(decoded, [hosts, width]), length)
 
     def create_residuals(self, length: int, state: ReducerState, *, gathers: bool) -> None:
-        """Creates those of a reduce-scatter, or if it `gathers` of an all-reduce, before it is
-        traced.
-        """
+        """Creates a reduce-scatter's residuals before tracing; an all-reduce's if `gathers`."""
         if self._compressor.keeps_error:
             self._residual(state, "rows", [self.across.size, self._width(length)])
             if gathers:
@@ -74,14 +67,13 @@ class CompressedCollectives:
     def _sum_rows(self, rows: tf.Tensor, state: ReducerState) -> FlatSteps:
         wire = self._encode(rows if self._divisor == 1 else rows / self._divisor, state, "rows")
         received = yield Message(lambda name: self.across.all_to_all(wire, name), wire)
-        return tf.reshape(
-            tf.reduce_sum(self._compressor.decode(received, rows.shape[1]), axis=0),
-            [1, rows.shape[1]],
-        )
+        decoded = self._compressor.decode(received, rows.shape[1])
+        return tf.reshape(tf.reduce_sum(decoded, axis=0), [1, rows.shape[1]])
 
     def _finish(self, rows: tf.Tensor, length: int) -> tf.Tensor:
         flat = tf.reshape(rows, [-1])
-        flat = flat if flat.shape[0] == length else tf.slice(flat, [0], [length])
+        if flat.shape[0] != length:
+            flat = tf.slice(flat, [0], [length])
         return flat if self._divisor == 1 else flat * self._divisor
 
     def _residual(self, state: ReducerState, name: str, shape: Sequence[int]) -> tf.Variable:
@@ -106,8 +98,7 @@ class CompressedCollectives:
 
 
 class CompressedReduceScatter:
-    """Gives each rank its shard of a sum over all ranks: exactly within hosts, then compressed
-    between them.
+    """A reduce-scatter over all ranks: exact within hosts, then compressed between them.
 
     Args:
         collectives: Between hosts.
@@ -121,8 +112,9 @@ class CompressedReduceScatter:
         self._order = order
 
     def create_residuals(self, length: int, state: ReducerState) -> None:
-        """Creates those for a tensor of some length, so that they can be rescaled in a graph that
-        is traced before `steps`.
+        """Creates the residuals for a tensor of `length` elements.
+
+        A graph that is traced before `steps` can then rescale them.
         """
         self._collectives.create_residuals(
             length // self._inside.size, self._scope(state), gathers=self._order is None
@@ -139,11 +131,14 @@ class CompressedReduceScatter:
         def within_host(name: str) -> tf.Tensor:
             # The host backends add in place. A snapshot copies only a buffer that something else
             # uses.
-            return self._inside.reduce_scatter(
-                flat if collectives.device else tf.raw_ops.Snapshot(input=flat), name
-            )
+            buffer = flat
+            if not collectives.device:
+                buffer = tf.raw_ops.Snapshot(input=flat)
+            return self._inside.reduce_scatter(buffer, name)
 
-        part = (yield Message(within_host, flat)) if self._inside.size > 1 else flat
+        part = flat
+        if self._inside.size > 1:
+            part = yield Message(within_host, flat)
         between_hosts = collectives.all_reduce if order is None else collectives.reduce_scatter
         return (yield from between_hosts(part, length, self._scope(state)))
 
@@ -152,4 +147,6 @@ class CompressedReduceScatter:
 
 
 def _widened(rows: tf.Tensor, width: int) -> tf.Tensor:
-    return rows if rows.shape[1] == width else tf.pad(rows, [[0, 0], [0, width - rows.shape[1]]])
+    if rows.shape[1] == width:
+        return rows
+    return tf.pad(rows, [[0, 0], [0, width - rows.shape[1]]])

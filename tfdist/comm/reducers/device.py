@@ -11,8 +11,9 @@ from tfdist.comm.tensors import Copies
 
 
 class DeviceReducer(BucketReducer):
-    """All-reduces a bucket in one call over all devices of all ranks, each of which keeps its
-    result; NCCL knows their topology.
+    """A reducer that all-reduces a bucket in one call over all devices of all ranks.
+
+    Each device keeps its result. NCCL knows their topology.
 
     Args:
         backend: Connects the first devices of the ranks.
@@ -31,9 +32,9 @@ class DeviceReducer(BucketReducer):
         everyone = self._everyone
         if everyone is not None and len(values[0]) > 1 and not tf.executing_eagerly():
             packed = join_on_devices(everyone.devices, values)
-            return split_on_devices(
-                (yield Message(lambda name: everyone.all_reduce(packed, name))), values
-            )
+            totals = yield Message(lambda name: everyone.all_reduce(packed, name))
+            return split_on_devices(totals, values)
+
         values = [[total] for total in self._local.all_reduce(values)]
         packed = join_on_devices([self._local.first], values)
         totals = yield Message(lambda name: self._backend.all_reduce(packed, name))
@@ -50,8 +51,5 @@ class AfterLocalSum(BucketReducer):
         self.is_low_rank = reducer.is_low_rank
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
-        return (
-            yield from self._reducer.steps(
-                [[total] for total in self._local.all_reduce(values)], state
-            )
-        )
+        local_sums = [[total] for total in self._local.all_reduce(values)]
+        return (yield from self._reducer.steps(local_sums, state))

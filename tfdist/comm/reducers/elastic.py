@@ -37,20 +37,21 @@ class ElasticReducer(BucketReducer):
             self.is_low_rank = True
 
     def connect(self, mesh: Mesh, ranks: Sequence[int], topology: Topology) -> None:
-        """Continues with these mesh ranks, all of which call it; graphs must then be traced
-        again.
-        """
+        """Connects these mesh ranks, all of which must call it and then retrace their graphs."""
         self.is_connected = True
         if self.is_low_rank:
             return
-        hosts = topology.groups if topology.is_even else [(rank,) for rank in range(topology.size)]
+        hosts = list(topology.groups)
+        if not topology.is_even:
+            hosts = [(rank,) for rank in range(topology.size)]
         inside = [[ranks[index] for index in host] for host in hosts]
-        for level, groups in enumerate((inside, list(map(list, zip(*inside, strict=True))))):
-            mine = next(group for group in groups if mesh.rank in group)
+        across = [list(peers) for peers in zip(*inside, strict=True)]
+        for level, groups in enumerate((inside, across)):
+            own_group = next(group for group in groups if mesh.rank in group)
             if level in self._transports:
-                self._transports[level].connect(mine)
+                self._transports[level].connect(own_group)
             else:
-                self._transports[level] = TcpTransport(mesh, mine)
+                self._transports[level] = TcpTransport(mesh, own_group)
             self._subgroups[level] = PlannedSubgroup(self._transports[level])
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
@@ -66,9 +67,10 @@ class ElasticReducer(BucketReducer):
         return self._encoded(values, compressor)
 
     def _encoded(self, values: list[Copies], compressor: Compressor) -> Steps:
-        steps = HierarchicalReducer(
+        reducer = HierarchicalReducer(
             self._subgroups[0], self._subgroups[1], compressor, self._device
-        ).steps(values)
+        )
+        steps = reducer.steps(values)
         reply = None
         try:
             while True:
@@ -80,8 +82,9 @@ class ElasticReducer(BucketReducer):
     def _with_error_feedback(
         self, values: list[Copies], recorder: "_ErrorRecorder", state: ReducerState
     ) -> Steps:
-        """Keeps the errors of both encodings at their places in the whole bucket, whose shards move
-        when ranks change.
+        """Reduces a bucket, and keeps the errors of both encodings for the next step.
+
+        The residual spans the full bucket, because shards move when ranks change.
         """
         inside = self._subgroups[0]
         across = self._subgroups[1]
@@ -91,11 +94,11 @@ class ElasticReducer(BucketReducer):
             "bucket", lambda: tf.zeros(flat.shape), is_residual=True, device=self._device or "CPU:0"
         )
         (total,) = yield from self._encoded([[flat + residual]], recorder)
-        of_rows, of_sum = recorder.errors
-        error = tf.reshape(_as_row(of_rows + _as_row(of_sum, across), inside), [-1])[
-            : flat.shape[0]
-        ]
-        error = error * (inside.size * across.size) if recorder.divide_first else error
+        rows_error, sum_error = recorder.errors
+        shard_error = rows_error + _as_row(sum_error, across)
+        error = tf.reshape(_as_row(shard_error, inside), [-1])[: flat.shape[0]]
+        if recorder.divide_first:
+            error = error * (inside.size * across.size)
         # Infinity and NaN were sent as such.
         residual.assign(tf.where(tf.math.is_finite(error), error, 0.0))
         return split(total, local)
@@ -121,5 +124,5 @@ class _ErrorRecorder(Compressor):
 
 
 def _as_row(values: tf.Tensor, group: PlannedSubgroup) -> tf.Tensor:
-    """A matrix with a row for each rank: the values in this rank's, and zeros in the others."""
+    """Returns a matrix with a row per rank: the values in this rank's, and zeros elsewhere."""
     return tf.pad(tf.reshape(values, [1, -1]), [[group.rank, group.size - 1 - group.rank], [0, 0]])

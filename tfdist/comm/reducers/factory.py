@@ -17,7 +17,7 @@ from tfdist.compression import COMPRESSORS, PowerSGD
 
 @dataclasses.dataclass(frozen=True)
 class ReducerFactory:
-    """All ranks must call its methods together, since they connect subgroups.
+    """A factory whose methods connect subgroups, so that all ranks must call them together.
 
     Attributes:
         device: Where buckets and residuals stay; empty for the host.
@@ -33,7 +33,7 @@ class ReducerFactory:
         return self.compression != "none" and self.topology.num_hosts > 1
 
     def compressed(self, exact: BucketReducer) -> BucketReducer:
-        """The all-reduce of gradients; `exact` if nothing is compressed."""
+        """Returns the all-reduce of gradients; `exact` if nothing is compressed."""
         if not self._compresses:
             return exact
         if isinstance(self.compression, PowerSGD):
@@ -45,35 +45,35 @@ class ReducerFactory:
         )
 
     def to_owners(self, groups: Groups) -> OwnerReducer:
-        """The reducer for sharding within groups, which are all ranks, or those of each host."""
+        """Creates the reducer for sharding within groups: all ranks, or those of each host."""
         inside = create_subgroup(self.backend, groups)
-        across = (
-            create_subgroup(self.backend, list(zip(*groups, strict=True)))
-            if len(groups) > 1
-            else None
-        )
+        if len(groups) > 1:
+            across = create_subgroup(self.backend, list(zip(*groups, strict=True)))
+        else:
+            across = None
         return OwnerReducer(inside, across, self.reduce_scatter(groups))
 
     def reduce_scatter(self, groups: Groups) -> CompressedReduceScatter | None:
-        """The compressed one for such groups; None without an elementwise compressor."""
+        """Creates the compressed reduce-scatter; None without an elementwise compressor."""
         if not self._compresses or isinstance(self.compression, PowerSGD):
             return None
-        hosts, peers = (
-            by_host(self.topology, groups)
-            if len(groups) == 1
-            else (groups, list(zip(*groups, strict=True)))
-        )
+        if len(groups) == 1:
+            hosts, peers = by_host(self.topology, groups)
+        else:
+            hosts = groups
+            peers = list(zip(*groups, strict=True))
         inside = create_subgroup(self.backend, hosts)
         across = create_subgroup(self.backend, peers)
         collectives = CompressedCollectives(
             inside, across, COMPRESSORS[self.compression](), self.device
         )
-        return CompressedReduceScatter(
-            collectives, list(itertools.chain(*peers)) if len(groups) == 1 else None
-        )
+        order = None
+        if len(groups) == 1:
+            order = list(itertools.chain(*peers))
+        return CompressedReduceScatter(collectives, order)
 
     def within(self, groups: Groups, rank: int) -> SubgroupReducer:
-        """The all-reduce of gradients within this rank's group, through host memory."""
+        """Returns the all-reduce of gradients within this rank's group, through host memory."""
         backend = self.backend.host
         ranks = next(group for group in groups if rank in group)
         inside, across = create_subgroups(backend, self.topology, groups)

@@ -27,15 +27,14 @@ class HierarchicalReducer(BucketReducer):
         self._inside = inside
         self._across = across
         self._device = device
-        self._compressed = (
-            None
-            if compressor is None
-            else CompressedCollectives(inside, across, compressor, device)
-        )
+        self._compressed: CompressedCollectives | None = None
+        if compressor is not None:
+            self._compressed = CompressedCollectives(inside, across, compressor, device)
         self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, on_device=bool(device))
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
-        packed = shard = self._packer.pack(values)
+        packed = self._packer.pack(values)
+        shard = packed
         if self._inside.size > 1:
             shard = yield Message(lambda name: self._inside.reduce_scatter(packed, name), packed)
         if self._compressed is None:

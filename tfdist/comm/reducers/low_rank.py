@@ -15,8 +15,9 @@ MAX_UNROLLED_RANK = 8
 
 
 class LowRankReducer(BucketReducer):
-    """All-reduces by `PowerSGD`, in two messages of the reducer `exact`; given a `device`, without
-    waiting for the host.
+    """The `PowerSGD` all-reduce, in two messages of the reducer `exact`.
+
+    Given a `device`, it does not wait for the host.
 
     ```
     gradients of a bucket   matrices            others
@@ -44,17 +45,19 @@ class LowRankReducer(BucketReducer):
                 )
         if not matrices:
             return (yield from self._exact.steps(values))
-        others = iter(
-            sum_copies([copies for index, copies in enumerate(values) if index not in matrices])
-        )
-        sent = [
-            matrices[index].project() if index in matrices else next(others)
-            for index in range(len(values))
-        ]
+
+        others = [copies for index, copies in enumerate(values) if index not in matrices]
+        other_sums = iter(sum_copies(others))
+        sent = []
+        for index in range(len(values)):
+            if index in matrices:
+                sent.append(matrices[index].project())
+            else:
+                sent.append(next(other_sums))
         sums = yield from self._exact.steps([[tensor] for tensor in sent])
         own = [matrix.project_back(sums[index]) for index, matrix in matrices.items()]
-        found = yield from self._exact.steps([[product] for product in own])
-        for (index, matrix), product in zip(matrices.items(), found, strict=True):
+        products = yield from self._exact.steps([[product] for product in own])
+        for (index, matrix), product in zip(matrices.items(), products, strict=True):
             sums[index] = matrix.finish(product)
         return sums
 
@@ -86,7 +89,7 @@ class _Matrix:
         self._residual: list[tf.Variable] = []
 
     def project(self) -> tf.Tensor:
-        """M Q."""
+        """Returns M Q."""
         with tf.device(self._device):
             parts = [tf.reshape(copy, self._shape) for copy in self._copies]
             if self._settings.error_feedback:
@@ -103,14 +106,14 @@ class _Matrix:
             return self._matrix @ self._orthogonalize(self._directions())
 
     def project_back(self, total: tf.Tensor) -> tf.Tensor:
-        """M' P, given the sum of M Q."""
+        """Returns M' P, given the sum of M Q."""
         with tf.device(self._device):
             self._basis = self._orthogonalize(total)
             self._own = tf.matmul(self._matrix, self._basis, transpose_a=True)
             return self._own
 
     def finish(self, product: tf.Tensor) -> tf.Tensor:
-        """The approximate sum of M, given the sum of M' P."""
+        """Returns the approximate sum of M, given the sum of M' P."""
         with tf.device(self._device):
             is_finite = tf.reduce_all(tf.math.is_finite(product))
             # Infinity and NaN were sent as such: all ranks skip such a step, and it leaves no
@@ -123,25 +126,21 @@ class _Matrix:
                     lambda: self._save_state(product, lambda new, old: new),
                     lambda: tf.zeros([]),
                 )
-            return tf.reshape(
-                tf.matmul(self._basis, product, transpose_b=True), self._copies[0].shape
-            )
+            approximation = tf.matmul(self._basis, product, transpose_b=True)
+            return tf.reshape(approximation, self._copies[0].shape)
 
     def _orthogonalize(self, matrix: tf.Tensor) -> tf.Tensor:
-        """TensorFlow's GPU kernel for QR runs on the host."""
+        """Returns an orthonormal basis; TensorFlow's GPU kernel for QR would run on the host."""
         is_unrolled = self._is_on_device and self._settings.rank <= MAX_UNROLLED_RANK
-        return (
-            householder_basis(tf.convert_to_tensor(matrix))
-            if is_unrolled
-            else tf.linalg.qr(matrix)[0]
-        )
+        if is_unrolled:
+            return householder_basis(tf.convert_to_tensor(matrix))
+        return tf.linalg.qr(matrix)[0]
 
     def _save_state(
         self, product: tf.Tensor, choose: Callable[[tf.Tensor, tf.Variable], tf.Tensor]
     ) -> tf.Tensor:
-        for variable, value in zip(
-            self._residual, (self._matrix, self._basis, self._own), strict=False
-        ):
+        new_values = (self._matrix, self._basis, self._own)
+        for variable, value in zip(self._residual, new_values, strict=False):
             variable.assign(choose(value, variable))
         if self._settings.warm_start:
             old = self._directions()
@@ -157,7 +156,7 @@ class _Matrix:
 
 
 def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
-    """The Q of a tall matrix's QR decomposition.
+    """Returns the Q of a tall matrix's QR decomposition.
 
     Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns.
     """
@@ -165,7 +164,7 @@ def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
     normals = []
     for index in range(columns):
         column = matrix[index:, index : index + 1]
-        # Its squares could overflow.
+        # The column is scaled down first, because its squares could overflow.
         column /= tf.maximum(tf.reduce_max(tf.abs(column)), np.finfo(np.float32).tiny)
         head = column[:1]
         length = tf.norm(column)
@@ -174,11 +173,11 @@ def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
         )
         normals.append(tf.math.divide_no_nan(normal, tf.norm(normal)))
         matrix = _reflect(matrix, normals[-1])
-    return functools.reduce(
-        _reflect,
-        reversed(normals),
-        tf.pad(np.eye(columns, dtype=np.float32), [[0, rows - columns], [0, 0]]),
-    )
+
+    basis = tf.pad(np.eye(columns, dtype=np.float32), [[0, rows - columns], [0, 0]])
+    for normal in reversed(normals):
+        basis = _reflect(basis, normal)
+    return basis
 
 
 def _reflect(matrix: tf.Tensor, normal: tf.Tensor) -> tf.Tensor:

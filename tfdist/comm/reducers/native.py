@@ -8,8 +8,9 @@ from tfdist.comm.tensors import Copies
 
 
 class NativeReducer(BucketReducer):
-    """All-reduces a bucket by the backend: packed into one tensor on the host, or unpacked, so that
-    GPUs fuse it in place.
+    """A reducer that uses the backend's own all-reduce.
+
+    A bucket is packed into one tensor on the host, or left unpacked so that GPUs fuse it in place.
     """
 
     def __init__(self, backend: Backend, *, packed: bool) -> None:

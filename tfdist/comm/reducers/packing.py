@@ -19,11 +19,10 @@ _SMALL_BYTES = 2**17
 
 
 class Packer:
-    """Adds the devices' copies of a bucket into one buffer, whose length is a multiple of
-    `multiple`.
+    """A packer that sums a bucket's copies into one buffer, padded to a `multiple`.
 
     ```
-    copies  --add-->  buffer of the pool, one value after the other  ...  views, which TensorFlow takes as they are
+    copies  --add-->  pooled buffer, value after value  ...  views, which TensorFlow does not copy
     ```
 
     On the host this is faster than adding each large value separately: the buffer is warm, and is
@@ -43,16 +42,18 @@ class Packer:
             return self._concatenate(values)
         packed = self.pack_then(lambda array: array, values, values[0][0].dtype)(None)
         lengths = [copies[0].shape.num_elements() for copies in values]
-        packed.set_shape(
-            [None if None in lengths else self._offsets(lengths, packed.dtype.size)[-1]]
-        )
+        if None in lengths:
+            packed.set_shape([None])
+        else:
+            packed.set_shape([self._offsets(lengths, packed.dtype.size)[-1]])
         return packed
 
     def pack_then(
         self, function: Callable[[np.ndarray], object], values: list[Copies], dtype: tf.DType
     ) -> Callable[[str | None], tf.Tensor]:
-        """Prepares a call on the host that packs, and returns what a function returns for the
-        array, as a tensor of `dtype`.
+        """Prepares a host call that packs the values and applies `function` to the array.
+
+        The call returns the function's result as a tensor of `dtype`.
 
         The result makes that call. Given the name of a collective it is stateful; else it does not
         wait for earlier messages.
@@ -82,9 +83,7 @@ class Packer:
         return run
 
     def _concatenate(self, values: list[Copies]) -> tf.Tensor:
-        """The same layout by TensorFlow's operations, which XLA fuses with those that compute the
-        values.
-        """
+        """Packs with TensorFlow operations, which XLA fuses with those that compute the values."""
         first = values[0][0]
         lengths = [copies[0].shape.num_elements() for copies in values]
         offsets = self._offsets(lengths, first.dtype.size)
@@ -103,11 +102,12 @@ class Packer:
                     parts = [tf.reshape(copy, [-1]) for copy in copies]
                     # Neither a constant nor an input itself, since the result is overwritten.
                     parts[-1] += zero
-                    padded = [
-                        [part, tf.zeros([gap], first.dtype)] if gap else [part]
-                        for part, gap in zip(parts, gaps, strict=True)
-                    ]
-                    flat.append(tf.concat(list(itertools.chain(*padded)), 0))
+                    padded = []
+                    for part, gap in zip(parts, gaps, strict=True):
+                        padded.append(part)
+                        if gap:
+                            padded.append(tf.zeros([gap], first.dtype))
+                    flat.append(tf.concat(padded, 0))
             return sum_copies([flat])[0]
 
     def _pack(
@@ -121,9 +121,9 @@ class Packer:
         firsts = arrays[::count]
         offsets = self._offsets([array.size for array in firsts], firsts[0].itemsize)
         packed = self._pool.take(offsets[-1], firsts[0].dtype)
-        for index, (first, start, end) in enumerate(
-            zip(firsts, offsets, offsets[1:], strict=False)
-        ):
+        for index, first in enumerate(firsts):
+            start = offsets[index]
+            end = offsets[index + 1]
             view = packed[start : start + first.size].reshape(first.shape)
             _add_up(arrays[index * count : (index + 1) * count], view)
             packed[start + first.size : end] = 0
@@ -135,7 +135,7 @@ class Packer:
 
 
 def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) -> list[tf.Tensor]:
-    """Views of the packed sums, in the shapes of some tensors."""
+    """Returns views of the packed sums, in the shapes of some tensors."""
     if _are_static([like]) or (on_device and _have_shapes([like])):  # an aligned slice is no copy
         lengths = [tensor.shape.num_elements() for tensor in like]
         parts = zip(aligned_offsets(lengths, total.dtype.size), lengths, like, strict=False)
@@ -150,11 +150,11 @@ def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) 
 
     def views_of(array: np.ndarray, *others: np.ndarray) -> list[np.ndarray]:
         rest = iter(others)
-        whole = [tuple(next(rest)) if shape is None else shape for shape in shapes]
-        offsets = aligned_offsets([math.prod(shape) for shape in whole], array.itemsize)
+        all_shapes = [tuple(next(rest)) if shape is None else shape for shape in shapes]
+        offsets = aligned_offsets([math.prod(shape) for shape in all_shapes], array.itemsize)
         return [
             array[start : start + math.prod(shape)].reshape(shape)
-            for start, shape in zip(offsets, whole, strict=False)
+            for start, shape in zip(offsets, all_shapes, strict=False)
         ]
 
     dtypes = [total.dtype] * len(like)
@@ -170,8 +170,9 @@ def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) 
 
 
 def join(tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-    """Concatenates tensors of one dtype on their device: for small tensors, and those that must not
-    be copied to the host.
+    """Flattens and concatenates tensors of one dtype on their device.
+
+    Use it for small tensors, and those that must not be copied to the host.
     """
     return tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0)
 
@@ -181,18 +182,16 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
     shapes = [
         tensor.shape if tensor.shape.is_fully_defined() else tf.shape(tensor) for tensor in like
     ]
-    parts = tf.split(
-        total,
-        [
-            tensor.shape.num_elements() if tensor.shape.is_fully_defined() else tf.size(tensor)
-            for tensor in like
-        ],
-    )
+    sizes = [
+        tensor.shape.num_elements() if tensor.shape.is_fully_defined() else tf.size(tensor)
+        for tensor in like
+    ]
+    parts = tf.split(total, sizes)
     return [tf.reshape(part, shape) for part, shape in zip(parts, shapes, strict=True)]
 
 
 def _is_fused(values: list[Copies]) -> bool:
-    """Whether TensorFlow's operations pack them."""
+    """Returns whether TensorFlow's operations pack them."""
     are_small = sum(size_bytes(copies[0]) for copies in values) <= _SMALL_BYTES * len(values)
     return _are_static(values) and (is_compiled() or are_small)
 

@@ -31,11 +31,11 @@ class ReducerState:
         self._saved: dict[str, np.ndarray] = {} if parent is None else parent._saved
 
     def within(self, name: str) -> ReducerState:
-        """A nested scope, whose variables also belong to this one."""
+        """Returns a nested scope, whose variables also belong to this one."""
         return ReducerState(self, f"{self.name}{name}/")
 
     def local(self, name: str, layout: Sequence[int] | None) -> ReducerState:
-        """A nested scope whose variables other ranks need not have.
+        """Returns a nested scope whose variables other ranks need not have.
 
         They fit only this rank, in this layout of ranks.
         """
@@ -50,16 +50,16 @@ class ReducerState:
         device: str = "CPU:0",
         shape: Sequence[int] | None = None,
     ) -> tf.Variable:
-        """Gets a variable, or creates it with its restored value or else that of `initializer`;
-        again if it has another `shape`.
+        """Returns a variable, creating it if it is missing or has another `shape`.
+
+        A new variable takes its restored value, or else that of `initializer`.
 
         A residual is what this rank has not sent: it differs by rank, and the sum counts. Other
         variables are equal on all ranks.
         """
         name = f"{self.name}{name}"
-        if name not in self.variables or not self.variables[name].value.shape.is_compatible_with(
-            shape
-        ):
+        existing = self.variables.get(name)
+        if existing is None or not existing.value.shape.is_compatible_with(shape):
             with tf.init_scope(), tf.device(device), _only_on(device):
                 initial = initializer()
                 saved = self._saved.pop(name, None)
@@ -67,9 +67,8 @@ class ReducerState:
                 if saved is not None and saved.shape == tuple(initial.shape):
                     initial = saved
                 # A strategy expects the same variables on all ranks.
-                variable = (ResourceVariable if is_local(name) else tf.Variable)(
-                    initial, trainable=False, name=VARIABLE_NAME
-                )
+                variable_class = ResourceVariable if is_local(name) else tf.Variable
+                variable = variable_class(initial, trainable=False, name=VARIABLE_NAME)
             self.variables[name] = _Variable(variable, is_residual)
         return self.variables[name].value
 
@@ -86,7 +85,7 @@ class ReducerState:
 
         def multiply() -> tf.Tensor:
             for value in residuals:
-                # 0 forgets NaN, too.
+                # A factor of 0 also clears NaN.
                 value.assign(
                     tf.math.multiply_no_nan(value.read_value(), tf.cast(factor, value.dtype))
                 )
@@ -105,7 +104,7 @@ class ReducerState:
 
 
 def is_local(name: str) -> bool:
-    """Whether a variable is in a scope of `ReducerState.local`."""
+    """Returns whether a variable is in a scope of `ReducerState.local`."""
     return _LOCAL in name
 
 
@@ -115,4 +114,6 @@ def _only_on(device: str) -> contextlib.AbstractContextManager[None]:
     is_replica = hasattr(extended, "placing_on") and short_name(device) in map(
         short_name, extended.worker_devices
     )
-    return extended.placing_on(device) if is_replica else contextlib.nullcontext()
+    if is_replica:
+        return extended.placing_on(device)
+    return contextlib.nullcontext()

@@ -29,8 +29,10 @@ Groups = Sequence[Sequence[int]]
 def create_reducer(
     communicator: Communicator, topology: Topology, algorithm: str, on_gpus: bool
 ) -> BucketReducer:
-    """The exact reducer for one of `ALGORITHMS`; an `InvalidArgumentError` if the backend or the
-    topology lacks it.
+    """Creates the exact reducer for one of `ALGORITHMS`.
+
+    This is a collective: every rank must call it. Raises `InvalidArgumentError` if the backend or
+    the topology does not support the algorithm.
     """
     backend = communicator.backend
     planned = [
@@ -59,9 +61,7 @@ def create_reducer(
 
 
 class Planner:
-    """Creates all-reduces that follow one of `PLANS`, or for "auto" the fastest on the measured
-    `network`.
-    """
+    """A factory of all-reduces by one of `PLANS`; "auto" takes the fastest on the `network`."""
 
     def __init__(self, communicator: Communicator, algorithm: str) -> None:
         self._communicator = communicator
@@ -69,7 +69,10 @@ class Planner:
         self.network: Network | None = None
 
     def all_reduce_for(self, topology: Topology) -> PlannedAllReduce:
-        """The all-reduce over the current ranks, given their topology; all of them must call it."""
+        """Creates the all-reduce over the current ranks, given their topology.
+
+        This is a collective: every rank must call it.
+        """
         # With two ranks no other plan sends less, or in fewer rounds.
         is_auto = self._algorithm == "auto" and topology.size > 2
         fixed = self._algorithm
@@ -81,29 +84,30 @@ class Planner:
             fixed = "ring"
 
         def make_plan(length: int, itemsize: int) -> Plan:
-            name = (
-                choose(topology.groups, length * itemsize, self.network)
-                if is_auto and self.network
-                else fixed
-            )
+            if is_auto and self.network:
+                name = choose(topology.groups, length * itemsize, self.network)
+            else:
+                name = fixed
             return PLANS[name](topology.groups, length)
 
         return PlannedAllReduce(PlanRunner(self._communicator.backend.transport), make_plan)  # type: ignore[arg-type]
 
 
 def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:
-    """Divides each group by host, and by local rank; if its hosts have different numbers of its
-    ranks, each counts as a host.
+    """Divides each group by host, and by local rank.
+
+    If a group is spread unevenly over its hosts, each rank counts as a host.
     """
     inside = list[Sequence[int]]()
     across = list[Sequence[int]]()
     for group in map(set, groups):
-        hosts = [
-            found
-            for ranks in topology.groups
-            if (found := tuple(rank for rank in ranks if rank in group))
-        ]
-        hosts = hosts if len(set(map(len, hosts))) == 1 else [(rank,) for rank in sorted(group)]
+        hosts = []
+        for host_ranks in topology.groups:
+            members = tuple(rank for rank in host_ranks if rank in group)
+            if members:
+                hosts.append(members)
+        if len(set(map(len, hosts))) != 1:
+            hosts = [(rank,) for rank in sorted(group)]
         inside += hosts
         across += [list(ranks) for ranks in zip(*hosts, strict=True)]
     return inside, across
@@ -112,15 +116,17 @@ def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:
 def create_subgroups(
     backend: Backend, topology: Topology, groups: Groups = ()
 ) -> tuple[Subgroup, Subgroup]:
-    """The ranks of this host, and those with this local rank on each host; among all ranks, or
-    within this rank's group.
+    """Creates the subgroups of this host's ranks, and of this local rank on each host.
+
+    This is a collective: every rank must call it. With `groups`, both stay within this rank's
+    group.
     """
     inside, across = by_host(topology, groups or [range(topology.size)])
     return create_subgroup(backend, inside), create_subgroup(backend, across)
 
 
 def create_subgroup(backend: Backend, groups: Groups) -> Subgroup:
-    """This rank's subgroup among disjoint groups; all ranks must call it."""
+    """Returns this rank's subgroup among disjoint groups; all ranks must call it."""
     if backend.transport is None:
         return backend.group(groups)
     return PlannedSubgroup(backend.transport.among(groups))

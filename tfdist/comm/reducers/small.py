@@ -8,12 +8,13 @@ from tfdist.comm.tensors import Copies
 
 
 class SmallReducer(BucketReducer):
-    """All-reduces a bucket in one message, without the hand-overs between threads that would cost
-    more than its bytes.
+    """A reducer that sends a bucket in one message.
+
+    It avoids hand-overs between threads, which would cost more than a small bucket's bytes.
 
     ```
-    other reducers pack  --thread-->  sum  --thread-->  unpack      hidden by the backward pass of a large model
-    this one       join, sum, split                                 there is nothing to hide it
+    other reducers   pack --thread--> sum --thread--> unpack   hidden by a long backward pass
+    this one         join, sum, split                          there is nothing to hide it
     ```
     """
 

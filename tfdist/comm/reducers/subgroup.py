@@ -1,6 +1,4 @@
-"""The compressed all-reduce outside of the executor's order: within a pipeline stage, or beside
-local steps.
-"""
+"""The compressed all-reduce outside the executor: in a pipeline stage, or beside local steps."""
 
 import functools
 import itertools
@@ -25,9 +23,9 @@ class SubgroupReducer:
     They must call it in the same order, one call at a time.
 
     Args:
-        ranks: Those of the group.
-        exact: Sums over them.
-        compressed: The same with compression; `exact` if the group is on one host.
+        ranks: The ranks of the group.
+        exact: The reducer that sums over them exactly.
+        compressed: The reducer that compresses; `exact` if the group is on one host.
         needs_graph: Whether the backend matches messages by names, which it learns only in a graph.
     """
 
@@ -45,10 +43,8 @@ class SubgroupReducer:
         self._exact = exact
         self._compressed = compressed
         self._needs_graph = needs_graph
-        self.compresses, self._name = (
-            compressed is not exact,
-            f"tfdist.within.{next(self._numbers)}",
-        )
+        self.compresses = compressed is not exact
+        self._name = f"tfdist.within.{next(self._numbers)}"
         self._traced: dict[tuple[int, str], Callable[[tf.Tensor], tf.Tensor]] = {}
         self._sent = itertools.count()
         self._queue: (
@@ -56,7 +52,7 @@ class SubgroupReducer:
         ) = None
 
     def all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState) -> list[tf.Tensor]:
-        """The sums, which are bitwise equal in the group; in a graph or eagerly."""
+        """Returns the sums, which are bitwise equal in the group; in a graph or eagerly."""
         if len(self._ranks) == 1 or not tensors:
             return list(tensors)
         return when_due(
@@ -80,28 +76,23 @@ class SubgroupReducer:
             last[:] = [reply]
             return reply
 
-        for number, bucket in enumerate(
-            plan_buckets(list(map(size_bytes, wide)), [tensor.dtype.name for tensor in wide])
-        ):
+        buckets = plan_buckets(list(map(size_bytes, wide)), [tensor.dtype.name for tensor in wide])
+        for number, bucket in enumerate(buckets):
             values = [wide[index] for index in bucket]
-            reducer = (
-                self._compressed
-                if state is not None and is_worth_compressing(values)
-                else self._exact
-            )
+            if state is not None and is_worth_compressing(values):
+                reducer = self._compressed
+            else:
+                reducer = self._exact
             scope = state and state.within(f"{number}, {sum(map(size_bytes, values))} bytes")
-            totals.update(
-                zip(
-                    bucket,
-                    run_steps(reducer.steps([[value] for value in values], scope), send),
-                    strict=True,
-                )
-            )
+            sums = run_steps(reducer.steps([[value] for value in values], scope), send)
+            totals.update(zip(bucket, sums, strict=True))
         return [cast(totals[index], tensor.dtype) for index, tensor in enumerate(tensors)]
 
     def begin_weighted(self, packed: np.ndarray, state: ReducerState) -> Future[np.ndarray]:
-        """Starts on a thread the all-reduce of weighted values that are followed by their weight,
-        which is summed exactly.
+        """Starts an all-reduce of weighted values on a thread.
+
+        Every rank of the group must call it. The last element of `packed` is the weight, which is
+        summed exactly.
         """
         reduce: Callable[[tf.Tensor], tf.Tensor] = functools.partial(
             self._all_reduce_weighted, state
@@ -117,9 +108,8 @@ class SubgroupReducer:
             threading.Thread(
                 target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-compress"
             ).start()
-        self._queue.put(
-            (lambda: reduce(tf.constant(packed)).numpy(), future := Future[np.ndarray]())
-        )
+        future = Future[np.ndarray]()
+        self._queue.put((lambda: reduce(tf.constant(packed)).numpy(), future))
         return future
 
     def _all_reduce_weighted(self, state: ReducerState, packed: tf.Tensor) -> tf.Tensor:

@@ -23,7 +23,7 @@ class OwnerReducer:
     """Reduces the values of a bucket to their owners, or broadcasts them from their owners.
 
     ```
-    values a b c d, of rank 0 1 0 1       sorted by owner, each shard padded to the longest:   a c | b d
+    values a b c d, of rank 0 1 0 1       sorted by owner, padded to the longest shard: a c | b d
     to_owners      reduce-scatter         rank 0 gets the sums of a c, rank 1 those of b d
     from_owners    all-gather             both get a c | b d
     ```
@@ -48,8 +48,9 @@ class OwnerReducer:
     def to_owners(
         self, values: list[tf.Tensor], owners: Sequence[int], state: ReducerState | None = None
     ) -> Steps:
-        """Sums each value over all ranks, exactly unless a state is given; None for the values that
-        other ranks own.
+        """Sums each value over all ranks, exactly unless a state is given.
+
+        The result is None for values that other ranks own.
         """
         shards = self._shards(values, owners)
         across = self._across
@@ -64,25 +65,27 @@ class OwnerReducer:
         return [next(owned) if owner == self._group.rank else None for owner in owners]
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> Steps:
-        """Each value of another rank as that one has it, given its shape and dtype; None for this
-        rank's own.
+        """Receives each value from its owner; the result is None for this rank's own values.
+
+        The local values must have their owners' shapes and dtypes.
         """
         shards = self._shards(values, owners)
         *owned, zeros = shards[self._group.rank]
         # Horovod's operations are not stateful: with a constant input, TensorFlow would run them
         # only once.
-        shard = (
-            join([*owned, zeros]) if owned else tf.fill(zeros.shape, tf.reshape(values[0], [-1])[0])
-        )
+        if owned:
+            shard = join([*owned, zeros])
+        else:
+            shard = tf.fill(zeros.shape, tf.reshape(values[0], [-1])[0])
         gathered = yield Message(lambda name: self._group.all_gather(shard, name), shard)
         # One split: TensorFlow copies what it splits, so splitting by rank first would copy all
         # weights once more.
         pieces = iter(split(gathered, [value for shard in shards for value in shard]))
-        found = [iter([next(pieces) for _ in shard]) for shard in shards]
-        return [None if owner == self._group.rank else next(found[owner]) for owner in owners]
+        by_owner = [iter([next(pieces) for _ in shard]) for shard in shards]
+        return [None if owner == self._group.rank else next(by_owner[owner]) for owner in owners]
 
     def _shards(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[list[tf.Tensor]]:
-        """The values that each rank owns, and zeros up to the length of the longest shard."""
+        """Returns each rank's values, followed by zeros up to the length of the longest shard."""
         shards: list[list[tf.Tensor]] = [[] for _ in range(self._group.size)]
         for value, owner in zip(values, owners, strict=True):
             shards[owner].append(value)
@@ -94,13 +97,12 @@ class OwnerReducer:
 
 
 class Chunks:
-    """Plans the buckets of values, cuts large ones into messages of about `fusion_bytes`, and joins
-    the results.
+    """The buckets of some values, cut into messages of about `fusion_bytes` and joined again.
 
     Attributes:
         values: The copies of each chunk; views, not new tensors.
-        sources: The index of the value that each chunk is of.
-        messages: The indices of the chunks of each.
+        sources: The index of the value that each chunk belongs to.
+        messages: The indices of the chunks in each message.
     """
 
     def __init__(
@@ -122,7 +124,8 @@ class Chunks:
         shard_bytes = int(_SLACK * max(fusion_bytes // ranks, _MIN_CHUNK_BYTES))
         # In a compiled step cutting and joining are copies, which pay only for a bucket that dwarfs
         # the others.
-        shard_bytes = 2 * max([shard_bytes, *sizes]) if is_compiled() else shard_bytes
+        if is_compiled():
+            shard_bytes = 2 * max([shard_bytes, *sizes])
         messages = [
             message
             for bucket in buckets
@@ -140,8 +143,9 @@ class Chunks:
         self._results: dict[int, dict[int, tf.Tensor]] = collections.defaultdict(dict)
 
     def complete(self, index: int, result: tf.Tensor | None) -> tf.Tensor | None:
-        """Takes a chunk's result; for the last of a value it returns the whole, which keeps no
-        bucket alive.
+        """Records a chunk's result, and returns the full value after its last chunk.
+
+        The returned value keeps no bucket alive.
         """
         source = self.sources[index]
         if result is not None:
@@ -150,10 +154,9 @@ class Chunks:
             return None
         parts = self._results.pop(source)
         if len(parts) > 1:
-            return tf.reshape(
-                tf.concat([parts[each] for each in sorted(parts)], 0), self._shapes[source]
-            )
-        # It copies only what shares its buffer.
+            joined = tf.concat([parts[chunk] for chunk in sorted(parts)], 0)
+            return tf.reshape(joined, self._shapes[source])
+        # A snapshot copies only a tensor that shares its buffer.
         return result if is_compiled() else tf.raw_ops.Snapshot(input=result)
 
 

@@ -8,8 +8,7 @@ from tfdist.comm.tensors import host_variable
 
 
 class AbortCheck:
-    """Raises after a collective if TensorFlow's collectives were aborted, by the watchdog or
-    because a peer is lost.
+    """A check that raises after a collective if the watchdog or a lost peer has aborted it.
 
     TensorFlow reports an NCCL operation as successful if it was launched, even if an abort has
     ended it with garbage in its output. Only the next collective fails. So the results wait for a

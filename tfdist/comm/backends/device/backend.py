@@ -1,6 +1,4 @@
-"""The device backend: collectives between the first devices of all ranks, without a copy to the
-host.
-"""
+"""Collectives between the first devices of all ranks, without a copy to the host."""
 
 from collections.abc import Callable, Sequence
 
@@ -18,16 +16,16 @@ _LENGTHS_PER_OCTAVE = 8
 
 
 class DeviceBackend(Backend):
-    """Sends tensors by TensorFlow's collectives, in a job that was started for a backend of the
-    host.
+    """A backend that adds TensorFlow's collectives to a job started with a host backend.
 
     Args:
-        host: That backend, which still carries the lengths of all-gathers, and integers.
-        collectives: Of this rank's devices.
+        host: The host backend, which still carries integers and the lengths of all-gathers.
+        collectives: The collectives of this rank's devices.
         rank: This process's rank.
     """
 
-    in_order = has_subgroups = True
+    in_order = True
+    has_subgroups = True
     # TensorFlow has no collective for int32 on GPUs.
     sum_dtypes = frozenset({"float32", "float64", "int64"})
 
@@ -54,15 +52,14 @@ class DeviceBackend(Backend):
         ]
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Floats and messages of one length stay on the device.
+        """Gathers floats and messages of equal length on the device.
 
         The rest are counts and indices, which the host needs.
         """
         lengths = lengths_of(tensor)
         if lengths is not None and lengths.shape.rank == 0:
-            return tf.reshape(
-                self._world.all_gather(tf.reshape(tensor, [-1]), name), [-1, *tensor.shape[1:]]
-            )
+            gathered = self._world.all_gather(tf.reshape(tensor, [-1]), name)
+            return tf.reshape(gathered, [-1, *tensor.shape[1:]])
         if tensor.dtype.is_floating:
             sent = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
             return tf.cast(self._all_gather_padded(sent, lengths, name), tensor.dtype)
@@ -71,44 +68,46 @@ class DeviceBackend(Backend):
     def _all_gather_padded(
         self, tensor: tf.Tensor, lengths: tf.Tensor | None, name: str
     ) -> tf.Tensor:
-        """Pads to one of a few lengths: TensorFlow gathers equal shapes only, and keeps a record of
-        each that it has seen.
+        """All-gathers tensors of unequal lengths by padding them to one of a few lengths.
+
+        TensorFlow gathers only equal shapes, and keeps a record of each shape it has seen.
         """
         shape = tf.shape(tensor, tf.int64)
         with tf.device("CPU:0"):
-            lengths = self._host.all_gather(shape[:1], name) if lengths is None else lengths
+            if lengths is None:
+                lengths = self._host.all_gather(shape[:1], name)
             rows = _padded_length(tf.reduce_max(lengths))
-            missing, whole = (
-                tf.concat([[count], shape[1:]], 0) for count in (rows - shape[0], rows * self.size)
-            )
+            missing_rows = rows - shape[0]
+            total_rows = rows * self.size
+            missing = tf.concat([[missing_rows], shape[1:]], 0)
+            full_shape = tf.concat([[total_rows], shape[1:]], 0)
             kept = tf.where(tf.reshape(tf.sequence_mask(lengths, rows), [-1]))[:, 0]
-            is_empty = tf.reduce_prod(whole) == 0
+            is_empty = tf.reduce_prod(full_shape) == 0
             # A collective takes no empty tensor.
             filler = tf.cast(is_empty, tf.int64)[None] * _MIN_ROWS
-            length = tf.reduce_prod(whole)[None]
+            length = tf.reduce_prod(full_shape)[None]
         padded = tf.reshape(tf.concat([tensor, tf.zeros(missing, tensor.dtype)], 0), [-1])
         gathered = self._world.all_gather(
             tf.concat([padded, tf.zeros(filler, tensor.dtype)], 0), name
         )
-        result = tf.gather(
-            tf.reshape(tf.slice(gathered, np.zeros(1, np.int64), length), whole), kept
-        )
+        without_filler = tf.slice(gathered, np.zeros(1, np.int64), length)
+        result = tf.gather(tf.reshape(without_filler, full_shape), kept)
         result.set_shape([None, *tensor.shape[1:]])
         return result
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
         transport = self._host.transport
-        on_host = (
-            PlannedSubgroup(transport.among(groups))
-            if transport is not None and max(map(len, groups)) > 2
-            else None
-        )
+        if transport is not None and max(map(len, groups)) > 2:
+            on_host = PlannedSubgroup(transport.among(groups))
+        else:
+            on_host = None
         return DeviceSubgroup(self._collectives, groups, self._rank, on_host)
 
 
 class DeviceSubgroup(Subgroup):
-    """Collectives among the first devices of some ranks; `on_host` is the same group, for the
-    all-to-all of more than two.
+    """Collectives among the first devices of some ranks.
+
+    `on_host` is the same group on the host backend, for an all-to-all of more than two ranks.
     """
 
     def __init__(
@@ -141,27 +140,29 @@ class DeviceSubgroup(Subgroup):
             return tensor
         shards = self._permuted(tensor, self._order)
         if "GPU" not in self._device:  # only NCCL has a reduce-scatter
-            return tf.reshape(self.all_reduce(shards, name), [self.size, -1])[
-                self._order.index(self.rank)
-            ]
+            totals = tf.reshape(self.all_reduce(shards, name), [self.size, -1])
+            return totals[self._order.index(self.rank)]
         return _of_length(self._group.reduce_scatter([shards], name)[0], tensor, 1 / self.size)
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return tensor if self.size == 1 else self._group.all_reduce([tensor], name)[0]
+        if self.size == 1:
+            return tensor
+        return self._group.all_reduce([tensor], name)[0]
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        def gather(words: tf.Tensor) -> tf.Tensor:
-            return self._permuted(
-                self._group.all_gather([words], name)[0], np.argsort(self._order).tolist()
-            )
+        def gather(flat: tf.Tensor) -> tf.Tensor:
+            gathered = self._group.all_gather([flat], name)[0]
+            return self._permuted(gathered, np.argsort(self._order).tolist())
 
-        return (
-            tensor if self.size == 1 else _of_length(_as_words(gather, tensor), tensor, self.size)
-        )
+        if self.size == 1:
+            return tensor
+        return _of_length(_as_words(gather, tensor), tensor, self.size)
 
     def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Not TensorFlow's, which over NCCL exchanges among the GPUs of one process only
-        (`kAllToAll` in its nccl_manager.cc).
+        """Exchanges rows through the host, or by an all-gather between two ranks.
+
+        TensorFlow's all-to-all over NCCL reaches only the GPUs of one process (`kAllToAll` in its
+        nccl_manager.cc).
         """
         if self.size == 1:
             return tensor
@@ -169,8 +170,8 @@ class DeviceSubgroup(Subgroup):
             with tf.device("CPU:0"):
                 return tf.ensure_shape(self._on_host.all_to_all(tensor, name), tensor.shape)
 
-        def swap(words: tf.Tensor) -> tf.Tensor:
-            rows = tf.unstack(tf.reshape(words, [2, -1]))
+        def swap(flat: tf.Tensor) -> tf.Tensor:
+            rows = tf.unstack(tf.reshape(flat, [2, -1]))
             other = 1 - self.rank
             rows[other] = tf.reshape(self.all_gather(rows[other], name), [2, -1])[other]
             return tf.concat(rows, 0)
@@ -179,11 +180,9 @@ class DeviceSubgroup(Subgroup):
 
     def _permuted(self, flat: tf.Tensor, order: list[int]) -> tf.Tensor:
         """Reorders the equal shards of a flat tensor."""
-        return (
-            flat
-            if order == sorted(order)
-            else tf.reshape(tf.gather(tf.reshape(flat, [self.size, -1]), order), [-1])
-        )
+        if order == sorted(order):
+            return flat
+        return tf.reshape(tf.gather(tf.reshape(flat, [self.size, -1]), order), [-1])
 
 
 def _as_words(collective: Callable[[tf.Tensor], tf.Tensor], tensor: tf.Tensor) -> tf.Tensor:
@@ -193,12 +192,12 @@ def _as_words(collective: Callable[[tf.Tensor], tf.Tensor], tensor: tf.Tensor) -
     """
     if tensor.dtype.size >= 4:
         return tf.reshape(collective(tf.reshape(tensor, [-1])), [-1])
-    words = tf.bitcast(tf.reshape(tensor, [-1, 4 // tensor.dtype.size]), tf.float32)
-    return tf.reshape(tf.bitcast(collective(words), tensor.dtype), [-1])
+    flat = tf.bitcast(tf.reshape(tensor, [-1, 4 // tensor.dtype.size]), tf.float32)
+    return tf.reshape(tf.bitcast(collective(flat), tensor.dtype), [-1])
 
 
-def _of_length(result: tf.Tensor, given: tf.Tensor, growth: float) -> tf.Tensor:
-    result.set_shape([None if given.shape[0] is None else round(given.shape[0] * growth)])
+def _of_length(result: tf.Tensor, source: tf.Tensor, growth: float) -> tf.Tensor:
+    result.set_shape([None if source.shape[0] is None else round(source.shape[0] * growth)])
     return result
 
 

@@ -1,6 +1,4 @@
-"""TensorFlow's collective operations on a group of devices: NCCL on GPUs, and its own ring on
-CPUs.
-"""
+"""TensorFlow's collectives on a group of devices: NCCL on GPUs, its own ring on CPUs."""
 
 import itertools
 import zlib
@@ -39,30 +37,28 @@ class Collectives:
     def group(
         self, devices: Sequence[str], size: int, number: int = 0, count: int = 1
     ) -> "CollectiveGroup":
-        """Group `number` of `count` disjoint ones, which has `size` devices, of which this process
-        has `devices`.
+        """Creates group `number` out of `count` disjoint groups.
+
+        The group has `size` devices, of which `devices` belong to this process.
 
         All processes must create their groups in the same order.
         """
-        return CollectiveGroup(
-            self, devices, size, list(itertools.islice(self._keys, count))[number]
-        )
+        # Taking the keys of all groups keeps the counter equal in all processes.
+        keys = list(itertools.islice(self._keys, count))
+        return CollectiveGroup(self, devices, size, keys[number])
 
     def local_group(self) -> "CollectiveGroup":
-        """This process's devices; it may create this group without the other processes."""
+        """Creates a group of this process's devices, without the other processes."""
         return CollectiveGroup(self, self.devices, len(self.devices), self._local_key("devices"))
 
     def _local_key(self, purpose: str) -> int:
-        """The key of a group within this process, which follows from the full names of its
-        devices.
-        """
+        """Derives the key of a process-local group from the full names of its devices."""
         names = " ".join([purpose, *(token.device for token in self.tokens.values())])
         return _FIRST_LOCAL_KEY + zlib.crc32(names.encode()) % _FIRST_LOCAL_KEY
 
 
 class CollectiveGroup:
-    """Collectives on flat tensors of equal lengths, one for each of this process's devices in the
-    group.
+    """Collectives on flat tensors of equal length, one per local device in the group.
 
     With several such devices they must run in a graph, since each waits for the others. `name` is
     the same on all ranks.
@@ -80,7 +76,7 @@ class CollectiveGroup:
         return self._run(tf.raw_ops.CollectiveReduceV2, tensors, name, **_SUM)
 
     def reduce_scatter(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
-        """Only NCCL has it."""
+        """Sums the tensors and gives each device its shard; needs NCCL."""
         return self._run(tf.raw_ops.CollectiveReduceScatterV2, tensors, name, **_SUM)
 
     def all_gather(self, tensors: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
@@ -119,7 +115,7 @@ class CollectiveGroup:
 
 
 def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
-    """TensorFlow ties a key to one shape and dtype.
+    """Returns a collective's instance key, which TensorFlow ties to one shape and dtype.
 
     It is the same whether or not a rank knows the length when it traces.
     """

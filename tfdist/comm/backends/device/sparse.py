@@ -13,8 +13,9 @@ from tfdist.comm.tensors import Copies, with_lengths
 def begin_sparse_all_reduce(
     copies: Copies, local: LocalDevices, gather: Gather | None, *, merges: bool
 ) -> Callable[[], tf.IndexedSlices]:
-    """Exchanges and merges the indices, and returns a function that does so with the rows; `gather`
-    is None without peers.
+    """Exchanges and merges the indices, and returns a function that does so for the rows.
+
+    This is a collective: every rank must call it. `gather` is None without peers.
 
     The indices decide on all shapes, which the host has to know. So it works on them itself, during
     the backward pass.

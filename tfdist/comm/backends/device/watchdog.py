@@ -29,8 +29,9 @@ _STDERR = 2
 
 
 class Watchdog:
-    """A thread that aborts a collective which does not finish; TensorFlow's own time-out starts a
-    thread for each call.
+    """A thread that aborts a collective which does not finish.
+
+    TensorFlow's own time-out would start a thread for each call.
 
     The graph notes in host variables that a collective's inputs are ready, and that it has
     finished. Only control edges lead to these notes, and no device waits for them. A rank waits for
@@ -52,12 +53,8 @@ class Watchdog:
         if not self.timeout_s:
             return collective()
         _note(tf.raw_ops.AssignAddVariableOp, self._started, 1, inputs)
-        _note(
-            tf.raw_ops.AssignVariableOp,
-            self._pending,
-            self._numbers.setdefault(name, len(self._numbers) + 1),
-            inputs,
-        )
+        number = self._numbers.setdefault(name, len(self._numbers) + 1)
+        _note(tf.raw_ops.AssignVariableOp, self._pending, number, inputs)
         if tf.executing_eagerly():
             self._eager_threads.add(threading.get_ident())
         try:
@@ -68,7 +65,7 @@ class Watchdog:
         return result
 
     def _calls(self) -> set[FrameType]:
-        """The calls into TensorFlow that are running.
+        """Returns the calls into TensorFlow that are running.
 
         A step that has failed may leave its note, but not its call.
         """
@@ -121,7 +118,7 @@ _shared = functools.cache(Watchdog)
 
 
 def start_watchdog() -> Watchdog:
-    """The one watchdog of this process, with the time-out that the environment gives."""
+    """Returns the one watchdog of this process, with the time-out that the environment gives."""
     _shared().timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_TIMEOUT_S)
     return _shared()
 

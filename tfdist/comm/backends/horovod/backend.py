@@ -87,15 +87,15 @@ class HorovodBackend(Backend):
             return tensor
         if tensor.shape.rank == 0:
             return tensor + tf.cast(self._zero.read_value(), tensor.dtype)
-        none = tensor[: self._zero.read_value()]
-        return tf.ensure_shape(tf.concat([tensor, none], 0), tensor.shape)
+        empty = tensor[: self._zero.read_value()]
+        return tf.ensure_shape(tf.concat([tensor, empty], 0), tensor.shape)
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
         sets = [self._process_set(ranks) for ranks in groups]  # all ranks must create every set
-        number, mine = next(
+        number, own_group = next(
             (number, ranks) for number, ranks in enumerate(groups) if self._hvd.rank() in ranks
         )
-        return HorovodSubgroup(self._hvd, mine, sets[number])
+        return HorovodSubgroup(self._hvd, own_group, sets[number])
 
     def _process_set(self, ranks: Sequence[int]) -> object:
         if len(ranks) == 1:
@@ -155,9 +155,9 @@ class HorovodSubgroup(Subgroup):
         # With a process set, `alltoall` also returns the received splits.
         result = result[0] if isinstance(result, list | tuple) else result
         length, *others = tensor.shape
-        return tf.ensure_shape(
-            result, [None if length is None else round(length * growth), *others]
-        )
+        if length is not None:
+            length = round(length * growth)
+        return tf.ensure_shape(result, [length, *others])
 
 
 def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]:
@@ -186,7 +186,7 @@ def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]
 
 
 def connect_elastic(launch: Launch | None) -> tuple[TcpControlPlane, HorovodBackend]:
-    """Like `connect`, for an elastic job, whose ranks know each other's addresses."""
+    """Connects an elastic job, whose ranks know each other's addresses."""
     import horovod.tensorflow as hvd
 
     from tfdist.comm.backends.horovod.elastic import ElasticHorovod
@@ -205,9 +205,7 @@ def connect_elastic(launch: Launch | None) -> tuple[TcpControlPlane, HorovodBack
 
 
 def _is_peer_error(error: Exception) -> bool:
-    """Whether Horovod has lost a rank: it reports a shutdown, or the line of Gloo where a
-    connection broke.
-    """
+    """Returns whether an error reports a lost rank: a shutdown, or a broken Gloo connection."""
     return (
         "Horovod has been shut down" in str(error)
         or re.search(r"gloo/\w+/[\w/]+\.(cc|h):\d+\]", str(error)) is not None
@@ -216,8 +214,8 @@ def _is_peer_error(error: Exception) -> bool:
 
 def _set_defaults(local_size: int) -> None:
     if has_cores_to_spare(os.cpu_count() or 1, local_size):
-        # Instead of 1 ms, since a step waits for a few short messages; it costs three quarters of a
-        # core.
+        # A step waits for a few short messages, so this is below the default of 1 ms. It costs
+        # three quarters of a core.
         os.environ.setdefault("HOROVOD_CYCLE_TIME", "0.2")
     if not tf.config.list_physical_devices("GPU"):
         # Buckets are already packed, and fusion would copy them twice more while the network idles.
@@ -228,7 +226,7 @@ def _set_defaults(local_size: int) -> None:
 
 
 def own_name_resolves() -> bool:
-    """Whether the name of this host has an address."""
+    """Returns whether the name of this host has an address."""
     try:
         socket.getaddrinfo(os.uname().nodename, None)
     except OSError:

@@ -23,8 +23,9 @@ _START_S = 20.0
 
 
 class HorovodControlPlane(ControlPlane):
-    """Uses our TCP connections, since Horovod's polling cycle would delay each step's barrier;
-    falls back to Horovod.
+    """A control plane over TCP that falls back to Horovod.
+
+    TCP is preferred because Horovod's polling cycle would delay each step's barrier.
 
     Args:
         hvd: The initialized module `horovod.tensorflow`.
@@ -46,25 +47,22 @@ class HorovodControlPlane(ControlPlane):
         if self._tcp is not None:
             return self._tcp.all_gather_array(array)
         with tf.device("CPU:0"):
-            return self._hvd.allgather(
-                tf.constant(array), name=f"tfdist.gather.{array.dtype}"
-            ).numpy()
+            name = f"tfdist.gather.{array.dtype}"
+            return self._hvd.allgather(tf.constant(array), name=name).numpy()
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
         if self._tcp is not None:
             return self._tcp.all_reduce_array(array)
         with tf.device("CPU:0"):
-            return self._hvd.allreduce(
-                tf.constant(array), op=self._hvd.Sum, name=f"tfdist.sum.{array.dtype}"
-            ).numpy()
+            name = f"tfdist.sum.{array.dtype}"
+            return self._hvd.allreduce(tf.constant(array), op=self._hvd.Sum, name=name).numpy()
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         if self._tcp is not None:
             return self._tcp.broadcast_array(array, root)
         with tf.device("CPU:0"):
-            return self._hvd.broadcast(
-                tf.constant(array), root, name=f"tfdist.broadcast.{array.dtype}.{array.shape}"
-            ).numpy()
+            name = f"tfdist.broadcast.{array.dtype}.{array.shape}"
+            return self._hvd.broadcast(tf.constant(array), root, name=name).numpy()
 
     def open_mailbox(self) -> Mailbox | None:
         return self._tcp.open_mailbox() if self._tcp is not None else None
@@ -74,20 +72,21 @@ class HorovodControlPlane(ControlPlane):
 
 
 def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, HorovodControlPlane]:
-    """One for barriers and one for tensors: a rank may announce its exit while the others wait for
-    it in an all-reduce.
+    """Creates one control plane for barriers and one for tensors.
+
+    They are separate because a rank may announce its exit while others wait in an all-reduce.
     """
     interrupt = Interrupt()
 
     @functools.cache
     def control_planes() -> tuple[TcpControlPlane | None, TcpControlPlane | None]:
-        """Both at once, so that all ranks open them in the same order."""
+        """Opens both control planes at once, so that all ranks use the same order."""
         mesh = _connect(hvd, hvd.rank(), hvd.size())
         if mesh is None:
             return None, None
-        return TcpControlPlane(TcpTransport(mesh)), TcpControlPlane(
-            TcpTransport(mesh, interrupt=interrupt)
-        )
+        for_barriers = TcpControlPlane(TcpTransport(mesh))
+        for_tensors = TcpControlPlane(TcpTransport(mesh, interrupt=interrupt))
+        return for_barriers, for_tensors
 
     control = HorovodControlPlane(hvd, lambda: control_planes()[0])
     control.tensor_interrupt = interrupt
@@ -99,7 +98,7 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
     """Connects the ranks, once a process; None if there is only one, or some are unreachable."""
     if size == 1:
         return None
-    # Horovod's own for objects would unpickle.
+    # Horovod's all-gather of objects would unpickle what it receives.
     allgather = HorovodControlPlane(hvd, lambda: None).all_gather_strings
     addresses = find_addresses(allgather, _own_host())
     key = generate_key(allgather)
@@ -123,8 +122,11 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
 
 
 def _own_host() -> str:
-    """This host's address on the interface that Horovod was told to use, if any."""
+    """Returns this host's address on the interface that Horovod was told to use, if any."""
     import psutil  # a dependency of Horovod, without which this module must still import
 
-    found = psutil.net_if_addrs().get(os.environ.get("HOROVOD_GLOO_IFACE", "").split(",")[0], [])
-    return next((each.address for each in found if each.family.name == "AF_INET"), "")
+    interface = os.environ.get("HOROVOD_GLOO_IFACE", "").split(",")[0]
+    for entry in psutil.net_if_addrs().get(interface, []):
+        if entry.family.name == "AF_INET":
+            return entry.address
+    return ""

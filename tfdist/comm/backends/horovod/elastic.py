@@ -40,35 +40,42 @@ class ElasticHorovod:
         self._connections = set[tuple[int, object, object]]()
 
     def connect(self, ranks: Sequence[int]) -> None:
-        """Initializes Horovod among these mesh ranks; raises `ConnectionError` if one is lost
-        meanwhile.
+        """Initializes Horovod among these mesh ranks, all of which must call it.
+
+        Raises `ConnectionError` if one is lost meanwhile.
         """
         control = self._control
-        here = self._mesh.own_address()
+        own_address = self._mesh.own_address()
         control.connect(ranks)
-        with _rendezvous_server(ranks) if control.rank == 0 else contextlib.nullcontext(0) as port:
-            where = json.loads(control.broadcast_bytes(json.dumps((here, port)).encode()))
-            with _environment(self._settings(here, *where)):
+        server: contextlib.AbstractContextManager[int] = contextlib.nullcontext(0)
+        if control.rank == 0:
+            server = _rendezvous_server(ranks)
+        with server as port:
+            server_address = json.loads(
+                control.broadcast_bytes(json.dumps((own_address, port)).encode())
+            )
+            with _environment(self._settings(own_address, *server_address)):
                 self._init()
             control.all_gather_array(np.zeros(1, np.int8))  # a barrier before the server stops
 
     def stop(self) -> None:
-        """Shuts Horovod down, even while it waits for a silent rank, so that its operations fail on
-        all ranks.
+        """Shuts Horovod down, even while it waits for a silent rank.
+
+        Its pending operations then fail on all ranks.
 
         If no rank is lost, all shut down together. Otherwise, or if that takes too long, its
         sockets are shut down: reading first, since Gloo stalls if it is about to write to a closed
         one.
         """
-        ended = threading.Thread(target=self._hvd.shutdown, daemon=True)
-        ended.start()
+        shutdown = threading.Thread(target=self._hvd.shutdown, daemon=True)
+        shutdown.start()
         if not self._mesh.is_broken:
-            ended.join(_SHUTDOWN_S)
+            shutdown.join(_SHUTDOWN_S)
         for how in (socket.SHUT_RD, socket.SHUT_RDWR):
-            if ended.is_alive():
+            if shutdown.is_alive():
                 self._cut(how)
-                ended.join(_SHUTDOWN_S)
-        ended.join()
+                shutdown.join(_SHUTDOWN_S)
+        shutdown.join()
         self._connections.clear()
 
     def _cut(self, how: int) -> None:
@@ -87,20 +94,17 @@ class ElasticHorovod:
             raise ConnectionError(f"Horovod failed to start: {error}") from error
 
     def _find_connections(self) -> set[tuple[int, object, object]]:
-        """The file descriptor and both endpoints of each connection to another rank, except those
-        of the mesh.
-        """
+        """Returns the descriptor and endpoints of each non-mesh connection to another rank."""
         hosts = self._mesh.hosts()
         port = self._mesh.own_port()
-        found = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
-        return {
-            (each.fd, each.laddr, each.raddr)
-            for each in found
-            if each.raddr.ip in hosts and each.laddr.port != port
-        }
+        connections: set[tuple[int, object, object]] = set()
+        for connection in psutil.Process().net_connections("tcp"):
+            if connection.raddr and connection.raddr.ip in hosts and connection.laddr.port != port:
+                connections.add((connection.fd, connection.laddr, connection.raddr))
+        return connections
 
-    def _settings(self, here: str, address: str, port: int) -> dict[str, str | None]:
-        """Horovod's environment variables.
+    def _settings(self, own_address: str, address: str, port: int) -> dict[str, str | None]:
+        """Returns Horovod's environment variables.
 
         Each rank poses as a host; NCCL detects nearby GPUs by itself.
         """
@@ -108,23 +112,34 @@ class ElasticHorovod:
         size = str(self._control.size)
         interface = next(
             name
-            for name, found in psutil.net_if_addrs().items()
-            if here in [each.address for each in found]
+            for name, entries in psutil.net_if_addrs().items()
+            if own_address in [entry.address for entry in entries]
         )
+        # If both this and HOROVOD_FUSION_THRESHOLD are set, Horovod 0.28 crashes on a restart.
+        cycle_time = os.environ.get("HOROVOD_CYCLE_TIME")
+        if "HOROVOD_FUSION_THRESHOLD" in os.environ:
+            cycle_time = None
+
         return {
-            "HOROVOD_RANK": rank, "HOROVOD_SIZE": size, "HOROVOD_CROSS_RANK": rank, "HOROVOD_CROSS_SIZE": size,
-            "HOROVOD_LOCAL_RANK": "0", "HOROVOD_LOCAL_SIZE": "1", "HOROVOD_HOSTNAME": str(self._mesh.rank),
-            "HOROVOD_GLOO_RENDEZVOUS_ADDR": address, "HOROVOD_GLOO_RENDEZVOUS_PORT": str(port),
-            "HOROVOD_CONTROLLER": "gloo", "HOROVOD_CPU_OPERATIONS": "gloo",
+            "HOROVOD_RANK": rank,
+            "HOROVOD_SIZE": size,
+            "HOROVOD_CROSS_RANK": rank,
+            "HOROVOD_CROSS_SIZE": size,
+            "HOROVOD_LOCAL_RANK": "0",
+            "HOROVOD_LOCAL_SIZE": "1",
+            "HOROVOD_HOSTNAME": str(self._mesh.rank),
+            "HOROVOD_GLOO_RENDEZVOUS_ADDR": address,
+            "HOROVOD_GLOO_RENDEZVOUS_PORT": str(port),
+            "HOROVOD_CONTROLLER": "gloo",
+            "HOROVOD_CPU_OPERATIONS": "gloo",
             "HOROVOD_GLOO_IFACE": interface,
             # Only Gloo notices a rank that stalls within an all-reduce.
             "HOROVOD_GLOO_TIMEOUT_SECONDS": str(round(min(self._mesh.patience_s, _GLOO_TIMEOUT_S))),
             "HOROVOD_ELASTIC": "1",  # makes it abort pending NCCL operations
-            # If both this and HOROVOD_FUSION_THRESHOLD are set, Horovod 0.28 crashes on a restart.
-            "HOROVOD_CYCLE_TIME": None if "HOROVOD_FUSION_THRESHOLD" in os.environ else os.environ.get("HOROVOD_CYCLE_TIME"),
+            "HOROVOD_CYCLE_TIME": cycle_time,
             # It logs each lost rank as an uncaught exception.
             "HOROVOD_LOG_LEVEL": os.environ.get("HOROVOD_LOG_LEVEL", "fatal"),
-        }  # fmt: skip
+        }
 
 
 @contextlib.contextmanager
@@ -145,13 +160,16 @@ def _rendezvous_server(ranks: Sequence[int]) -> Iterator[int]:
     server.init(
         [SlotInfo(name, rank, 0, rank, size, 1, size) for name, rank in rank_by_name.items()]
     )
+
+    def stop_server() -> None:
+        server.stop()
+        server._httpd.server_close()
+
     try:
         yield port
     finally:
         # In a thread, since the server polls for shutdown only twice a second.
-        threading.Thread(
-            target=lambda: (server.stop(), server._httpd.server_close()), daemon=True
-        ).start()
+        threading.Thread(target=stop_server, daemon=True).start()
 
 
 @contextlib.contextmanager
@@ -167,4 +185,7 @@ def _environment(values: Mapping[str, str | None]) -> Iterator[None]:
 
 def _update_environment(values: Mapping[str, str | None]) -> None:
     for name, value in values.items():
-        os.environ.pop(name, None) if value is None else os.environ.update({name: value})
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value

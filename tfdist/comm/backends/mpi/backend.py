@@ -25,12 +25,11 @@ _log = logging.getLogger(__name__)
 
 
 def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
-    """Creates the control plane and the backend, for processes started by `mpirun` or
-    `srun --mpi=pmix`.
-    """
+    """Creates the control plane and the backend under `mpirun` or `srun --mpi=pmix`."""
     mpi = _import_mpi()
     control = MpiControlPlane(mpi.COMM_WORLD.Dup())
-    interrupt = control.tensor_interrupt = Interrupt()
+    interrupt = Interrupt()
+    control.tensor_interrupt = interrupt
     # Tensors use their own communicator: a rank may announce its exit while the others wait for it
     # in an all-reduce.
     comm = mpi.COMM_WORLD.Dup()
@@ -43,13 +42,12 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
 
     # So do point-to-point messages, since plans run in another thread.
     transport = MpiTransport(mpi, mpi.COMM_WORLD.Dup(), interrupt)
-    return control, HostBackend(
-        "mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array
-    )
+    backend = HostBackend("mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array)
+    return control, backend
 
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
-    """Like `connect`, for an elastic job; `mpirun` must have fault tolerance enabled."""
+    """Connects an elastic job; `mpirun` must have fault tolerance enabled."""
     if launch is None or os.environ.get("OMPI_MCA_mpi_ft_enable") != "1":
         raise LaunchError(
             "mpirun ends all ranks when one is lost, unless it is started as `mpirun --with-ft "
@@ -62,7 +60,7 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
     # failed.
     mpi4py.rc.finalize = False
     mpi = _import_mpi()
-    # mpi4py's own for objects would unpickle.
+    # mpi4py's all-gather of objects would unpickle what it receives.
     allgather = MpiControlPlane(mpi.COMM_WORLD).all_gather_strings
     mesh = connect_members(
         dataclasses.replace(launch, addresses=find_addresses(allgather)), generate_key(allgather)
@@ -83,7 +81,8 @@ def _import_mpi() -> ModuleType:
     os.environ.setdefault("OMPI_MCA_btl_tcp_eager_limit", str(2 * DEFAULT_CHUNK_BYTES))
     from mpi4py import MPI
 
-    if (level := MPI.Query_thread()) < MPI.THREAD_MULTIPLE:
+    level = MPI.Query_thread()
+    if level < MPI.THREAD_MULTIPLE:
         library = MPI.Get_library_version().splitlines()[0]
         raise LaunchError(
             "Several threads call MPI at once, so it needs MPI_THREAD_MULTIPLE.",
@@ -102,8 +101,9 @@ def _warn_of_core_binding(rank: int) -> None:
 
 
 def is_bound_to_one_core() -> bool:
-    """Whether this process is bound to one of several cores, which is mpirun's default for up to
-    two processes.
+    """Returns whether this process is bound to one of several cores.
+
+    That is mpirun's default for up to two processes.
     """
-    mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return mine == 1 and (os.cpu_count() or 1) > 1
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return cores == 1 and (os.cpu_count() or 1) > 1

@@ -28,12 +28,15 @@ class MpiMailbox:
             self._sent = [request for request in self._sent if not request.Test()]
             self._sent.append(self._comm.Isend(json.dumps(message).encode(), rank))
 
+    def _has_message(self, status: MPI.Status) -> bool:
+        for _ in range(_PROBES):
+            if not self._mpi.Is_finalized() and self._comm.Iprobe(status=status):
+                return True
+        return False
+
     def receive(self) -> Iterator[tuple[int, Message]]:
         status = self._mpi.Status()
-        while any(
-            not self._mpi.Is_finalized() and self._comm.Iprobe(status=status)
-            for _ in range(_PROBES)
-        ):
+        while self._has_message(status):
             data = bytearray(status.Get_count())
             self._comm.Recv(data, status.Get_source())
             yield status.Get_source(), json.loads(data)

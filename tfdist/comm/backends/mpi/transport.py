@@ -44,20 +44,18 @@ class MpiTransport(Transport):
         return self._comm.Irecv(as_bytes(view), source)
 
     def among(self, groups: Sequence[Sequence[int]]) -> MpiTransport:
-        number, mine = next(
+        number, own_group = next(
             (number, ranks) for number, ranks in enumerate(groups) if self.rank in ranks
         )
-        return MpiTransport(
-            self._mpi, self._comm.Split(number, list(mine).index(self.rank)), self._interrupt
-        )
+        comm = self._comm.Split(number, list(own_group).index(self.rank))
+        return MpiTransport(self._mpi, comm, self._interrupt)
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
         return list(wait_until(lambda: self._mpi.Request.Testsome(requests), self._interrupt))
 
 
 class ElasticMpiTransport(Transport):
-    """Point-to-point messages among the remaining ranks; MPI's fault tolerance extension, ULFM,
-    keeps these working after a loss.
+    """Point-to-point messages that survive a lost rank, by MPI's fault tolerance (ULFM).
 
     Each set of ranks has its own tag on one communicator. Shrinking the communicator instead would
     wait for every living rank, also for one that is evicted because it stalls or has caught an
@@ -69,12 +67,14 @@ class ElasticMpiTransport(Transport):
         self._comm = mpi.COMM_WORLD.Dup()
         self._mesh = mesh
         self._checked_s = 0.0
-        # By id, of subgroups too; they keep buffers that MPI may still use.
+        # Abandoned requests by id, shared with subgroups. They keep buffers that MPI may still use.
         self._abandoned: dict[int, MPI.Request] = {}
         self._select(range(mesh.size))
 
     def _select(self, ranks: Sequence[int]) -> None:
-        self._ranks, self._tag, self._failure = list(ranks), self._mesh.reserve_channel(), ""
+        self._ranks = list(ranks)
+        self._tag = self._mesh.reserve_channel()
+        self._failure = ""
         self.rank = self._ranks.index(self._mesh.rank)
         self.size = len(ranks)
 
@@ -104,9 +104,8 @@ class ElasticMpiTransport(Transport):
 
     def among(self, groups: Sequence[Sequence[int]]) -> ElasticMpiTransport:
         subgroup = copy.copy(self)
-        subgroup._select(
-            [self._ranks[index] for index in next(group for group in groups if self.rank in group)]
-        )
+        own_group = next(group for group in groups if self.rank in group)
+        subgroup._select([self._ranks[index] for index in own_group])
         return subgroup
 
     def wait_some(self, requests: list[MPI.Request]) -> list[int]:
@@ -115,7 +114,8 @@ class ElasticMpiTransport(Transport):
         def poll() -> list[int]:
             if done := self._mpi.Request.Testsome(requests):
                 return list(done)
-            if (now_s := time.monotonic()) - self._checked_s > _CHECK_INTERVAL_S:
+            now_s = time.monotonic()
+            if now_s - self._checked_s > _CHECK_INTERVAL_S:
                 self._checked_s = now_s
                 self._mesh.check_peers()
                 if now_s > end_s:
@@ -135,8 +135,9 @@ class ElasticMpiTransport(Transport):
 def wait_until(
     poll: Callable[[], _Result], interrupt: Interrupt | None = None, *, awake_s: float = 0
 ) -> _Result:
-    """Polls until the result is true: a few times at once, which suits shared memory, then with
-    exponential backoff.
+    """Polls until the result is true, and returns it.
+
+    The first few polls are immediate, which suits shared memory. Later ones back off exponentially.
 
     MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only
     yields the core between polls, since waking up takes as long as a short message.

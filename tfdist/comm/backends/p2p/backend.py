@@ -15,8 +15,9 @@ from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
 class HostBackend(Backend):
-    """Passes tensors as NumPy arrays through `tf.numpy_function`; on GPUs each is copied to the
-    host and back.
+    """A backend that passes tensors as NumPy arrays through `tf.numpy_function`.
+
+    On GPUs each tensor is copied to the host and back.
 
     Args:
         name: The value of `communicator=`, such as "mpi".
@@ -40,10 +41,14 @@ class HostBackend(Backend):
         self.name = name
         self.control = control
         self.transport = transport
-        self._all_reduce = all_reduce_array or (
-            lambda array: self._ring(array.flatten()).reshape(array.shape)
+        self._all_reduce: Callable[[np.ndarray], np.ndarray] = (
+            all_reduce_array or self._ring_all_reduce
         )
         self._update_size()
+
+    def _ring_all_reduce(self, array: np.ndarray) -> np.ndarray:
+        # The ring works in place, so it gets the copy that `flatten` makes.
+        return self._ring(array.flatten()).reshape(array.shape)
 
     def reconnect(self, ranks: Sequence[int]) -> None:
         """Continues with these mesh ranks."""
@@ -99,9 +104,9 @@ class PlannedSubgroup(Subgroup):
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         def gather(array: np.ndarray) -> np.ndarray:
-            whole = self._pool.take_rounded(array.size * self.size, array.dtype)
-            whole[self.rank * array.size : (self.rank + 1) * array.size] = array
-            return self._gather(whole)
+            gathered = self._pool.take_rounded(array.size * self.size, array.dtype)
+            gathered[self.rank * array.size : (self.rank + 1) * array.size] = array
+            return self._gather(gathered)
 
         return self._call(gather, tensor, name)
 
@@ -117,11 +122,9 @@ class PlannedSubgroup(Subgroup):
     def _call(
         self, function: Callable[[np.ndarray], np.ndarray], tensor: tf.Tensor, name: str
     ) -> tf.Tensor:
-        return (
-            tensor
-            if self.size == 1
-            else tf.numpy_function(function, [tensor], tensor.dtype, name=name)
-        )
+        if self.size == 1:
+            return tensor
+        return tf.numpy_function(function, [tensor], tensor.dtype, name=name)
 
 
 def call_on_host(

@@ -11,8 +11,9 @@ _MAX_SIZES = 1024
 
 
 class BufferPool:
-    """Reuses an array once nothing refers to it or to a view of it; evicts the least recently used
-    sizes.
+    """A pool that reuses an array once nothing refers to it or to a view of it.
+
+    The least recently used sizes are evicted.
 
     Example:
         >>> pool = BufferPool()
@@ -30,21 +31,23 @@ class BufferPool:
         self._references_when_free = _references([np.empty(0, np.uint8)])[0]
 
     def take(self, length: int, dtype: np.dtype[np.generic]) -> np.ndarray:
-        """An uninitialized 1-D array, aligned for TensorFlow."""
+        """Returns an uninitialized 1-D array, aligned for TensorFlow."""
         size_bytes = length * dtype.itemsize
         buffer = self._free(size_bytes)
         start = -buffer.ctypes.data % ALIGNMENT_BYTES
         return buffer[start : start + size_bytes].view(dtype)
 
     def take_rounded(self, length: int, dtype: np.dtype[np.generic]) -> np.ndarray:
-        """The same from a buffer whose length is a power of two, so that arrays of similar lengths
-        share their buffers.
+        """Returns an uninitialized, aligned 1-D array from a buffer of power-of-two length.
+
+        Rounding lets arrays of similar lengths share their buffers.
         """
         return self.take(1 << (length - 1).bit_length(), dtype)[:length]
 
     def _free(self, size_bytes: int) -> np.ndarray:
-        # Moves it to the end.
-        buffers = self._buffers[size_bytes] = self._buffers.pop(size_bytes, [])
+        # Reinserting the size marks it as the most recently used.
+        buffers = self._buffers.pop(size_bytes, [])
+        self._buffers[size_bytes] = buffers
         if len(self._buffers) > _MAX_SIZES:
             del self._buffers[next(iter(self._buffers))]
         for index, count in enumerate(_references(buffers)):
@@ -55,14 +58,12 @@ class BufferPool:
 
 
 def _references(buffers: list[np.ndarray]) -> list[int]:
-    """The reference count of each buffer; every view adds one, also a view that TensorFlow
-    holds.
-    """
+    """Returns each buffer's reference count; every view adds one, TensorFlow's too."""
     return [sys.getrefcount(buffer) for buffer in buffers]
 
 
 def aligned_offsets(lengths: list[int], itemsize: int) -> list[int]:
-    """The aligned offsets of arrays packed into one buffer, followed by its total length.
+    """Returns the aligned offsets of arrays packed into one buffer, followed by its total length.
 
     Example:
         >>> aligned_offsets([3, 16, 1], 4)

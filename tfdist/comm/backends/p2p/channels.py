@@ -21,8 +21,9 @@ class Kind(NamedTuple):
 
 
 class Outbox:
-    """A send queue: a background thread sends lists of arrays, in order, to the only other rank of
-    a transport.
+    """A send queue to the only other rank of a transport.
+
+    A background thread sends the queued lists of arrays in order.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -32,8 +33,9 @@ class Outbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-outbox").start()
 
     def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
-        """Queues arrays, which a receiver that expects a later epoch discards; raises the error of
-        an earlier send.
+        """Queues arrays, or raises the error of an earlier send.
+
+        A receiver that expects a later epoch discards them.
         """
         if self._error is not None:
             raise self._error
@@ -52,9 +54,7 @@ class Outbox:
 
 
 class Inbox:
-    """A receive queue: a background thread receives what an `Outbox` sends, over a dedicated
-    transport.
-    """
+    """A receive queue, which a thread fills from an `Outbox` over a dedicated transport."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -68,13 +68,11 @@ class Inbox:
             self._expected.put(epoch)
 
     def get(self, kinds: Sequence[Kind]) -> list[np.ndarray]:
-        """Waits for the next message, whose arrays are of these kinds; raises if the sender is
-        lost.
-        """
-        found = self._arrived.get()
-        if isinstance(found, Exception):
-            raise found
-        return unpack(found, kinds)
+        """Waits for the next message of arrays of these kinds; raises if the sender is lost."""
+        message = self._arrived.get()
+        if isinstance(message, Exception):
+            raise message
+        return unpack(message, kinds)
 
     def _work(self) -> None:
         while True:
@@ -99,7 +97,8 @@ def pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
     """Serializes arrays into one byte array, after a header with their shapes.
 
     Example:
-        >>> [each.tolist() for each in unpack(pack([np.eye(2), np.array(3)]), [Kind(2, "float64"), Kind(0, "int64")])]
+        >>> message = pack([np.eye(2), np.array(3)])
+        >>> [array.tolist() for array in unpack(message, [Kind(2, "float64"), Kind(0, "int64")])]
         [[[1.0, 0.0], [0.0, 1.0]], 3]
     """
     shapes = np.array([size for array in arrays for size in array.shape], np.int64)
@@ -112,10 +111,10 @@ def pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def unpack(message: np.ndarray, kinds: Sequence[Kind]) -> list[np.ndarray]:
-    """The arrays that `pack` was given, without a copy."""
+    """Returns the arrays that `pack` was given, without a copy."""
     count = sum(kind.dimensions for kind in kinds)
-    left = iter(message[: 8 * count].view(np.int64).tolist())
-    shapes = [[next(left) for _ in range(kind.dimensions)] for kind in kinds]
+    dimensions = iter(message[: 8 * count].view(np.int64).tolist())
+    shapes = [[next(dimensions) for _ in range(kind.dimensions)] for kind in kinds]
     sizes = [
         math.prod(shape) * np.dtype(kind.dtype).itemsize
         for shape, kind in zip(shapes, kinds, strict=True)

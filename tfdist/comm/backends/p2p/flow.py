@@ -47,8 +47,10 @@ def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
     Example:
         >>> from tfdist.plans.ring import ring
         >>> schedule = schedule_for(ring(2, 4), rank=0, chunk=2)
-        >>> schedule.sends
-        (Chunk(round=0, peer=1, start=2, stop=4, add=True), Chunk(round=1, peer=1, start=0, stop=2, add=False))
+        >>> for send in schedule.sends:
+        ...     print(send)
+        Chunk(round=0, peer=1, start=2, stop=4, add=True)
+        Chunk(round=1, peer=1, start=0, stop=2, add=False)
         >>> schedule.needs  # the last send depends on the first receive
         (0, 0, 0, 1)
     """
@@ -62,14 +64,14 @@ def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
     ends = np.cumsum(np.bincount(receive, minlength=len(receives))).tolist()
     dependents = waiting[np.lexsort((waiting, receive))].tolist()
     needed_by = [tuple(dependents[first:end]) for first, end in itertools.pairwise([0, *ends])]
-    added = sum(each.stop - each.start for each in receives if each.add)
+    added = sum(message.stop - message.start for message in receives if message.add)
     return RankSchedule(tuple(receives), tuple(sends), tuple(needs), tuple(needed_by), added)
 
 
 def _dependencies(receives: list[Chunk], sends: list[Chunk]) -> tuple[np.ndarray, np.ndarray]:
-    """Pairs of indices: a message, and an overlapping receive of an earlier round."""
-    every = [(each.round, each.start, each.stop) for each in receives + sends]
-    rounds, starts, stops = np.array(every, np.int64).reshape(-1, 3).T
+    """Returns pairs of indices: a message, and an overlapping receive of an earlier round."""
+    spans = [(message.round, message.start, message.stop) for message in receives + sends]
+    rounds, starts, stops = np.array(spans, np.int64).reshape(-1, 3).T
     pairs = [np.empty((2, 0), np.int64)]
     for number in np.unique(rounds[: len(receives)]):
         of_round = np.flatnonzero(rounds[: len(receives)] == number)
@@ -111,13 +113,12 @@ class Flow:
         used = 0
         for message in schedule.receives:
             self.needs[len(self.views)] += 1
-            length = message.stop - message.start
-            self.views.append(
-                scratch[used : used + length]
-                if message.add
-                else array[message.start : message.stop]
-            )
-            used += length * message.add
+            if message.add:
+                length = message.stop - message.start
+                self.views.append(scratch[used : used + length])
+                used += length
+            else:
+                self.views.append(array[message.start : message.stop])
         self.views += [array[message.start : message.stop] for message in schedule.sends]
 
     def complete(self, index: int) -> None:

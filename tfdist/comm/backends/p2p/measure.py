@@ -26,7 +26,8 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     ```
     inside    ranks 0 and 1 of each host exchange arrays, all hosts at once
     across    the first ranks of hosts 0 and 1, 2 and 3, ... exchange arrays
-    latency = time of 1 element;      bytes per second = bytes of 2^20 elements / (their time - latency)
+    latency = time of 1 element
+    bytes per second = bytes of 2^20 elements / (their time - latency)
     ```
 
     Takes about 0.1 s on a wire of 1 Gbit/s. A level that the job does not have is taken to be as
@@ -57,7 +58,9 @@ def _measure_link(
     time_s = _slowest_s(control, _exchange(control, runner, pairs, _LONG))
     # On a busy machine the short message may be the slower one; then the long one alone bounds the
     # bandwidth.
-    return Link(latency_s, 4 * _LONG / (time_s - latency_s if time_s > latency_s else time_s))
+    if time_s > latency_s:
+        time_s -= latency_s
+    return Link(latency_s, 4 * _LONG / time_s)
 
 
 def _exchange(
@@ -78,7 +81,7 @@ def _exchange(
 
 
 def _slowest_s(control: ControlPlane, action: Callable[[], object]) -> float:
-    """The median time over some repeats, on the rank that took the longest."""
+    """Returns the median time over some repeats, on the rank that took the longest."""
     action()
     times_s = []
     for _ in range(_REPEATS):

@@ -20,8 +20,9 @@ class PlanRunner:
     """Runs plans in place over a transport; several may be in flight.
 
     ```
-    a plan starts      all its receives are posted     to add: into scratch;  to replace: into the array itself
-    a chunk arrives    array[chunk] += received        and the sends that depend on it start, while later chunks are in flight
+    a plan starts      all its receives are posted: into scratch to add, into the array to replace
+    a chunk arrives    array[chunk] += received, and the sends that depend on it start,
+                       while later chunks are in flight
     ```
 
     No round waits for the previous one to end, and all receives are posted at once: a window of a
@@ -43,7 +44,7 @@ class PlanRunner:
         )
 
     def compile(self, plan: Plan, itemsize: int) -> RankSchedule:
-        """This rank's messages and their dependencies; `itemsize` is in bytes."""
+        """Returns this rank's messages and their dependencies; `itemsize` is in bytes."""
         if plan.size != self._transport.size:
             raise InvalidArgumentError(
                 "The plan is for a different number of ranks, and would hang.",
@@ -62,7 +63,7 @@ class PlanRunner:
             self.progress()
 
     def begin(self, schedule: RankSchedule, array: np.ndarray) -> Flow:
-        """Like `run`, without blocking: call `progress` until the flow has no messages left."""
+        """Starts a schedule; call `progress` until the flow has no messages left."""
         flow = Flow(schedule, array, self._pool.take_rounded(schedule.added, array.dtype))
         for message, chunk in enumerate(schedule.receives):
             self._track(self._transport.receive(flow.views[message], chunk.peer), flow, message)
@@ -85,8 +86,11 @@ class PlanRunner:
 
     def _send(self) -> None:
         for peer, waiting in self._outgoing.items():
-            while waiting and not waiting[0][0].needs[waiting[0][1]]:
-                flow, message = waiting.popleft()
+            while waiting:
+                flow, message = waiting[0]
+                if flow.needs[message]:
+                    break
+                waiting.popleft()
                 self._track(self._transport.send(flow.views[message], peer), flow, message)
 
     def _track(self, request: object, flow: Flow, message: int) -> None:
@@ -100,11 +104,11 @@ class PlanRunner:
         """
         others = [rank for rank in range(self._transport.size) if rank != self._transport.rank]
         chunk = max(1, self._chunk_bytes // outgoing.itemsize)
-        chunks = [
-            (rank, slice(start, start + chunk))
-            for rank in others
-            for start in range(0, outgoing.shape[1], chunk)
-        ]
+        chunks = []
+        for rank in others:
+            for start in range(0, outgoing.shape[1], chunk):
+                chunks.append((rank, slice(start, start + chunk)))
+
         requests = [
             self._transport.receive(incoming[rank, columns], rank) for rank, columns in chunks
         ]
@@ -115,9 +119,7 @@ class PlanRunner:
 
 
 class PlannedAllReduce:
-    """All-reduces arrays in place by `make_plan(length, itemsize)`, which must be the same on all
-    ranks.
-    """
+    """An in-place all-reduce by `make_plan(length, itemsize)`, on which all ranks must agree."""
 
     def __init__(self, runner: PlanRunner, make_plan: Callable[[int, int], Plan]) -> None:
         self._runner = runner
@@ -133,7 +135,5 @@ class PlannedAllReduce:
         return array
 
     def begin(self, array: np.ndarray) -> Flow:
-        """Starts an all-reduce without blocking: call `progress` until the flow has no messages
-        left.
-        """
+        """Starts an all-reduce; call `progress` until the flow has no messages left."""
         return self._runner.begin(self._schedule_for(array.size, array.itemsize), array)

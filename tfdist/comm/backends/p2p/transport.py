@@ -35,12 +35,16 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def among(self, groups: Sequence[Sequence[int]]) -> Transport:
-        """A transport for this rank's group among disjoint groups; all ranks must call it."""
+        """Creates a transport for this rank's group among disjoint groups.
+
+        This is a collective: every rank must call it.
+        """
 
     @abc.abstractmethod
     def wait_some(self, requests: list[Any]) -> list[int]:
-        """Waits until some requests complete, and returns their indices; at least one must be
-        pending.
+        """Waits until some requests complete, and returns their indices.
+
+        At least one request must be pending.
         """
 
     def wait_all(self, requests: list[Any]) -> None:
@@ -51,5 +55,5 @@ class Transport(abc.ABC):
 
 
 def as_bytes(array: np.ndarray) -> np.ndarray:
-    """A view of the bytes of a contiguous array."""
+    """Returns a view of the bytes of a contiguous array."""
     return array.reshape(-1).view(np.uint8)

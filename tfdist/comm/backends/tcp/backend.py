@@ -30,9 +30,10 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
     mesh = _mesh(launch)
     interrupt = Interrupt()
     backend = _create_backend(mesh, interrupt=interrupt)
-    backend.hosts = (
-        tuple(address.rpartition(":")[0] for address in launch.addresses) if launch else ()
-    )
+    if launch:
+        backend.hosts = tuple(address.rpartition(":")[0] for address in launch.addresses)
+    else:
+        backend.hosts = ()
     # Barriers use their own connections: a rank may announce its exit while the others wait for it
     # in an all-reduce.
     control = TcpControlPlane(TcpTransport(mesh))
@@ -41,7 +42,7 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
 
 
 def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
-    """Like `connect`, for an elastic job; GPU tensors pass through the host."""
+    """Connects an elastic job; GPU tensors pass through the host."""
     backend = create_elastic_backend(connect_members(launch))
     return backend.control, backend
 
@@ -56,8 +57,9 @@ def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
 def _create_backend(
     mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
 ) -> HostBackend:
-    """The control plane and the transport get separate connections, since different threads use
-    them.
+    """Creates a backend whose control plane and transport have separate connections.
+
+    They cannot share connections because different threads use them.
     """
     return HostBackend(
         "tcp",
@@ -84,17 +86,22 @@ def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
 
 @functools.cache
 def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> Mesh:
-    """One mesh a process, whatever the number of strategies, since it holds the process's port."""
+    """Returns the process's mesh, which all strategies share because it holds the port."""
     if launch is None or not launch.addresses:
         raise InvalidArgumentError(
             "Ranks find each other by TF_CONFIG, which `tfdist run --launcher tensorflow` sets."
         )
-    # As horovodrun's.
-    given = launch.rank, launch.addresses, _seconds("TFDIST_START_TIMEOUT_S", 30.0), key
+    # The default is that of horovodrun.
+    timeout_s = _seconds("TFDIST_START_TIMEOUT_S", 30.0)
     if not is_elastic:
-        return Mesh(*given)
+        return Mesh(launch.rank, launch.addresses, timeout_s, key)
     return ElasticMesh(
-        *given, is_joining=bool(os.environ.get(JOINING)), silence_s=_seconds(SILENCE, 15.0)
+        launch.rank,
+        launch.addresses,
+        timeout_s,
+        key,
+        is_joining=bool(os.environ.get(JOINING)),
+        silence_s=_seconds(SILENCE, 15.0),
     )
 
 

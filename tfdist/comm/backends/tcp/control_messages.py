@@ -21,20 +21,20 @@ def send_message(connection: socket.socket, message: Message) -> None:
 
 
 def receive_message(connection: socket.socket) -> Message:
-    """Waits for a message; raises `OSError` likewise, and if it is malformed or too long."""
+    """Waits for a message; raises `OSError` if it is malformed, too long, or the peer is lost."""
     buffer = bytearray()
-    while (message := receive_part(connection, buffer)) is None:
-        pass
+    message = None
+    while message is None:
+        message = receive_part(connection, buffer)
     return message
 
 
 def receive_part(
     connection: socket.socket, buffer: bytearray, max_bytes: int = MAX_BYTES
 ) -> Message | None:
-    """Reads once into `buffer`; when that completes a message, empties it and returns the
-    message.
-    """
-    if not (part := connection.recv(min(_missing_bytes(buffer, max_bytes), 2**16))):
+    """Reads once into `buffer`; if that completes a message, removes and returns it."""
+    part = connection.recv(min(_missing_bytes(buffer, max_bytes), 2**16))
+    if not part:
         raise ConnectionError("the peer has closed the connection")
     buffer += part
     if _missing_bytes(buffer, max_bytes):

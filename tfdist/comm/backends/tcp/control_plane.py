@@ -12,8 +12,9 @@ from tfdist.plans.doubling import doubling
 
 
 class TcpControlPlane(ControlPlane):
-    """All-gathers by direct sends and all-reduces by recursive doubling, over a dedicated
-    transport.
+    """A control plane on a dedicated TCP transport.
+
+    It all-gathers by direct sends and all-reduces by recursive doubling.
     """
 
     def __init__(self, transport: TcpTransport) -> None:
@@ -28,7 +29,8 @@ class TcpControlPlane(ControlPlane):
         self._update_ranks()
 
     def _update_ranks(self) -> None:
-        self.rank, self.size = self._transport.rank, self._transport.size
+        self.rank = self._transport.rank
+        self.size = self._transport.size
         self._others = [rank for rank in range(self.size) if rank != self.rank]
         self._turns = doubling(self.rank, self.size)
 
@@ -38,19 +40,17 @@ class TcpControlPlane(ControlPlane):
         self._awaited = {
             rank: self._transport.receive(lengths[rank], rank) for rank in self._others
         }
-        sends = [
-            self._transport.send(part, rank)
-            for rank in self._others
-            for part in (lengths[self.rank], array)
-        ]
+        sends = []
+        for rank in self._others:
+            sends.append(self._transport.send(lengths[self.rank], rank))
+            sends.append(self._transport.send(array, rank))
         self._transport.wait_all(list(self._awaited.values()))
         ends = np.cumsum(lengths)
         gathered = np.empty((int(ends[-1]), *array.shape[1:]), array.dtype)
         parts = np.split(gathered, ends[:-1])
         parts[self.rank][...] = array
-        self._transport.wait_all(
-            [*sends, *(self._transport.receive(parts[rank], rank) for rank in self._others)]
-        )
+        receives = [self._transport.receive(parts[rank], rank) for rank in self._others]
+        self._transport.wait_all([*sends, *receives])
         return gathered
 
     def all_reduce_array(self, array: np.ndarray) -> np.ndarray:
@@ -74,7 +74,7 @@ class TcpControlPlane(ControlPlane):
         return total
 
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
-        """Down a binary tree, in which a rank passes one chunk on while it receives the next."""
+        """Broadcasts down a binary tree; a rank forwards a chunk while it receives the next."""
         array = np.array(array, order="C")
         position = (self.rank - root) % self.size
         sends = []

@@ -96,7 +96,9 @@ class ElasticMesh(Mesh):
 
     def _rendezvous(self, timeout_s: float) -> dict[int, socket.socket]:
         self._job = zlib.crc32(self._addresses[0].encode())  # the other addresses may change
-        return {} if self.is_joining else self._watch(super()._rendezvous(timeout_s))
+        if self.is_joining:
+            return {}
+        return self._watch(super()._rendezvous(timeout_s))
 
     def _watch(self, connections: dict[int, socket.socket]) -> dict[int, socket.socket]:
         third_s = max(1, round(self._silence_s / 3))
@@ -116,14 +118,12 @@ class ElasticMesh(Mesh):
 
     def close(self) -> None:
         super().close()
-        for each in (self._wakeup_reader, self._wakeup_writer, self._alarm, self._contact):
-            if each is not None:
-                each.close()
+        for resource in (self._wakeup_reader, self._wakeup_writer, self._alarm, self._contact):
+            if resource is not None:
+                resource.close()
 
     def check_peers(self, awaited: Collection[int] = ()) -> None:
-        """Raises `ConnectionError` if a rank is lost; one that has left cleanly counts only if it
-        is `awaited`.
-        """
+        """Raises `ConnectionError` if a rank is lost, or an `awaited` rank has left cleanly."""
         has_failures = any(rank in self._watched for rank in self.failed_ranks(_FAIL_ALIKE_S))
         if (
             self.is_evicted(unless_broken=True)
@@ -140,16 +140,16 @@ class ElasticMesh(Mesh):
             # Another thread may be about to agree.
             watched = {} if unless_broken and self.is_broken else self._watched
             while ranks := readable(watched, 0):
+                message = self._read(ranks[0])
                 # A "stop" of an earlier epoch is ignored.
-                if not (message := self._read(ranks[0])) or (
-                    "stop" in message and message["epoch"] == self.epoch
-                ):
+                if not message or ("stop" in message and message["epoch"] == self.epoch):
                     self.mark_broken()
         return self._is_evicted
 
     def leave_group(self) -> None:
-        """Announces a clean exit: the others may finish the collectives that this rank has
-        finished, but no later one.
+        """Announces a clean exit.
+
+        The others may finish the collectives that this rank has finished, but no later one.
         """
         self.announce({"leave": True})
 
@@ -183,7 +183,8 @@ class ElasticMesh(Mesh):
         """
         if not admits:
             self._send(self._watched, {"stop": True})
-        self._evict(failed := self.failed_ranks(0))
+        failed = self.failed_ranks(0)
+        self._evict(failed)
         self._ended |= set(failed)
         membership = None
         while membership is None:
@@ -200,7 +201,10 @@ class ElasticMesh(Mesh):
                 "ended": sorted(self._ended),
             }
             report["joining"] = dict(self.join_requests.ready) if admits else None
-            membership = self._lead(report) if leader == self.rank else self._follow(leader, report)
+            if leader == self.rank:
+                membership = self._lead(report)
+            else:
+                membership = self._follow(leader, report)
         self.join_requests.admit(membership["joining"], membership)
         return self._apply(membership, [int(rank) for rank in membership["joining"]])
 
@@ -218,32 +222,38 @@ class ElasticMesh(Mesh):
                     self._send(self._reports, {"busy": True})  # they hear only the leader
                 if self._is_evicted:
                     return None
-        found = {self.rank: report, **{rank: self._reports[rank] for rank in self._watched}}
-        ended = {rank for each in found.values() for rank in each["ended"]} | self._ended
+
+        reports = {self.rank: report, **{rank: self._reports[rank] for rank in self._watched}}
+        ended = set(self._ended)
+        for rank_report in reports.values():
+            ended.update(rank_report["ended"])
         try:
-            check_quorum(found, self._members - found.keys() - ended)
+            check_quorum(reports, self._members - reports.keys() - ended)
         except EvictedError:
-            self._send(found, {"out": True})
+            self._send(reports, {"out": True})
             raise
-        candidates = [each["joining"] for each in found.values()]
-        joining = (
-            {}
-            if None in candidates
-            else {rank: address for each in candidates for rank, address in each.items()}
-        )
-        membership: Message = {
-            name: 1 + max(each[name] for each in found.values()) for name in ("epoch", "channel")
-        }
-        membership |= {
-            "list": {str(rank): each["state"] for rank, each in found.items()},
-            "joining": joining,
-        }
-        membership["addresses"] = {
-            **{str(rank): self._addresses[rank] for rank in found},
-            **joining,
-        }
-        self._send(found, membership)
+
+        membership = self._build_membership(reports)
+        self._send(reports, membership)
         return membership
+
+    def _build_membership(self, reports: dict[int, Message]) -> Message:
+        """Combines the reports of the remaining ranks into the leader's "list" message."""
+        candidates = [report["joining"] for report in reports.values()]
+        joining: dict[str, str] = {}
+        # Workers join only in a round in which every rank admits them.
+        if None not in candidates:
+            for workers in candidates:
+                joining.update(workers)
+
+        addresses = {str(rank): self._addresses[rank] for rank in reports}
+        return {
+            "epoch": 1 + max(report["epoch"] for report in reports.values()),
+            "channel": 1 + max(report["channel"] for report in reports.values()),
+            "list": {str(rank): report["state"] for rank, report in reports.items()},
+            "joining": joining,
+            "addresses": addresses | joining,
+        }
 
     def _follow(self, leader: int, report: Message) -> Message | None:
         """Reports to the leader and waits for the new membership; None if the leader is lost."""
@@ -252,7 +262,8 @@ class ElasticMesh(Mesh):
         end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
         while leader in self._watched and not self._is_evicted:
             if readable({leader: self._watched[leader]}, _POLL_MS):
-                if "list" in (message := self._read(leader)):
+                message = self._read(leader)
+                if "list" in message:
                     self._evict(
                         [rank for rank in self._watched if str(rank) not in message["list"]]
                     )
@@ -293,15 +304,13 @@ class ElasticMesh(Mesh):
                 self._ended |= set(new)  # so that they do not count against the quorum
                 self.mark_broken()
                 raise ConnectionError(str(error)) from error
-        states = {int(rank): each for rank, each in membership["list"].items()} | dict.fromkeys(
-            map(int, membership["joining"])
-        )
-        return dict(sorted(states.items(), key=lambda each: (each[1] is None, each[0])))
+        states = {int(rank): state for rank, state in membership["list"].items()}
+        for rank in membership["joining"]:
+            states[int(rank)] = None
+        return dict(sorted(states.items(), key=lambda item: (item[1] is None, item[0])))
 
     def ask(self, name: str) -> str:
-        """Asks the running job for a named value, as a joining worker; blocks until a rank
-        answers.
-        """
+        """Asks the running job for a named value as a joining worker, and awaits the answer."""
         return str(self._request({"ask": name})["answer"])
 
     def enter(self) -> dict[int, object]:
@@ -313,9 +322,8 @@ class ElasticMesh(Mesh):
         """
         membership = self._request({"address": self._addresses[self.rank]})
         try:
-            return self._apply(
-                membership, [int(each) for each in (*membership["list"], *membership["joining"])]
-            )
+            ranks = [int(rank) for rank in (*membership["list"], *membership["joining"])]
+            return self._apply(membership, ranks)
         except ConnectionError as error:
             raise EvictedError(f"Rank {self.rank} has joined too late: {error}") from error
 
@@ -324,7 +332,8 @@ class ElasticMesh(Mesh):
         end_s = time.monotonic() + _GONE_AFTER_S
         while time.monotonic() < end_s:
             for rank in range(self.rank):
-                self._contact = self._contact or self._connect(rank, JOIN_CHANNEL)
+                if self._contact is None:
+                    self._contact = self._connect(rank, JOIN_CHANNEL)
                 if self._contact is not None:
                     try:
                         self._contact.setblocking(True)
@@ -343,18 +352,18 @@ class ElasticMesh(Mesh):
                 send_message(self._watched[rank], {"epoch": self.epoch, **message})
 
     def _read(self, rank: int) -> Message:
-        """The next message of a rank; empty if the rank is lost."""
+        """Returns the next message of a rank; empty if the rank is lost."""
         try:
             message = receive_message(self._watched[rank])
         except OSError as error:
             _log.info("Rank %d has lost %s: %r", self.rank, self.describe([rank]), error)
             # An unreachable process may be alive; so may one that has given up on this rank and
             # closed the connection.
-            self._forget(
-                rank, is_ended=error.errno not in _UNREACHABLE and has_ended(self._addresses[rank])
-            )
+            is_ended = error.errno not in _UNREACHABLE and has_ended(self._addresses[rank])
+            self._forget(rank, is_ended=is_ended)
             return {}
-        self._is_evicted |= "out" in message
+        if "out" in message:
+            self._is_evicted = True
         if "here" in message:
             self._reports[rank] = message["here"]
         if "failed" in message:

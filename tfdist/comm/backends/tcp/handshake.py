@@ -1,5 +1,4 @@
-"""The handshake by which both ends of a connection prove that they know the job's key, which may be
-empty.
+"""The handshake in which both ends prove that they know the job's key, which may be empty.
 
 ```
 client    hello, a                    a and b are random nonces
@@ -23,16 +22,16 @@ _PROOF_BYTES = 32
 
 
 def call(connection: socket.socket, hello: bytes, key: bytes) -> bool:
-    """The client's side: sends `hello`, and returns whether both sides have proved the key."""
-    mine = os.urandom(_NONCE_BYTES)
-    connection.sendall(hello + mine)
-    theirs = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL)
-    if not theirs:  # the server has closed the connection
+    """Sends `hello` as the client, and returns whether both sides have proved the key."""
+    client_nonce = os.urandom(_NONCE_BYTES)
+    connection.sendall(hello + client_nonce)
+    server_nonce = connection.recv(_NONCE_BYTES, socket.MSG_WAITALL)
+    if not server_nonce:  # the server has closed the connection
         return False
-    connection.sendall(_prove(key, b"1" + hello + mine + theirs))
-    return hmac.compare_digest(
-        connection.recv(_PROOF_BYTES, socket.MSG_WAITALL), _prove(key, b"2" + hello + mine + theirs)
-    )
+    transcript = hello + client_nonce + server_nonce
+    connection.sendall(_prove(key, b"1" + transcript))
+    proof = connection.recv(_PROOF_BYTES, socket.MSG_WAITALL)
+    return hmac.compare_digest(proof, _prove(key, b"2" + transcript))
 
 
 class ServerHandshake:
@@ -49,7 +48,8 @@ class ServerHandshake:
         self._key = key
         self._hello_bytes = hello_bytes
         self._is_expected = is_expected
-        self._received = self._nonce = b""
+        self._received = b""
+        self._nonce = b""
 
     def advance(self) -> bytes | None:
         """Reads once.
@@ -58,13 +58,18 @@ class ServerHandshake:
         to.
         """
         first = self._hello_bytes + _NONCE_BYTES
-        wanted = first + _PROOF_BYTES * bool(self._nonce)
-        if not (part := self._connection.recv(wanted - len(self._received))):
+        wanted = first
+        if self._nonce:
+            wanted += _PROOF_BYTES
+        part = self._connection.recv(wanted - len(self._received))
+        if not part:
             raise CommunicationError("The client has closed the connection.")
         self._received += part
         if len(self._received) < wanted:
             return None
-        if not self._is_expected(hello := self._received[: self._hello_bytes]):
+
+        hello = self._received[: self._hello_bytes]
+        if not self._is_expected(hello):
             raise CommunicationError("The client is not a rank of this job.")
         if not self._nonce:
             self._nonce = os.urandom(_NONCE_BYTES)

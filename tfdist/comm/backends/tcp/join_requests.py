@@ -53,15 +53,16 @@ class JoinRequests:
 
     def _read(self, rank: int, connection: socket.socket) -> None:
         connection.setblocking(False)
-        while (
-            message := receive_part(
-                connection, self._buffers.setdefault(connection, bytearray()), _MAX_BYTES
-            )
-        ) is None:
-            pass
-        if isinstance(address := message.get("address"), str) and _ADDRESS.fullmatch(address):
+        buffer = self._buffers.setdefault(connection, bytearray())
+        message = None
+        while message is None:
+            message = receive_part(connection, buffer, _MAX_BYTES)
+
+        address = message.get("address")
+        name = message.get("ask")
+        if isinstance(address, str) and _ADDRESS.fullmatch(address):
             self.ready[str(rank)] = address
-        elif isinstance(name := message.get("ask"), str):
+        elif isinstance(name, str):
             self._questions[rank] = name
         else:
             raise CommunicationError(

@@ -50,7 +50,7 @@ class Listener:
         self.port = int(servers[0].getsockname()[1])
         self.is_closed = False
         self.failure: OSError | None = None
-        # With deadlines, the oldest first.
+        # Unfinished handshakes and their deadlines, the oldest first.
         self._pending: dict[socket.socket, tuple[ServerHandshake, float]] = {}
         self._selector = selectors.DefaultSelector()
         for server in servers:
@@ -67,21 +67,26 @@ class Listener:
                 server.shutdown(socket.SHUT_RDWR)  # wakes the thread
         self._thread.join()
         self._selector.close()
-        for each in (*self._servers, *self._pending):
-            each.close()
+        for sock in (*self._servers, *self._pending):
+            sock.close()
 
     def _run(self) -> None:
         while not self.is_closed:
             for key, _ in self._selector.select(_POLL_S):
-                if (ready := cast(socket.socket, key.fileobj)) in self._servers:
+                ready = cast(socket.socket, key.fileobj)
+                if ready in self._servers:
                     self._accept(ready)
                 elif ready in self._pending:
                     self._advance(ready)
-            while self._pending and (
-                len(self._pending) > MAX_PENDING
-                or next(iter(self._pending.values()))[1] < time.monotonic()
-            ):
-                self._release(next(iter(self._pending))).close()
+            self._drop_stale_handshakes()
+
+    def _drop_stale_handshakes(self) -> None:
+        while self._pending:
+            oldest = next(iter(self._pending))
+            _, deadline_s = self._pending[oldest]
+            if len(self._pending) <= MAX_PENDING and deadline_s >= time.monotonic():
+                return
+            self._release(oldest).close()
 
     def _accept(self, server: socket.socket) -> None:
         try:
@@ -100,7 +105,9 @@ class Listener:
 
     def _advance(self, connection: socket.socket) -> None:
         try:
-            if (hello := self._pending[connection][0].advance()) is not None:
+            handshake, _ = self._pending[connection]
+            hello = handshake.advance()
+            if hello is not None:
                 self._admit(self._release(connection), hello)
         except OSError as error:
             _log.debug("Rejected a connection: %s", error)
@@ -113,32 +120,31 @@ class Listener:
 
 
 def bind(rank: int, addresses: Sequence[str], *, has_key: bool) -> list[socket.socket]:
-    """Listens on a rank's address alone if that is loopback or the job has no key, else on all
+    """Opens a rank's listening sockets.
+
+    They listen only on its address if that is loopback or the job has no key, else on all
     interfaces.
     """
     host, port = split_address(addresses[rank])
     try:
         if _is_loopback(host):
-            return [
-                socket.create_server(
-                    (host, port),
-                    family=socket.AF_INET6 if host == "::1" else socket.AF_INET,
-                    backlog=_BACKLOG,
-                )
-            ]
+            family = socket.AF_INET6 if host == "::1" else socket.AF_INET
+            return [socket.create_server((host, port), family=family, backlog=_BACKLOG)]
         if not has_key:
-            servers = _bind_named(
-                host, port, is_one_host=all(split_address(each)[0] == host for each in addresses)
-            )
+            is_one_host = all(split_address(address)[0] == host for address in addresses)
+            servers = _bind_named(host, port, is_one_host=is_one_host)
+            if servers:
+                where = addresses[rank]
+            else:
+                where = f"all interfaces, since {host} resolves to no external address of this host"
             if rank == 0 or not servers:
                 _log.warning(
                     "This job has no key, so whoever reaches its ports can pose as a rank: set "
-                    "%s to the same secret for all processes. Rank %d listens on %s.", KEY, rank,
-                    addresses[rank] if servers else (
-                        f"all interfaces, since {host} resolves to no external address of this "
-                        "host"
-),
-                )  # fmt: skip
+                    "%s to the same secret for all processes. Rank %d listens on %s.",
+                    KEY,
+                    rank,
+                    where,
+                )
             if servers:
                 return servers
         if socket.has_dualstack_ipv6():
@@ -157,28 +163,23 @@ def bind(rank: int, addresses: Sequence[str], *, has_key: bool) -> list[socket.s
 
 
 def _bind_named(host: str, port: int, *, is_one_host: bool) -> list[socket.socket]:
-    """Listens on each address of a name; on none if the name does not tell where other hosts will
-    connect.
-    """
+    """Listens on each address of a host name, or on none if others may connect elsewhere."""
     try:
-        found = {
+        families = {
             address: family
             for family, *_, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         }
     except socket.gaierror:  # Kubernetes publishes a pod's name only once it is ready
         return []
     # Debian maps its own name to 127.0.1.1.
-    if not is_one_host and any(_is_loopback(str(address[0])) for address in found):
+    if not is_one_host and any(_is_loopback(str(address[0])) for address in families):
         return []
     servers = []
     with contextlib.ExitStack() as opened:
-        for address, family in found.items():
+        for address, family in families.items():
             try:
-                servers.append(
-                    opened.enter_context(
-                        socket.create_server(address, family=family, backlog=_BACKLOG)
-                    )
-                )
+                server = socket.create_server(address, family=family, backlog=_BACKLOG)
+                servers.append(opened.enter_context(server))
             # The address of a Kubernetes service or of a NAT gateway is on no interface.
             except OSError as error:
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL):

@@ -18,10 +18,12 @@ class TcpMailbox:
         with contextlib.suppress(OSError, KeyError):
             send_message(self._connections[rank], message)
 
+    def _readable_ranks(self) -> list[int]:
+        still_open = {rank: sock for rank, sock in self._connections.items() if sock.fileno() >= 0}
+        return readable(still_open, 0)
+
     def receive(self) -> Iterator[tuple[int, Message]]:
-        while ranks := readable(
-            {rank: each for rank, each in self._connections.items() if each.fileno() >= 0}, 0
-        ):
+        while ranks := self._readable_ranks():
             for rank in ranks:
                 try:
                     if message := receive_part(self._connections[rank], self._buffers[rank]):

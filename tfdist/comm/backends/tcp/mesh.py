@@ -1,6 +1,4 @@
-"""A full mesh of TCP connections between the ranks of a job, each authenticated both ways by the
-job's shared secret.
-"""
+"""A full mesh of TCP connections, each authenticated both ways by the job's shared secret."""
 
 import contextlib
 import math
@@ -90,17 +88,18 @@ class Mesh:
         channel = self._next_channel
         wanted = set(ranks) - {self.rank}
         end_s = time.monotonic() + timeout_s
-        found: dict[int, socket.socket] = {}
+        connections: dict[int, socket.socket] = {}
         seen: set[int] = set()
         while True:
             for rank in sorted(wanted):
-                self._find(rank, channel, found)
+                self._find(rank, channel, connections)
                 if time.monotonic() > end_s:
                     break
-            seen |= found.keys()
-            if not (missing := sorted(wanted - found.keys())):
+            seen |= connections.keys()
+            missing = sorted(wanted - connections.keys())
+            if not missing:
                 self._next_channel += 1
-                return found
+                return connections
             if self._listener.failure is not None:
                 raise self._listener.failure
             if time.monotonic() > end_s:
@@ -121,16 +120,16 @@ class Mesh:
         self._next_channel += 1
         return self._next_channel - 1
 
-    def _find(self, rank: int, channel: int, found: dict[int, socket.socket]) -> None:
+    def _find(self, rank: int, channel: int, connections: dict[int, socket.socket]) -> None:
         """Picks up a new connection to a rank, replacing an old one if the rank was restarted."""
-        if rank in found and _is_closed(found[rank]):
-            del found[rank]
+        if rank in connections and _is_closed(connections[rank]):
+            del connections[rank]
         if rank > self.rank:
             connection = self._accepted.pop((channel, rank), None)
         else:
-            connection = None if rank in found else self._connect(rank, channel)
+            connection = None if rank in connections else self._connect(rank, channel)
         if connection is not None:
-            found[rank] = connection
+            connections[rank] = connection
             self._opened.append(connection)
 
     def check_peers(self, awaited: Collection[int] = ()) -> None:
@@ -154,22 +153,24 @@ class Mesh:
             connection.close()
 
     def own_address(self) -> str:
-        """This host's address as remote ranks know it; local ranks may know another one."""
-        found = [
+        """Returns this host's address as remote ranks know it; local ranks may know another one."""
+        addresses = [
             connection.getsockname()[0].removeprefix("::ffff:")
             for connection in self._watched.values()
         ]
-        return next((address for address in found if not address.startswith("127.")), "127.0.0.1")
+        return next(
+            (address for address in addresses if not address.startswith("127.")), "127.0.0.1"
+        )
 
     def hosts(self) -> set[str]:
-        """The addresses of all ranks, as this one reaches them."""
+        """Returns the addresses of all ranks, as this one reaches them."""
         return {
             self.own_address(),
-            *(each.getpeername()[0].removeprefix("::ffff:") for each in self._watched.values()),
+            *(sock.getpeername()[0].removeprefix("::ffff:") for sock in self._watched.values()),
         }
 
     def own_port(self) -> int:
-        """The port on which this process listens."""
+        """Returns the port on which this process listens."""
         return self._listener.port
 
     def describe(self, ranks: Iterable[int]) -> str:
@@ -229,7 +230,7 @@ def _configure(connection: socket.socket) -> socket.socket:
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # Seconds, and a number of probes.
+    # The idle time and the interval are in seconds; the count is a number of probes.
     set_options(connection, TCP_KEEPIDLE=5, TCP_KEEPINTVL=5, TCP_KEEPCNT=4)
     return connection
 

@@ -9,37 +9,33 @@ from tfdist.cluster.slurm import PORTS
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free on this machine, chosen at random so that they are likely free on others
-    too.
-    """
-    found: list[int] = []
+    """Returns free ports, chosen at random so that they are likely free on other hosts too."""
+    ports: list[int] = []
     for port in random.SystemRandom().sample(PORTS, len(PORTS)):
-        if len(found) == count:
+        if len(ports) == count:
             break
         try:
             socket.create_server(("", port)).close()
         except OSError:
             continue
-        found.append(port)
-    return found
+        ports.append(port)
+    return ports
 
 
 def find_addresses(allgather: Callable[[str], list[str]], own_host: str = "") -> tuple[str, ...]:
-    """Agrees on each rank's host:port through another library's `allgather`; `own_host` overrides
-    this host's name.
+    """Agrees on each rank's host:port through another library's `allgather`.
+
+    This is a collective: every rank must call it. `own_host` overrides this host's name.
     """
     names = allgather(socket.gethostname())
-    ports = [
-        each.split()
-        for each in allgather(" ".join(map(str, free_ports(names.count(socket.gethostname())))))
-    ]
+    own_ports = free_ports(names.count(socket.gethostname()))
+    ports = [text.split() for text in allgather(" ".join(map(str, own_ports)))]
     # The first rank of a host chooses for all that are there, or two might choose the same.
     chosen = [ports[names.index(name)][names[:rank].count(name)] for rank, name in enumerate(names)]
-    hosts = (
-        allgather(own_host or socket.gethostname())
-        if len(set(names)) > 1
-        else ["127.0.0.1"] * len(names)
-    )
+    if len(set(names)) > 1:
+        hosts = allgather(own_host or socket.gethostname())
+    else:
+        hosts = ["127.0.0.1"] * len(names)
     return tuple(f"{host}:{port}" for host, port in zip(hosts, chosen, strict=True))
 
 

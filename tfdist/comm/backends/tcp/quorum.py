@@ -16,8 +16,7 @@ class EvictedError(RuntimeError):
 
 
 def check_quorum(reachable: Collection[int], lost: Collection[int]) -> None:
-    """Raises `EvictedError` unless `reachable` is the larger side or, of equal sides, has the
-    lowest rank.
+    """Raises `EvictedError` unless `reachable` is the larger side; the lowest rank wins ties.
 
     The `lost` ranks are those that are unreachable but not known to have exited.
     """
@@ -30,8 +29,9 @@ def check_quorum(reachable: Collection[int], lost: Collection[int]) -> None:
 
 
 def has_ended(address: str) -> bool:
-    """Whether the process that listened at an address has exited, which only a refusal by its host
-    proves.
+    """Returns whether the process that listened at an address has exited.
+
+    Only a refusal by its host proves that.
 
     A broken connection does not: after a network partition, living ranks reset each other's
     connections too.

@@ -45,10 +45,12 @@ class TcpTransport(Transport):
         self._mesh.close_connections(link.connection for link in self._links.values())
         self._links = {}
         self._ranks = list(ranks)
-        self.rank, self.size = self._ranks.index(self._mesh.rank), len(self._ranks)
+        self.rank = self._ranks.index(self._mesh.rank)
+        self.size = len(self._ranks)
         opened = self._mesh.open(self._ranks)
         self._links = {
-            self._ranks.index(rank): _Link(self._mesh, rank, each) for rank, each in opened.items()
+            self._ranks.index(rank): _Link(self._mesh, rank, connection)
+            for rank, connection in opened.items()
         }
 
     def send(self, view: np.ndarray, destination: int) -> Request:
@@ -64,17 +66,19 @@ class TcpTransport(Transport):
         return request
 
     def among(self, groups: Sequence[Sequence[int]]) -> TcpTransport:
-        mine = next(group for group in groups if self.rank in group)
-        return TcpTransport(self._mesh, [self._ranks[index] for index in mine], self._interrupt)
+        own_group = next(group for group in groups if self.rank in group)
+        return TcpTransport(
+            self._mesh, [self._ranks[index] for index in own_group], self._interrupt
+        )
 
     def wait_some(self, requests: list[Request | None]) -> list[int]:
         self._progress_s = time.monotonic()
         while True:
-            if done := [
-                index
-                for index, request in enumerate(requests)
-                if request is not None and not request.left
-            ]:
+            done = []
+            for index, request in enumerate(requests):
+                if request is not None and not request.left:
+                    done.append(index)
+            if done:
                 for index in done:
                     requests[index] = None
                 return done
@@ -85,7 +89,12 @@ class TcpTransport(Transport):
         poll = select.poll()
         by_fd = {}
         for link in self._links.values():
-            if events := select.POLLOUT * bool(link.outgoing) | select.POLLIN * bool(link.incoming):
+            events = 0
+            if link.outgoing:
+                events |= select.POLLOUT
+            if link.incoming:
+                events |= select.POLLIN
+            if events:
                 poll.register(link.connection, events)
                 by_fd[link.connection.fileno()] = link
         if self._mesh.alarm is not None:
@@ -109,8 +118,8 @@ class TcpTransport(Transport):
 
     def _wait_for(self, poll: select.poll) -> list[tuple[int, int]]:
         while time.monotonic() - self._progress_s < self.awake_s:
-            if found := poll.poll(0):
-                return found
+            if ready := poll.poll(0):
+                return ready
             os.sched_yield()
         return poll.poll(0 if self._interrupt.reason else _CHECK_INTERVAL_MS)
 
@@ -140,9 +149,7 @@ class _Link:
             pass
 
     def receive(self) -> None:
-        """Receives what is available, up to the end of one message, for which the caller may be
-        waiting.
-        """
+        """Receives what is available, stopping after one message, which the caller may await."""
         if self.incoming:
             self._transfer(self.incoming, self.connection.recv_into)
 
