@@ -1,4 +1,8 @@
-"""Gradient compression: one file for each compressor, and their registry."""
+"""Gradient compression: one file for each compressor, and their registry.
+
+Start with `base.py`, the interface of elementwise compressors. `PowerSGD` holds only settings. The
+collectives that apply both kinds are in `tfdist.comm.reducers`.
+"""
 
 from collections.abc import Callable
 
@@ -19,23 +23,21 @@ COMPRESSORS: dict[str, Callable[[], Compressor]] = {
 """The elementwise compressors, by the name that `compression=` takes."""
 
 
-def compression_of(given: str | PowerSGD | None) -> str | PowerSGD:
+def compression_of(compression: str | PowerSGD | None) -> str | PowerSGD:
     """Validates the `compression` argument: a name in `COMPRESSORS`, or a `PowerSGD`."""
-    if isinstance(given, PowerSGD):
-        return given
-    given = given or "none"
+    if isinstance(compression, PowerSGD):
+        return compression
+    compression = compression or "none"
     names = [*COMPRESSORS, "powersgd"]
-    if given not in names:
+    if compression not in names:
         raise InvalidArgumentError(
-            f"`compression` must be one of {names}, or a PowerSGD.", compression=given
+            f"`compression` must be one of {names}, or a PowerSGD.", compression=compression
         )
-    return PowerSGD() if given == "powersgd" else given
+    return PowerSGD() if compression == "powersgd" else compression
 
 
 def config_of(compression: str | PowerSGD) -> str | dict[str, object]:
-    """The configuration that must be equal on all ranks."""
-    return (
-        compression
-        if isinstance(compression, str)
-        else {"class": "PowerSGD", **compression.get_config()}
-    )
+    """Returns the configuration that must be equal on all ranks."""
+    if isinstance(compression, str):
+        return compression
+    return {"class": "PowerSGD", **compression.get_config()}

@@ -9,7 +9,8 @@ class Compressor(abc.ABC):
     """Encodes the rows of a matrix as fewer bytes.
 
     ```
-    wire = encode(x)              x: float32, (rows, n), n a multiple of 16        wire: uint8, (rows, bytes)
+    wire = encode(x)              x: float32, (rows, n), n a multiple of 16
+                                  wire: uint8, (rows, bytes)
     y    = decode(wire, n)        y approximates x; each row is encoded independently
     ```
 

@@ -15,15 +15,17 @@ class Int8Compressor(Compressor):
     """Quantizes each element to one of 253 equally spaced levels between the row's extremes.
 
     ```
-    scale = max |x| / 126         over the finite elements of a row, which is one rank's shard of a bucket
-    wire  = scale (4 bytes), round(x / scale) (1 byte each); 127, -127 and -128 stand for inf, -inf and NaN
+    scale = max |x| / 126    over the finite elements of a row, one rank's shard of a bucket
+    wire  = scale (4 bytes), round(x / scale) (1 byte each)
+                             127, -127 and -128 stand for inf, -inf and NaN
     y     = scale * wire
-    e     = x - y                 the residual, added to x in the next step, so that nothing is lost over time
+    e     = x - y            the residual, added to x in the next step, so that nothing is lost
     ```
 
     Example:
         >>> compressor = Int8Compressor()
-        >>> compressor.decode(compressor.encode(tf.constant([[126.0, -3.0, float("inf"), 0.2]])), 4).numpy().tolist()
+        >>> wire = compressor.encode(tf.constant([[126.0, -3.0, float("inf"), 0.2]]))
+        >>> compressor.decode(wire, 4).numpy().tolist()
         [[126.0, -3.0, inf, 0.0]]
 
     Reference:

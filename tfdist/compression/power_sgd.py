@@ -9,12 +9,14 @@ from tfdist.arguments import check_number
 
 @dataclasses.dataclass(frozen=True)
 class PowerSGD:
-    """Low-rank gradient compression with error feedback: sends each matrix's product with a few
-    directions.
+    """Low-rank gradient compression with error feedback.
+
+    It sends each matrix's product with a few directions.
 
     ```
     each rank   M = g + e                       g: its gradient (n x m)       e: its residual
-                Q = orthogonalise(Q)            m x r, from the step before; at first random, the same on all ranks
+                Q = orthogonalise(Q)            m x r, from the step before;
+                                                at first random, the same on all ranks
     all         P = orthogonalise(sum of M Q)   n x r
                 Q = sum of M' P                 m x r
                 take P Q' for the sum           of all M, approximated in r directions
@@ -63,7 +65,7 @@ class PowerSGD:
         check_number("min_ratio", self.min_ratio, lambda ratio: ratio >= 1, "a number of 1 or more")
 
     def matrix_shape(self, shape: Sequence[int]) -> tuple[int, int] | None:
-        """The shape of the matrix as which a gradient is compressed; None if it is sent whole.
+        """Returns the matrix shape in which a gradient is compressed; None if it is not.
 
         Example:
             >>> PowerSGD(rank=2).matrix_shape([3, 3, 64, 128]), PowerSGD(rank=2).matrix_shape([128])
@@ -72,8 +74,10 @@ class PowerSGD:
         rows = math.prod(shape[:-1])
         columns = shape[-1] if len(shape) > 1 else 1
         fits = rows * columns >= self.min_ratio * self.rank * (rows + columns)
-        return (rows, columns) if fits and self.rank <= min(rows, columns) else None
+        if fits and self.rank <= min(rows, columns):
+            return (rows, columns)
+        return None
 
     def get_config(self) -> dict[str, object]:
-        """The settings, which must be equal on all ranks."""
+        """Returns the settings, which must be equal on all ranks."""
         return dataclasses.asdict(self)
