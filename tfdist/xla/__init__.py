@@ -1,1 +1,5 @@
-"""Compiles a step with XLA, in segments between its collectives."""
+"""Compiles a step with XLA, in segments between its collectives.
+
+Start with `compiler.py`, which traces the step. `placement.py` decides which operations XLA
+compiles, and `rewriting.py` groups them into functions. Traced code opts out through `scopes.py`.
+"""

@@ -62,42 +62,38 @@ def run_compiled(
     if unsupported:
         report(f"XLA cannot compile {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}
-    return structured_like(
-        graph,
-        _call(
-            rewrite(placed, functions, compiles=not unsupported, leads=is_repeatable),
-            functions,
-            graph,
-        ),
-    )
+    main = rewrite(placed, functions, compiles=not unsupported, leads=is_repeatable)
+    outputs = _call(main, functions, graph)
+    return structured_like(graph, outputs)
 
 
 def structured_like(
     graph: tf.Graph, outputs: Sequence[tf.Tensor]
 ) -> tf.types.experimental.TensorLike:
-    """What a traced function returns, with other tensors in place of its outputs."""
+    """Returns what a traced function returns, with other tensors in place of its outputs."""
     for output, traced in zip(outputs, graph.outputs, strict=True):
         output.set_shape(traced.shape)
     remaining = iter(outputs)
     flat = [
-        each if each is None else next(remaining)
-        for each in tf.nest.flatten(graph.structured_outputs, expand_composites=True)
+        leaf if leaf is None else next(remaining)
+        for leaf in tf.nest.flatten(graph.structured_outputs, expand_composites=True)
     ]
     return tf.nest.pack_sequence_as(graph.structured_outputs, flat, expand_composites=True)
 
 
 def is_compiler_failure(error: tf.errors.OpError, *, is_harmless: bool = False) -> bool:
-    """Whether XLA has failed to compile a segment; if `is_harmless`, one before which the step had
-    changed nothing.
+    """Returns whether XLA has failed to compile a segment.
+
+    With `is_harmless`, only a segment before which the step had changed nothing counts.
     """
-    return (LEADING_SEGMENT if is_harmless else SEGMENT) in error.message and (
-        "tf2xla" in error.message or "XLA" in error.message
-    )
+    prefix = LEADING_SEGMENT if is_harmless else SEGMENT
+    return prefix in error.message and ("tf2xla" in error.message or "XLA" in error.message)
 
 
 def _trace(step: Callable[[], object]) -> tf.Graph:
-    """Traces as `tf.function(jit_compile=True)` does: the gradients of branches and loops differ in
-    XLA's context.
+    """Traces a step as `tf.function(jit_compile=True)` does.
+
+    The gradients of branches and loops differ in XLA's context.
     """
     graph = func_graph.FuncGraph("tfdist_step")
     in_xla = control_flow_ops.XLAControlFlowContext()
@@ -110,7 +106,7 @@ def _trace(step: Callable[[], object]) -> tf.Graph:
 
 
 def _device_of(tensor: tf.Tensor) -> str | None:
-    """The device of the variable that a captured tensor is the handle of."""
+    """Returns the device of the variable that a captured tensor is the handle of."""
     while tensor.dtype == tf.resource and tf.is_symbolic_tensor(tensor):
         outer = [
             external
@@ -146,14 +142,13 @@ def _call(
     attributes = {
         "f": tf.compat.v1.AttrValue(func=tf.compat.v1.NameAttrList(name=main.signature.name)),
         "Tin": tf.compat.v1.AttrValue(
-            list={"type": [each.type for each in main.signature.input_arg]}
+            list={"type": [arg.type for arg in main.signature.input_arg]}
         ),
         "Tout": tf.compat.v1.AttrValue(
-            list={"type": [each.type for each in main.signature.output_arg]}
+            list={"type": [arg.type for arg in main.signature.output_arg]}
         ),
     }
-    return list(
-        graph._create_op_internal(
-            "StatefulPartitionedCall", traced.external_captures, dtypes, attrs=attributes
-        ).outputs
+    call = graph._create_op_internal(
+        "StatefulPartitionedCall", traced.external_captures, dtypes, attrs=attributes
     )
+    return list(call.outputs)

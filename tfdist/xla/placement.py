@@ -33,9 +33,7 @@ _SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
 
 
 class Input(NamedTuple):
-    """What is known of an input of a graph: its device if it is a variable, and whether its shape
-    varies from step to step.
-    """
+    """A graph input: its device if it is a variable, and whether its shape varies by step."""
 
     device: str | None
     is_dynamic: bool = False
@@ -43,7 +41,7 @@ class Input(NamedTuple):
 
 @dataclasses.dataclass(eq=False)
 class Placed:
-    """An operation with its place.
+    """An operation with its placement.
 
     Attributes:
         node: A copy of its definition.
@@ -80,27 +78,25 @@ class PlacedGraph:
         self._replicas = replicas
         self._default = default
         self._variables = {
-            tensor.name: given.device for tensor, given in zip(graph.inputs, inputs, strict=True)
+            tensor.name: spec.device for tensor, spec in zip(graph.inputs, inputs, strict=True)
         }
         self._dynamic = {
             tensor.name
-            for tensor, given in zip(graph.inputs, inputs, strict=True)
-            if given.is_dynamic
+            for tensor, spec in zip(graph.inputs, inputs, strict=True)
+            if spec.is_dynamic
         }
         self.operations: dict[tf.Operation, Placed] = {}
         for op in needed_operations(graph):
             self.operations[op] = self._place(op)
 
     def unsupported(self) -> list[tf.Operation]:
-        """The user's operations that XLA cannot compile, also in the functions that it calls."""
-        bodies = [
-            body
-            for placed in self.operations.values()
-            if placed.is_cut
-            for body in placed.bodies.values()
-        ]
-        own = [placed.op for placed in self.operations.values() if placed.is_unsupported]
-        return own + [op for body in bodies for op in body.unsupported()]
+        """Returns the user's operations that XLA cannot compile, also in called functions."""
+        operations = [placed.op for placed in self.operations.values() if placed.is_unsupported]
+        for placed in self.operations.values():
+            if placed.is_cut:
+                for body in placed.bodies.values():
+                    operations += body.unsupported()
+        return operations
 
     def _place(self, op: tf.Operation) -> Placed:
         node = op.node_def
@@ -111,27 +107,9 @@ class PlacedGraph:
         placed.bodies = self._place_bodies(placed)
         if placed.reason is None:
             # A call, branch or loop is compiled as a whole if all in it can be, on its device.
-            inner = [each for body in placed.bodies.values() for each in body.operations.values()]
-            placed.is_cut = any(
-                each.reason is not None or each.device not in (None, placed.device)
-                for each in inner
-            )
-        if (
-            placed.reason is Outside.DYNAMIC
-            or op.type in _DYNAMIC
-            or any(tensor.name in self._dynamic for tensor in op.inputs)
-        ):
-            placed.reason = Outside.DYNAMIC
-            # Integers may be sizes.
-            if (
-                op.type not in _SHAPE_INPUTS
-                or op.inputs[_SHAPE_INPUTS[op.type]].name in self._dynamic
-            ):
-                self._dynamic.update(
-                    each.name
-                    for each in op.outputs
-                    if each.dtype.is_integer or not each.shape.is_fully_defined()
-                )
+            placed.is_cut = _needs_cut(placed)
+        self._propagate_dynamic_shapes(placed)
+
         if placed.reason is None and op.type != "Const":
             is_foreign = placed.device not in self._replicas
             placed.is_unsupported = (
@@ -147,6 +125,21 @@ class PlacedGraph:
                 placed.reason = Outside.HOST
         return placed
 
+    def _propagate_dynamic_shapes(self, placed: Placed) -> None:
+        """Keeps an operation out of XLA if its shapes vary, and marks the outputs that vary."""
+        op = placed.op
+        has_dynamic_input = any(tensor.name in self._dynamic for tensor in op.inputs)
+        if not (placed.reason is Outside.DYNAMIC or op.type in _DYNAMIC or has_dynamic_input):
+            return
+        placed.reason = Outside.DYNAMIC
+
+        if op.type in _SHAPE_INPUTS and op.inputs[_SHAPE_INPUTS[op.type]].name not in self._dynamic:
+            return
+        for output in op.outputs:
+            # Integers may be sizes.
+            if output.dtype.is_integer or not output.shape.is_fully_defined():
+                self._dynamic.add(output.name)
+
     def _device_of(self, op: tf.Operation) -> str | None:
         if op.type == "Const":
             return None
@@ -157,11 +150,12 @@ class PlacedGraph:
             self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations
         ]
         followed = [source.device for source in sources if source.device in self._replicas]
-        # It may use the variables of several devices.
+        # A call's own device comes first, since it may use the variables of several devices.
         own = [short_name(op.device)] if op.type in _FUNCTION_ATTRIBUTES else []
-        return next(
-            filter(None, [*own, *variables, short_name(op.device), *followed]), self._default
-        )
+        for device in [*own, *variables, short_name(op.device), *followed]:
+            if device:
+                return device
+        return self._default
 
     def _place_bodies(self, placed: Placed) -> dict[str, "PlacedGraph"]:
         op = placed.op
@@ -179,8 +173,7 @@ class PlacedGraph:
         return bodies
 
     def _crosses_devices(self, placed: Placed) -> bool:
-        """Whether it takes an array from another device, as the sum of the replicas' gradients
-        does.
+        """Returns whether an operation takes an array from another device, as gradient sums do.
 
         In a segment it would make the work of its own device before it wait for the other device.
         """
@@ -194,8 +187,17 @@ class PlacedGraph:
         )
 
 
+def _needs_cut(placed: Placed) -> bool:
+    """Returns whether any operation in its bodies runs outside of XLA or on another device."""
+    for body in placed.bodies.values():
+        for inner in body.operations.values():
+            if inner.reason is not None or inner.device not in (None, placed.device):
+                return True
+    return False
+
+
 def _is_noise(op: tf.Operation) -> bool:
-    """Whether it draws random numbers in a fixed shape.
+    """Returns whether it draws random numbers in a fixed shape.
 
     XLA ignores seeds, so noise on weights would differ between replicas.
     """
@@ -205,14 +207,15 @@ def _is_noise(op: tf.Operation) -> bool:
 
 @functools.cache
 def short_name(device: str) -> str | None:
-    """The type and index of a device, as "GPU:0"; None if it names none."""
+    """Returns the type and index of a device, as "GPU:0"; None if it names none."""
     spec = tf.DeviceSpec.from_string(device)
     return spec.device_type and f"{spec.device_type}:{spec.device_index or 0}"
 
 
 def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> list[tf.Operation]:
-    """The operations that `roots` need, by default the results and side effects, in topological
-    order.
+    """Returns the operations that `roots` need, in topological order.
+
+    The roots default to the graph's results and side effects.
 
     The order of creation will not do: inputs can be replaced later.
     """
@@ -230,57 +233,60 @@ def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> li
             seen.add(op)
             sources = [
                 *(tensor.op for tensor in op.inputs),
-                *sorted(op.control_inputs, key=lambda each: each._id),
+                *sorted(op.control_inputs, key=lambda control: control._id),
             ]
             stack += [(op, True), *((source, False) for source in reversed(sources))]
     return order
 
 
 def _functions_of(op: tf.Operation) -> list[str]:
-    values = [op.get_attr(name) for name in _FUNCTION_ATTRIBUTES.get(op.type, ())]
-    return [
-        each.name for value in values for each in (value if isinstance(value, list) else [value])
-    ]
+    names: list[str] = []
+    for attribute in _FUNCTION_ATTRIBUTES.get(op.type, ()):
+        value = op.get_attr(attribute)
+        functions = value if isinstance(value, list) else [value]
+        names += [function.name for function in functions]
+    return names
 
 
 def _can_compile(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
     if op.type == "Assert":  # takes strings, and is dropped as in one process
         return True
-    # Of a loop without `maximum_iterations`.
+    # A loop without `maximum_iterations` creates a list of unbounded size.
     if op.type == "EmptyTensorList" and tf.get_static_value(op.inputs[1]) == -1:
         return False
     if any(tensor.dtype == tf.string for tensor in (*op.inputs, *op.outputs)):
         return False
-    return any(
-        all(
-            {node.attr[name].type, *node.attr[name].list.type} - {0} <= allowed
-            for name, allowed in constraints
-            if name in node.attr
-        )
-        for constraints in _kernels(op.type, device.partition(":")[0])
-    )
+    candidates = _kernels(op.type, device.partition(":")[0])
+    return any(_satisfies(node, constraints) for constraints in candidates)
+
+
+def _satisfies(node: tf.compat.v1.NodeDef, constraints: list[tuple[str, set[int]]]) -> bool:
+    """Returns whether a kernel's constraints allow all of a node's dtypes."""
+    for name, allowed in constraints:
+        if name in node.attr:
+            # An attribute holds either one dtype or a list; an unset dtype reads as 0.
+            dtypes = {node.attr[name].type, *node.attr[name].list.type} - {0}
+            if not dtypes.issubset(allowed):
+                return False
+    return True
 
 
 @functools.cache
 def _kernels(op_type: str, device_type: str) -> list[list[tuple[str, set[int]]]]:
-    """For each of XLA's kernels of an operation, the dtypes that it allows for each attribute."""
+    """Returns the dtypes that each XLA kernel of an operation allows for each attribute."""
     _register_kernels()
-    found = [
-        each
-        for each in kernels.get_registered_kernels_for_op(op_type).kernel
-        if each.device_type == f"XLA_{device_type}_JIT"
-    ]
-    return [
-        [
-            (constraint.name, set(constraint.allowed_values.list.type))
-            for constraint in each.constraint
-        ]
-        for each in found
-    ]
+    constraints = []
+    for kernel in kernels.get_registered_kernels_for_op(op_type).kernel:
+        if kernel.device_type == f"XLA_{device_type}_JIT":
+            allowed = [
+                (attr.name, set(attr.allowed_values.list.type)) for attr in kernel.constraint
+            ]
+            constraints.append(allowed)
+    return constraints
 
 
 @functools.cache
 def _register_kernels() -> None:
-    """TensorFlow registers XLA's kernels when it first compiles."""
+    """Compiles a trivial function, since TensorFlow registers XLA's kernels only then."""
     with tf.init_scope(), tf.device("CPU:0"):
         tf.function(lambda value: -value, jit_compile=True, autograph=False)(tf.zeros([]))

@@ -30,7 +30,7 @@ def rewrite(
     compiles: bool = True,
     leads: bool = True,
 ) -> FunctionDef:
-    """A function that computes what a graph does, by compiled segments.
+    """Returns a function that computes what a graph does, by compiled segments.
 
     It and those that it calls are added to `functions`.
     """
@@ -73,9 +73,7 @@ def rewrite(
 
 
 def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Operation]:
-    """The operations that wait for a segment other than their own, or for a call that has
-    segments.
-    """
+    """Returns the operations that wait for another segment, or for a call that has segments."""
     owner: dict[tf.Operation, object] = {
         op: op for op, placed in graph.operations.items() if placed.is_cut
     }
@@ -86,7 +84,8 @@ def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Opera
     for op in graph.operations:
         sources = [*(tensor.op for tensor in op.inputs), *op.control_inputs]
         if any(
-            each in late or (each in owner and owner[each] != owner.get(op)) for each in sources
+            source in late or (source in owner and owner[source] != owner.get(op))
+            for source in sources
         ):
             late.add(op)
     return late
@@ -95,14 +94,10 @@ def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Opera
 def _find_segments(graph: PlacedGraph) -> list[Segment]:
     operations = [placed for placed in graph.operations.values() if placed.op.type != "Const"]
     index = {placed.op: number for number, placed in enumerate(operations)}
-    needs = [
-        [
-            index[op]
-            for op in (*(t.op for t in placed.op.inputs), *_controls(placed.op))
-            if op in index
-        ]
-        for placed in operations
-    ]
+    needs = []
+    for placed in operations:
+        sources = [*(tensor.op for tensor in placed.op.inputs), *_controls(placed.op)]
+        needs.append([index[op] for op in sources if op in index])
     outside = {placed for placed in operations if placed.reason is not None}
 
     def plan() -> list[Segment]:
@@ -113,19 +108,22 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
         return [[operations[number] for number in segment] for segment in plan_segments(nodes)]
 
     def torn_lists(segments: list[Segment]) -> list[Placed]:
-        """XLA cannot pass on a list of tensors, such as the activations of a loop."""
+        """Returns the compiled operations on tensor lists that cross a segment's boundary.
+
+        XLA cannot pass on a list of tensors, such as the activations of a loop.
+        """
         crossing = [
             *graph.graph.outputs,
             *(tensor for placed in outside for tensor in placed.op.inputs),
         ]
         crossing += [tensor for segment in segments for tensor in _inputs_of(segment)]
         names = {tensor.name for tensor in crossing if tensor.dtype == tf.variant}
-        return [
-            each
-            for segment in segments
-            for each in segment
-            if names & {t.name for t in (*each.op.inputs, *each.op.outputs)}
-        ]
+        users = []
+        for segment in segments:
+            for placed in segment:
+                if any(tensor.name in names for tensor in (*placed.op.inputs, *placed.op.outputs)):
+                    users.append(placed)
+        return users
 
     segments = plan()
     if torn_lists(segments):  # it is better to give up the overlap than to leave a loop uncompiled
@@ -140,8 +138,9 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
 
 
 def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:
-    """XLA would copy a weight that a later segment needs too; TensorFlow reads it without a
-    copy.
+    """Removes the reads of weights that a later segment needs too.
+
+    XLA would copy those weights; TensorFlow reads them without a copy.
     """
     own = {placed.op for placed in segment}
 
@@ -158,7 +157,7 @@ def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segmen
 def _is_worth_compiling(segment: Segment) -> bool:
     work = [placed for placed in segment if placed.op.type not in _FREE]
     has_matrices = any(
-        each.shape.rank not in (0, 1) for placed in work for each in placed.op.outputs
+        output.shape.rank not in (0, 1) for placed in work for output in placed.op.outputs
     )
     return len(work) >= _MIN_OPERATIONS or has_matrices or any(placed.bodies for placed in work)
 
@@ -172,11 +171,12 @@ def _rewrite_bodies(
         for name, body in placed.bodies.items()
     }
     for value in placed.node.attr.values():
-        for function in [value.func] if value.HasField("func") else value.list.func:
+        callees = [value.func] if value.HasField("func") else value.list.func
+        for function in callees:
             function.name = names[function.name]
     placed.node.attr.pop(_MUST_COMPILE, None)
     if "Call" not in placed.op.type:
-        # As outside of XLA's context: else it runs on one device.
+        # Control flow is lowered as outside of XLA's context, or it would run on one device.
         placed.node.attr["_lower_using_switch_merge"].b = True
 
 
@@ -186,27 +186,24 @@ def _unique(tensors: Iterable[tf.Tensor]) -> list[tf.Tensor]:
 
 def _inputs_of(segment: Segment) -> list[tf.Tensor]:
     own = {placed.op for placed in segment}
-    return _unique(
-        t
-        for placed in segment
-        for t in placed.op.inputs
-        if t.op not in own and t.op.type != "Const"
-    )
+    inputs = []
+    for placed in segment:
+        for tensor in placed.op.inputs:
+            if tensor.op not in own and tensor.op.type != "Const":
+                inputs.append(tensor)
+    return _unique(inputs)
 
 
 def _controls(op: tf.Operation) -> list[tf.Operation]:
-    """What an operation waits for.
+    """Returns what an operation waits for.
 
     Each function gets its own copy of a constant, so consumers wait for what that did.
     """
-    constants = [
-        each
-        for each in (*(tensor.op for tensor in op.inputs), *op.control_inputs)
-        if each.type == "Const"
-    ]
-    return [each for each in op.control_inputs if each.type != "Const"] + [
-        each for const in constants for each in _controls(const)
-    ]
+    controls = [control for control in op.control_inputs if control.type != "Const"]
+    for source in (*(tensor.op for tensor in op.inputs), *op.control_inputs):
+        if source.type == "Const":
+            controls += _controls(source)
+    return controls
 
 
 class _Function:
@@ -241,21 +238,17 @@ class _Function:
         number = len(self._operations)
         # Horovod matches by the last part of a name, and the ranks' graphs may differ in their
         # number of operations.
-        name = (
-            f"message_{number}/{last}"
-            if placed.op.type.startswith("Horovod")
-            else f"{last.rstrip('_0123456789')}_{number}"
-        )
+        if placed.op.type.startswith("Horovod"):
+            name = f"message_{number}/{last}"
+        else:
+            name = f"{last.rstrip('_0123456789')}_{number}"
         self.names[placed.op] = name
         self._operations.append(placed)
         references = []
         for output in placed.op.op_def.output_arg:
             count = placed.node.attr[output.number_attr].i if output.number_attr else 1
-            count = (
-                len(placed.node.attr[output.type_list_attr].list.type)
-                if output.type_list_attr
-                else count
-            )
+            if output.type_list_attr:
+                count = len(placed.node.attr[output.type_list_attr].list.type)
             references += [f"{name}:{output.name}:{index}" for index in range(count)]
         self.tensors.update(
             zip((tensor.name for tensor in placed.op.outputs), references, strict=True)
@@ -278,13 +271,17 @@ class _Function:
         )
         controls = self._wait_for(op for placed in segment for op in _controls(placed.op))
         node.input.extend(
-            [*map(self._refer_to, inputs), *(each for each in controls if each != f"^{name}")]
+            [
+                *map(self._refer_to, inputs),
+                *(control for control in controls if control != f"^{name}"),
+            ]
         )
-        node.attr["f"].func.name, node.attr[_MUST_COMPILE].b = function.signature.name, True
-        node.attr["Tin"].list.type.extend(each.type for each in function.signature.input_arg)
-        node.attr["Tout"].list.type.extend(each.type for each in function.signature.output_arg)
-        for each in ("config", "config_proto", "executor_type"):
-            node.attr[each].s = b""
+        node.attr["f"].func.name = function.signature.name
+        node.attr[_MUST_COMPILE].b = True
+        node.attr["Tin"].list.type.extend(arg.type for arg in function.signature.input_arg)
+        node.attr["Tout"].list.type.extend(arg.type for arg in function.signature.output_arg)
+        for attribute in ("config", "config_proto", "executor_type"):
+            node.attr[attribute].s = b""
 
     def build(
         self,
@@ -303,29 +300,27 @@ class _Function:
         for placed in self._operations:  # grows by the constants
             node = definition.node_def.add()
             node.CopyFrom(placed.node)
-            node.name, node.device = self.names[placed.op], "" if compiles else node.device
+            node.name = self.names[placed.op]
+            if compiles:
+                node.device = ""
             controls = [] if node.op == "Const" else self._wait_for(_controls(placed.op))
             node.input[:] = [*map(self._refer_to, placed.op.inputs), *controls]
-            # Refer to other nodes, or differ between traces.
+            # These attributes refer to other nodes, or differ between traces.
             for name in ("_class", "_gradient_op_type"):
                 node.attr.pop(name, None)
-        waited_for = (
-            {op for placed in self._graph.operations.values() for op in placed.op.control_inputs}
-            if compiles
-            else set()
-        )
-        for name in sorted(
-            {
-                self.names[op]
-                for op in (*effects, *waited_for)
-                if op in self.names and op.type != "Const"
-            }
-        ):
+
+        waited_for = set(effects)
+        if compiles:
+            for placed in self._graph.operations.values():
+                waited_for.update(placed.op.control_inputs)
+        names = {self.names[op] for op in waited_for if op in self.names and op.type != "Const"}
+        for name in sorted(names):
             signature.control_output.append(f"effect_{len(signature.control_output)}")
             definition.control_ret[signature.control_output[-1]] = name
         signature.is_stateful = True
         if compiles:
-            definition.attr[_MUST_COMPILE].b = definition.attr["_noinline"].b = True
+            definition.attr[_MUST_COMPILE].b = True
+            definition.attr["_noinline"].b = True
         digest = hashlib.sha256(definition.SerializeToString(deterministic=True)).hexdigest()[:16]
         signature.name = f"{kind}_{digest}"
         return functions.setdefault(signature.name, definition)

@@ -1,4 +1,4 @@
-"""What code that is traced into a step tells the compiler, and learns of it."""
+"""Scopes and markers by which traced code controls what XLA compiles."""
 
 import contextlib
 import enum
@@ -27,51 +27,49 @@ class Outside(enum.IntEnum):
 
 
 def is_compiled(graph: tf.Graph | None = None) -> bool:
-    """Whether a graph, by default the current one, is part of a step that XLA will compile."""
-    graph = graph or (None if tf.executing_eagerly() else tf.compat.v1.get_default_graph())
+    """Returns whether a graph, by default the current one, is part of a compiled step."""
+    if graph is None and not tf.executing_eagerly():
+        graph = tf.compat.v1.get_default_graph()
     while graph is not None and not getattr(graph, COMPILED, False):
         graph = getattr(graph, "outer_graph", None)
     return graph is not None
 
 
 def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextManager[None]:
-    """Keeps the operations that are created in here out of the segments of a compiled step; an
-    inner scope does not weaken it.
+    """Keeps the operations created in this scope out of the segments of a compiled step.
+
+    An inner scope does not weaken an outer one.
     """
     if not is_compiled():
         return contextlib.nullcontext()
     graph = tf.compat.v1.get_default_graph()
     outer = graph._attr_scope_map.get(_ATTRIBUTE)
-    return graph._attr_scope(
-        {
-            _ATTRIBUTE: outer
-            if outer and outer.i == Outside.DYNAMIC
-            else tf.compat.v1.AttrValue(i=reason)
-        }
-    )
+    if outer and outer.i == Outside.DYNAMIC:
+        return graph._attr_scope({_ATTRIBUTE: outer})
+    return graph._attr_scope({_ATTRIBUTE: tf.compat.v1.AttrValue(i=reason)})
 
 
 def reason_of(node: tf.compat.v1.NodeDef) -> Outside | None:
-    """The reason of the `outside_xla` in which an operation was created."""
-    return Outside(node.attr[_ATTRIBUTE].i) if _ATTRIBUTE in node.attr else None
+    """Returns the reason of the `outside_xla` in which an operation was created."""
+    if _ATTRIBUTE in node.attr:
+        return Outside(node.attr[_ATTRIBUTE].i)
+    return None
 
 
 def end_segment(tensors: Sequence[tf.Tensor | tf.Operation]) -> tf.Operation:
-    """An operation that follows some tensors; whatever depends on it is compiled into a later
-    segment.
-    """
+    """Creates an operation after some tensors, whose dependents go into a later segment."""
     with outside_xla(Outside.BOUNDARY), tf.control_dependencies(list(tensors)):
         return tf.no_op("tfdist_end_segment")
 
 
 def cut_after_buckets(values: list[list[tf.Tensor]], buckets: list[list[int]]) -> None:
-    """Has the backward pass compiled in one segment for each bucket: a compiled function hands over
-    all of its results at once.
+    """Cuts the compiled backward pass into one segment for each bucket.
+
+    A compiled function hands over all of its results at once.
     """
     for earlier, later in itertools.pairwise(buckets):
-        with tf.control_dependencies(
-            [end_segment([copy for index in earlier for copy in values[index]])]
-        ):
+        boundary = end_segment([copy for index in earlier for copy in values[index]])
+        with tf.control_dependencies([boundary]):
             for index in later:
                 values[index] = list(map(_identity, values[index]))
 
