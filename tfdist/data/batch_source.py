@@ -1,6 +1,4 @@
-"""The batch source: what one rank reads in the steps of a Keras method or a custom training
-loop.
-"""
+"""The interface to what one rank reads in a Keras method or a custom training loop."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ class BatchSource(Protocol):
 
     @property
     def client_datasets(self) -> list[tf.data.Dataset]:
-        """Those of federated clients, whose transformations `dataset` hides."""
+        """The datasets of federated clients, whose transformations `dataset` hides."""
         return []
 
     @property
@@ -70,10 +68,11 @@ class BatchSource(Protocol):
 
     @abc.abstractmethod
     def skip(self, steps: int) -> BatchSource:
-        """The same source without its first steps, to resume within an epoch."""
+        """Returns this source without its first steps, to resume within an epoch."""
 
     def batch_like(self, *, may_read: bool) -> object:
-        """Specs or tensors to build a model from; `may_read` allows reading a batch where shapes
-        are unknown.
+        """Returns specs or tensors to build a model from.
+
+        `may_read` allows reading a batch if shapes are unknown.
         """
         return self.dataset.element_spec

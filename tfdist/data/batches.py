@@ -17,7 +17,7 @@ sample. Empty for no padding.
 def shard_bounds(
     size: int | tf.Tensor, replica: int, num_replicas: int
 ) -> tuple[int | tf.Tensor, int | tf.Tensor]:
-    """The start and the (exclusive) end of one replica's shard of a batch.
+    """Returns the start and the (exclusive) end of one replica's shard of a batch.
 
     ```
     size = 10, num_replicas = 4          size = 3, num_replicas = 4
@@ -32,28 +32,26 @@ def shard_bounds(
         >>> [shard_bounds(10, replica, 4) for replica in range(4)]
         [(0, 3), (3, 6), (6, 8), (8, 10)]
     """
-    each = size // num_replicas
-    over = size % num_replicas
-    # The second term is min(number, over), written so that either may be a tensor.
-    first, end = (
-        number * each + (number + over - abs(number - over)) // 2
-        for number in (replica, replica + 1)
-    )
-    return first, end
+    base_size = size // num_replicas
+    remainder = size % num_replicas
+
+    def start_of(index: int) -> int | tf.Tensor:
+        # The second term is min(index, remainder), written so that either may be a tensor.
+        return index * base_size + (index + remainder - abs(index - remainder)) // 2
+
+    return start_of(replica), start_of(replica + 1)
 
 
 def local_batch_size(
     size: int | tf.Tensor, replicas: Sequence[int], num_replicas: int
 ) -> int | tf.Tensor:
-    """How many samples of a global batch belong to some replicas."""
-    return sum(
-        end - start
-        for start, end in (shard_bounds(size, replica, num_replicas) for replica in replicas)
-    )
+    """Counts the samples of a global batch that belong to `replicas`."""
+    bounds = (shard_bounds(size, replica, num_replicas) for replica in replicas)
+    return sum(end - start for start, end in bounds)
 
 
 def take_shard(batch: _Batch, replica: int | tf.Tensor, num_replicas: int | tf.Tensor) -> _Batch:
-    """One replica's shard of a batch.
+    """Returns one replica's shard of a batch.
 
     Each component is sharded by its own length: zipped datasets may differ in batch size.
     """
@@ -66,11 +64,9 @@ def take_shard(batch: _Batch, replica: int | tf.Tensor, num_replicas: int | tf.T
 
     def take(component: object) -> object:
         size = count_samples(component)
-        return (
-            component
-            if size is None
-            else slice_batch(component, *shard_bounds(size, replica, num_replicas))
-        )
+        if size is None:
+            return component
+        return slice_batch(component, *shard_bounds(size, replica, num_replicas))
 
     return tf.nest.map_structure(take, batch)
 
@@ -89,8 +85,9 @@ def slice_batch(batch: _Batch, start: int | tf.Tensor, end: int | tf.Tensor) -> 
 
 
 def count_samples(batch: object) -> tf.Tensor:
-    """The batch size as an int64 tensor: the length of the first component that has a batch
-    dimension. None if none has.
+    """Returns the batch size as an int64 tensor.
+
+    It is the length of the first component that has a batch dimension, or None if none has.
     """
     for component in tf.nest.flatten(batch):
         if isinstance(component, tf.SparseTensor):
@@ -107,24 +104,23 @@ def count_samples(batch: object) -> tf.Tensor:
 
 
 def static_count(batch: object) -> int | None:
-    """What the static shapes show of `count_samples`."""
-    return next(
-        (component.shape[0] for component in tf.nest.flatten(batch) if is_batched(component)), None
-    )
+    """Returns the batch size if the static shapes show it, and otherwise None."""
+    sizes = (component.shape[0] for component in tf.nest.flatten(batch) if is_batched(component))
+    return next(sizes, None)
 
 
 def is_nonempty(batch: object) -> bool:
-    """Whether the static shapes show that `count_samples` is above 0."""
+    """Returns whether the static shapes show that `count_samples` is above 0."""
     return bool(static_count(batch))
 
 
 def is_batched(component: object) -> bool:
-    """Whether a component of a batch is a dense, ragged or sparse tensor with a batch dimension."""
+    """Returns whether a component is a dense, ragged or sparse tensor with a batch dimension."""
     return _has_batch_axis(component) or isinstance(component, tf.SparseTensor)
 
 
 def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
-    """At most so many rows of a dense, ragged or sparse tensor.
+    """Returns up to `rows` leading rows of a dense, ragged or sparse tensor.
 
     A number that the host has is not copied to a GPU.
     """
@@ -141,7 +137,7 @@ def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
 
 
 def divides_evenly(batch: object, num_replicas: int) -> tf.Tensor:
-    """Whether all replicas get equally many samples of each component."""
+    """Returns whether all replicas get equally many samples of each component."""
     counts = [count for count in map(count_samples, tf.nest.flatten(batch)) if count is not None]
     return tf.reduce_all(tf.stack(counts or [0]) % num_replicas == 0)
 
@@ -151,13 +147,14 @@ def _has_batch_axis(component: tf.Tensor) -> bool:
 
 
 def with_unknown_batch_size(spec: tf.TypeSpec) -> tf.TypeSpec:
-    """The spec of a dense batch with its batch size unknown; any other spec as it is."""
-    is_batch = isinstance(spec, tf.TensorSpec) and spec.shape.rank
-    return tf.TensorSpec([None, *spec.shape[1:]], spec.dtype) if is_batch else spec
+    """Returns the spec of a dense batch with its batch size unknown; any other spec as it is."""
+    if isinstance(spec, tf.TensorSpec) and spec.shape.rank:
+        return tf.TensorSpec([None, *spec.shape[1:]], spec.dtype)
+    return spec
 
 
 def empty_like(spec: tf.TypeSpec) -> tf.Tensor | tf.RaggedTensor | tf.SparseTensor:
-    """A batch of no samples."""
+    """Returns a batch of no samples."""
     zeros = tf.zeros([0, *(size or 0 for size in spec.shape[1:])], spec.dtype)
     if isinstance(spec, tf.RaggedTensorSpec):
         return tf.RaggedTensor.from_tensor(zeros, ragged_rank=spec.ragged_rank)
@@ -167,8 +164,9 @@ def empty_like(spec: tf.TypeSpec) -> tf.Tensor | tf.RaggedTensor | tf.SparseTens
 def pad_to_longest(
     shards: Sequence[_Batch], padding: Padding, longest: Callable[[tf.Tensor], tf.Tensor]
 ) -> tuple[_Batch, ...]:
-    """Pads the shards of this rank's replicas, which have equal lengths, to the `longest` of all
-    ranks.
+    """Pads this rank's shards, which have equal lengths, to the longest sample of all ranks.
+
+    `longest` returns the maximum of a length over the ranks.
     """
 
     def pad(
@@ -181,16 +179,17 @@ def pad_to_longest(
             longest(shape[axis]) - shape[axis] if axis in axes else 0
             for axis in range(column[0].shape.rank)
         ]
-        after = tf.stack([tf.cast(each, tf.int64) for each in missing])
+        after = tf.stack([tf.cast(amount, tf.int64) for amount in missing])
         return [
             tf.pad(tensor, tf.stack([tf.zeros_like(after), after], 1), constant_values=value)
             for tensor in column
         ]
 
     columns = zip(*(tf.nest.flatten(shard) for shard in shards), strict=True)
-    padded = zip(
-        *[pad(column, *how) for column, how in zip(columns, padding, strict=True)], strict=True
-    )
+    padded_columns = [
+        pad(column, value, axes) for column, (value, axes) in zip(columns, padding, strict=True)
+    ]
+    padded = zip(*padded_columns, strict=True)
     return tuple(
         tf.nest.pack_sequence_as(shard, list(flat))
         for shard, flat in zip(shards, padded, strict=True)

@@ -79,19 +79,22 @@ def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str
 
 
 def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
-    """The cause that the facts of the ranks point to, and its fix."""
+    """Returns the cause that the facts of the ranks point to, and its fix."""
     for name, cause in _DIFFERENT.items():
-        if len({json.dumps(each.get(name)) for each in facts}) > 1:
+        if len({json.dumps(rank_facts.get(name)) for rank_facts in facts}) > 1:
             if name == "shard" or "files" in name:  # fingerprints of files mean nothing to a reader
                 return cause
-            return f"{cause} ({'; '.join(differences([{name: each.get(name)} for each in facts]))})"
-    return next(
-        (cause for name, cause in _PRESENT.items() if any(each.get(name) for each in facts)), _ELSE
-    )
+            values = [{name: rank_facts.get(name)} for rank_facts in facts]
+            return f"{cause} ({'; '.join(differences(values))})"
+
+    for name, cause in _PRESENT.items():
+        if any(rank_facts.get(name) for rank_facts in facts):
+            return cause
+    return _ELSE
 
 
 def reads_data(message: str) -> bool:
-    """Whether a TensorFlow error comes from a dataset iterator, and has not been explained yet."""
+    """Returns whether a TensorFlow error comes from a dataset iterator and is still unexplained."""
     return (
         "IteratorGetNext" in message
         and "RankMismatchError" not in message
@@ -100,13 +103,15 @@ def reads_data(message: str) -> bool:
 
 
 def reason_of(message: str) -> str:
-    r"""The cause in a TensorFlow error message, without its stack trace and node names.
+    r"""Returns the cause in a TensorFlow error message, without its stack trace and node names.
 
     Example:
-        >>> reason_of("Graph execution error:\n\nDetected at node x\n{{node x}} assertion failed: [a]\n\t [[IteratorGetNext]]")
+        >>> reason_of(
+        ...     "Graph execution error:\n\nDetected at node x\n"
+        ...     "{{node x}} assertion failed: [a]\n\t [[IteratorGetNext]]"
+        ... )
         'assertion failed: [a]'
     """
     lines = re.sub(r"\{\{.*?\}\} ?", "", message).splitlines()
-    return (
-        " ".join(line for line in lines if line and not line.startswith(_NOT_THE_REASON)) or message
-    )
+    reason = " ".join(line for line in lines if line and not line.startswith(_NOT_THE_REASON))
+    return reason or message

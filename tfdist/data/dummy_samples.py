@@ -43,24 +43,26 @@ class DummySamples:
     ) -> tf.Tensor:
         """Makes the first sample of a shard the dummy; returns a tensor for `fill` to wait for.
 
+        If `to_ranks` is true, this is a collective: every rank must call it.
+
         Args:
-            shard: That of this rank's first replica, which may be empty.
-            device: Where it is.
+            shard: The shard of this rank's first replica, which may be empty.
+            device: The device that holds the shard.
             to_ranks: Whether all ranks take the sample of the first one that has any; must be equal
                 on all ranks.
             to_devices: Whether another replica of this rank needs it.
         """
-        # Measured on the host, the whole shard would be copied there.
+        # Count on the device: counting on the host would copy the shard there.
         with outside_xla(), tf.device(device):
             count = count_samples(shard)
         with outside_xla(), tf.device("CPU:0"):
             is_needed = tf.logical_or(to_ranks, to_devices)
-            rows = tf.minimum(count, tf.cast(is_needed, tf.int64))
+            num_samples = tf.minimum(count, tf.cast(is_needed, tf.int64))
             sample = []
             for component in _batched(shard):
                 with tf.device(device if _is_on_gpu(component, device) else "CPU:0"):
-                    sample.append(first_rows(component, rows))
-            arguments = [to_ranks, rows, *tf.nest.flatten(sample, expand_composites=True)]
+                    sample.append(first_rows(component, num_samples))
+            arguments = [to_ranks, num_samples, *tf.nest.flatten(sample, expand_composites=True)]
             return self._group.between_collectives(
                 lambda: tf.cond(
                     is_needed,
@@ -69,20 +71,21 @@ class DummySamples:
                 )
             )
 
-    def _store(self, to_ranks: np.ndarray, rows: np.ndarray, *arrays: np.ndarray) -> np.ndarray:
-        sample = [np.array(array) for array in arrays] if rows else []
+    def _store(
+        self, to_ranks: np.ndarray, num_samples: np.ndarray, *arrays: np.ndarray
+    ) -> np.ndarray:
+        sample = [np.array(array) for array in arrays] if num_samples else []
         if to_ranks:
-            sample = _decode(
-                self._group.first_text(
-                    _encode(sample), "share a sample with replicas that have none"
-                )
+            encoded = self._group.first_text(
+                _encode(sample), "share a sample with replicas that have none"
             )
+            sample = _decode(encoded)
         if sample:  # else the iterator of per-rank data has left one for this step
             self._sample = sample
         return np.array(True)
 
     def fill(self, shard: _Batch, device: str, is_empty: tf.Tensor, offered: tf.Tensor) -> _Batch:
-        """The shard, or the dummy if it is empty.
+        """Returns the shard, or the dummy if it is empty.
 
         If no sample was offered, a shard for which `is_numeric` holds gets one of ones, and any
         other stays empty.
@@ -99,9 +102,8 @@ class DummySamples:
                     for part, append in zip(components, appends, strict=True)
                 ]
             with tf.device("CPU:0"):
-                dummy = functools.partial(
-                    self._dummy, on_host, offered, 1 if is_static and is_numeric(shard) else None
-                )
+                static_size = 1 if is_static and is_numeric(shard) else None
+                dummy = functools.partial(self._dummy, on_host, offered, static_size)
                 chosen = dummy() if is_static else tf.cond(is_empty, dummy, lambda: on_host)
             with tf.device(device):
                 triples = zip(components, chosen, appends, strict=True)
@@ -113,7 +115,7 @@ class DummySamples:
         )
 
     def _dummy(
-        self, empty: list[Samples], offered: tf.Tensor, static_rows: int | None
+        self, empty: list[Samples], offered: tf.Tensor, static_size: int | None
     ) -> list[Samples]:
         tensors = tf.nest.flatten(empty, expand_composites=True)
         load = functools.partial(self._load, is_numeric(empty))
@@ -125,7 +127,7 @@ class DummySamples:
         )
         for new, old in zip(loaded, tensors, strict=True):
             if old.shape.rank:
-                new.set_shape([static_rows, *(length or None for length in old.shape[1:])])
+                new.set_shape([static_size, *(length or None for length in old.shape[1:])])
         remaining = iter(loaded)
         return [_rebuild(component, remaining) for component in empty]
 
@@ -141,7 +143,7 @@ class DummySamples:
 
 
 def is_numeric(batch: object) -> bool:
-    """Whether all samples of a batch are dense tensors of numbers or booleans."""
+    """Returns whether all samples of a batch are dense tensors of numbers or booleans."""
     return all(
         isinstance(part, tf.Tensor) and (part.dtype.is_numeric or part.dtype.is_bool)
         for part in _batched(batch)
@@ -149,13 +151,13 @@ def is_numeric(batch: object) -> bool:
 
 
 def can_copy(batch: object) -> bool:
-    """Whether a batch has samples, all of which NumPy can hold; variants and extension types cannot
-    be copied.
+    """Returns whether a batch has batched components, all of which NumPy can hold.
+
+    Variants and extension types cannot be copied.
     """
     for component in tf.nest.flatten(batch):
-        if isinstance(component, tf.__internal__.CompositeTensor) and not isinstance(
-            component, Samples | tf.experimental.Optional
-        ):
+        is_composite = isinstance(component, tf.__internal__.CompositeTensor)
+        if is_composite and not isinstance(component, Samples | tf.experimental.Optional):
             return False
     components = _batched(batch)
     return bool(components) and all(component.dtype.is_numpy_compatible for component in components)
@@ -166,27 +168,26 @@ def _batched(batch: object) -> list[Samples]:
 
 
 def _is_on_gpu(component: Samples, device: str) -> bool:
-    """TensorFlow keeps int32 tensors in host memory even for a GPU."""
+    """Returns whether a component is in GPU memory; TensorFlow keeps int32 on the host."""
     return "GPU" in device and is_numeric(component) and component.dtype != tf.int32
 
 
-def _append(own: tf.Tensor, rows: tf.Tensor) -> tf.Tensor:
-    """Concatenates; an empty batch of per-rank data has 0 for each unknown length, and takes those
-    of the rows.
+def _append(shard: tf.Tensor, samples: tf.Tensor) -> tf.Tensor:
+    """Appends samples to a shard.
+
+    An empty shard of per-rank data has 0 for each unknown length, and takes those of `samples`.
     """
-    shape = own.shape
+    shape = shard.shape
     if not shape[1:].is_fully_defined():
-        own = tf.reshape(own, tf.concat([tf.shape(own)[:1], tf.shape(rows)[1:]], 0))
-    joined = tf.concat([own, rows], 0)
+        shard = tf.reshape(shard, tf.concat([tf.shape(shard)[:1], tf.shape(samples)[1:]], 0))
+    joined = tf.concat([shard, samples], 0)
     if shape.rank:
         joined.set_shape([None, *shape[1:]])
     return joined
 
 
 def _rebuild(like: Samples, tensors: Iterator[tf.Tensor]) -> Samples:
-    """A component from the next flattened tensors, with the static shape of `like` but for the
-    batch size.
-    """
+    """Builds a component from the next flat tensors, shaped as `like` except for the batch size."""
     if isinstance(like, tf.Tensor):
         return next(tensors)
     shape = [None, *(length or None for length in like.shape[1:])] if like.shape.rank else None
@@ -219,5 +220,6 @@ def _encode(arrays: Sequence[np.ndarray]) -> str:
 
 def _decode(text: str) -> list[np.ndarray]:
     return [
-        tf.make_ndarray(TensorProto.FromString(base64.b64decode(word))) for word in text.split()
+        tf.make_ndarray(TensorProto.FromString(base64.b64decode(encoded)))
+        for encoded in text.split()
     ]

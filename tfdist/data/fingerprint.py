@@ -20,7 +20,7 @@ Coverage = Literal["start", "all", "labels"]
 
 
 def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
-    """A fingerprint of the samples of a batch and of their order.
+    """Returns a fingerprint of the samples of a batch and of their order.
 
     Floats are left out if the batch has other components: hosts may differ in their last bit. Of a
     file path only the name and the folder count, or the name alone if all are in one folder: hosts
@@ -43,20 +43,18 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
 
 
 def has_labels(spec: object) -> bool:
-    """Whether `fingerprint_of` finds labels in batches of this spec, besides ragged lengths and
-    sparse shapes.
+    """Returns whether `fingerprint_of` finds labels in batches of this spec.
+
+    Ragged lengths and sparse shapes do not count.
     """
-    return bool(
-        _labels(
-            tf.nest.map_structure(
-                lambda each: each if isinstance(each, tf.TensorSpec) else None, spec
-            )
-        )
+    dense_specs = tf.nest.map_structure(
+        lambda part: part if isinstance(part, tf.TensorSpec) else None, spec
     )
+    return bool(_labels(dense_specs))
 
 
 def fingerprint_of_sample(sample: object) -> tf.Tensor:
-    """A fingerprint of all of one sample."""
+    """Returns a fingerprint of all of one sample."""
     return _hash(tf.nest.flatten(sample))
 
 
@@ -82,25 +80,29 @@ def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
 def accumulate(
     before: tf.Tensor, of_batch: tf.Tensor, shards: tuple[object, ...], check: str
 ) -> tuple[tf.Tensor, object]:
-    """A step of `scan`: returns the fingerprint of all that was read so far, and an element of
-    "fingerprinted shards".
+    """Adds a batch to the running fingerprint, as a step of `scan`.
+
+    Returns the fingerprint of all that was read so far, and an element of "fingerprinted shards".
     """
     number = tf.bitwise.bitwise_and(before, _NUMBER) + 1
     running = numbered(joined([before, of_batch]), number) + tf.bitwise.bitwise_and(of_batch, EVEN)
-    running = tf.zeros_like(running) if check == "off" else running
+    if check == "off":
+        running = tf.zeros_like(running)
     compared = tf.where(number == 1, running, 0) if check == "first" else running
     return running, (compared, shards if len(shards) > 1 else shards[0])
 
 
 def _hash(tensors: list[tf.Tensor]) -> tf.Tensor:
     digests = [_digest(tensor) for tensor in tensors]
-    return tf.bitcast(digests[0] if len(digests) == 1 else _digest(tf.concat(digests, 0)), tf.int64)
+    if len(digests) == 1:
+        return tf.bitcast(digests[0], tf.int64)
+    return tf.bitcast(_digest(tf.concat(digests, 0)), tf.int64)
 
 
 def _components(batch: object) -> list[tf.Tensor]:
-    """The tensors, or specs, of a batch that hold numbers or strings."""
+    """Returns the tensors, or specs, of a batch that hold numbers or strings."""
     flat = tf.nest.flatten(batch, expand_composites=True)
-    tensors = [each for each in flat if tf.is_tensor(each) or isinstance(each, tf.TensorSpec)]
+    tensors = [part for part in flat if tf.is_tensor(part) or isinstance(part, tf.TensorSpec)]
     return [tensor for tensor in tensors if tensor.dtype not in (tf.variant, tf.resource)]
 
 
@@ -109,13 +111,13 @@ def _is_exact(tensor: tf.Tensor) -> bool:
 
 
 def _labels(batch: object) -> list[tf.Tensor]:
-    found = [
+    exact = [
         tensor
         for tensor in _components(batch)
         if _is_exact(tensor) and _may_be_one_per_sample(tensor)
     ]
-    if found or not isinstance(batch, tuple) or len(batch) < 2:
-        return found
+    if exact or not isinstance(batch, tuple) or len(batch) < 2:
+        return exact
     return [tensor for tensor in _components(batch[1]) if _may_be_one_per_sample(tensor)]
 
 
@@ -124,13 +126,13 @@ def _may_be_one_per_sample(tensor: tf.Tensor) -> bool:
 
 
 def _if_one_per_sample(tensor: tf.Tensor) -> tf.Tensor:
-    """Empty if a sample has several values.
+    """Flattens a tensor that has one value per sample, and returns an empty one otherwise.
 
     Of what Keras 2 reads from Python, that is known only at run time.
     """
-    return tf.reshape(tensor, [-1])[
-        : tf.where(tf.size(tensor) == tf.shape(tensor)[0], tf.size(tensor), 0)
-    ]
+    flat = tf.reshape(tensor, [-1])
+    length = tf.where(tf.size(tensor) == tf.shape(tensor)[0], tf.size(tensor), 0)
+    return flat[:length]
 
 
 def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
@@ -154,11 +156,9 @@ def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
 
 
 def _digest(tensor: tf.Tensor) -> tf.Tensor:
-    """Eight bytes, as uint8."""
-    tensor = (
-        tf.strings.to_hash_bucket_fast(tensor, tf.int64.max)
-        if tensor.dtype == tf.string
-        else tensor
-    )
-    tensor = tf.cast(tensor, tf.uint8) if tensor.dtype == tf.bool else tensor
+    """Hashes a tensor to eight bytes, as uint8."""
+    if tensor.dtype == tf.string:
+        tensor = tf.strings.to_hash_bucket_fast(tensor, tf.int64.max)
+    if tensor.dtype == tf.bool:
+        tensor = tf.cast(tensor, tf.uint8)
     return tf.raw_ops.Fingerprint(data=tf.reshape(tensor, [1, -1]), method="farmhash64")[0]

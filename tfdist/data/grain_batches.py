@@ -44,28 +44,32 @@ class GrainBatches:
         return len(self.indices(index))
 
     def rows(self, index: int, start: int, stop: int) -> object:
-        return self.collate([self.fetch(each) for each in self.indices(index)[start:stop]])
+        return self.collate([self.fetch(sample) for sample in self.indices(index)[start:stop]])
 
     def each(self, function: Callable[[int], object], start: int = 0) -> Iterable[object]:
-        """Maps a function over the batch indices, in the threads or processes that the user asked
-        for.
-        """
+        """Maps a function over the batch indices, in the user's choice of threads or processes."""
         return self.read(sys.modules["grain"].MapDataset.range(start, self.length).map(function))
 
 
-def read_grain(given: object) -> GrainBatches | None:
-    """Analyzes how a `grain.MapDataset` or `grain.DataLoader` batches; None for anything but these
-    forms.
+def read_grain(data: object) -> GrainBatches | None:
+    """Analyzes how a `grain.MapDataset` or `grain.DataLoader` batches.
+
+    Returns None for anything but these forms:
 
     ```
     MapDataset   source -> anything -> batch -> repeat, shuffle, slice
     DataLoader   sampler -> Map, RandomMap -> Batch
     ```
     """
-    grain = sys.modules.get("grain")  # if the user has not imported it, `given` is not from it
-    if grain is not None and isinstance(given, grain.MapDataset):
-        return _of_dataset(given)
-    return _of_loader(given) if grain is not None and isinstance(given, grain.DataLoader) else None
+    grain = sys.modules.get("grain")
+    if grain is None:
+        # The user has not imported grain, so the data is not from it.
+        return None
+    if isinstance(data, grain.MapDataset):
+        return _of_dataset(data)
+    if isinstance(data, grain.DataLoader):
+        return _of_loader(data)
+    return None
 
 
 def _of_dataset(dataset: Any) -> GrainBatches | None:
@@ -81,25 +85,25 @@ def _of_dataset(dataset: Any) -> GrainBatches | None:
     length = len(batches)
     count = len(batches.parents[0])
     order = sys.modules["grain"].MapDataset.range(length).map_with_index(lambda index, batch: index)
-    for each in map(copy.copy, reversed(above)):  # the same selection, of batch indices
-        each._parents, order = (order,), each
+    # Apply the user's selection of batches to their indices.
+    for transform in map(copy.copy, reversed(above)):
+        transform._parents = (order,)
+        order = transform
 
     def indices(index: int) -> range:
-        """The indices of an epoch continue those of the one before, which is how grain
-        reshuffles.
-        """
+        # The indices of an epoch continue those of the one before, which is how grain reshuffles.
         epoch, batch = divmod(order[index], length)
         return range(epoch * count + batch * size, epoch * count + min((batch + 1) * size, count))
 
     chain = [dataset]
-    for each in chain:
-        chain.extend(each.parents)
-    seeds = [int(each._seed) for each in chain if "Shuffle" in type(each).__name__]
+    for transform in chain:
+        chain.extend(transform.parents)
+    seeds = [int(transform._seed) for transform in chain if "Shuffle" in type(transform).__name__]
     return GrainBatches(len(dataset), seeds, indices, samples.__getitem__, batches._batch_fn, iter)
 
 
 def _default_collate() -> Callable[[Sequence[object]], object]:
-    """Grain's own batch function; a custom one may need all samples, to pad them."""
+    """Returns grain's own batch function; a custom one may need all samples, to pad them."""
     return sys.modules["grain"].MapDataset.range(1).batch(1)._batch_fn
 
 
@@ -110,7 +114,9 @@ def _of_loader(loader: Any) -> GrainBatches | None:
     options = loader._multiprocessing_options
     read_options = loader._read_options
     *maps, last = loader._operations or [None]
-    is_known = all(isinstance(each, transforms.Map | transforms.RandomMap) for each in maps)
+    is_known = all(
+        isinstance(transform, transforms.Map | transforms.RandomMap) for transform in maps
+    )
     if (
         not isinstance(last, transforms.Batch)
         or last.batch_fn
@@ -125,7 +131,7 @@ def _of_loader(loader: Any) -> GrainBatches | None:
     map_class = transforms.Map
 
     def indices(index: int) -> range:
-        """Each of n workers batches every n-th sample, and they take turns."""
+        # Each of n workers batches every n-th sample, and they take turns.
         turn, worker = divmod(index, workers)
         first = worker + workers * turn * last.batch_size
         return range(first, min(first + workers * last.batch_size, count), workers)
@@ -133,12 +139,11 @@ def _of_loader(loader: Any) -> GrainBatches | None:
     def fetch(index: int) -> object:
         metadata = sampler[index]
         sample = source[metadata.record_key]
-        for each in maps:
-            sample = (
-                each.map(sample)
-                if isinstance(each, map_class)
-                else each.random_map(sample, metadata.rng)
-            )
+        for transform in maps:
+            if isinstance(transform, map_class):
+                sample = transform.map(sample)
+            else:
+                sample = transform.random_map(sample, metadata.rng)
         return sample
 
     def read(batches: Any) -> Iterable[object]:

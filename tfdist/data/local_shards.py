@@ -13,16 +13,12 @@ from tfdist.data.batches import with_unknown_batch_size
 
 
 def layout_of(world: World) -> list[int]:
-    """What a rank's shards depend on: its first replica, the number of replicas, and that of
-    ranks.
-    """
+    """Returns what a rank's shards depend on: first replica, replica count and world size."""
     return [world.first_replica, world.num_replicas, world.size]
 
 
 class PendingBatch:
-    """A global batch; `shards()` returns those of this rank's replicas among the ranks that there
-    are then.
-    """
+    """A global batch whose `shards()` shards it for the ranks that exist when it is called."""
 
     def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
         self.shards = shards
@@ -40,15 +36,15 @@ class LocalShards(NamedTuple):
     def of(cls, shards: Sequence[object]) -> LocalShards:
         return cls(
             tf.nest.map_structure(
-                lambda each: AnyBatchSize(each) if isinstance(each, tf.Tensor) else each,
+                lambda part: AnyBatchSize(part) if isinstance(part, tf.Tensor) else part,
                 tuple(shards),
             )
         )
 
     def distributed(self) -> object:
-        """The value that `Strategy.run` takes."""
+        """Returns the value that `Strategy.run` takes."""
         shards = tf.nest.map_structure(
-            lambda each: each.tensor if isinstance(each, AnyBatchSize) else each, self.shards
+            lambda part: part.tensor if isinstance(part, AnyBatchSize) else part, self.shards
         )
         return distribute_utils.regroup(shards)
 

@@ -34,8 +34,9 @@ class PartialBatches(Protocol):
 
 
 class ShardReader:
-    """Reads this rank's shards of each batch, and now and then one sample that all ranks read and
-    compare.
+    """A reader of this rank's shards of each batch.
+
+    Periodically, all ranks also read one common sample and compare it.
 
     ```
     2 ranks, batches of 16    batch 0       1     2     3
@@ -64,28 +65,32 @@ class ShardReader:
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
-        fingerprint = (
-            _fingerprint([index, count, self._origin], compared) % EVEN
-            + (count % world.num_replicas == 0) * EVEN
-        )
-        place = {PLACE_KEY: np.array([index, *layout_of(world)])} if world.is_elastic else {}
-        return {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards, **place}
+        fingerprint = _fingerprint([index, count, self._origin], compared) % EVEN
+        if count % world.num_replicas == 0:
+            fingerprint += EVEN
+
+        element: dict[str, object] = {FINGERPRINT_KEY: np.array([fingerprint]), SHARDS_KEY: shards}
+        if world.is_elastic:
+            element[PLACE_KEY] = np.array([index, *layout_of(world)])
+        return element
 
     def reread(self, index: int, world: World) -> dict[str, object]:
-        """Reads a batch for other ranks, and later batches too."""
+        """Reads a batch for a new set of ranks, which also applies to later batches."""
         self.world = world
         return self[index]
 
     def probe(self) -> None:
-        """Reads one sample twice: if it is not augmented at random, whole samples are compared from
-        now on, not only labels.
+        """Reads one sample twice to detect random augmentation.
+
+        If there is none, ranks compare full samples from now on, and not only labels.
         """
         second = self.read(0, 1, 2) if self._batches.num_rows(0) > 1 else None
         if second is None or not _is_same(second, self.read(0, 1, 2)):
             return
-        # Part of every fingerprint, so that ranks whose files are in another order find out at the
-        # first step.
-        self._is_deterministic, self._origin = True, f"{self._origin} {_fingerprint([], second)}"
+        self._is_deterministic = True
+        # The sample is part of every fingerprint, so that ranks whose files are in another order
+        # find out at the first step.
+        self._origin = f"{self._origin} {_fingerprint([], second)}"
         if not _is_same(second, tf.nest.map_structure(lambda array: array[1:], self.read(0, 0, 2))):
             raise UnsupportedError(
                 f"{_CONTRACT} The sample differs from the second of rows(0, 0, 2).",
@@ -95,7 +100,7 @@ class ShardReader:
             )
 
     def read(self, index: int, start: int, stop: int) -> object:
-        """A slice of a batch, in the structure that Keras takes."""
+        """Returns a slice of a batch, in the structure that Keras takes."""
         if start == stop:  # a user's function need not handle an empty slice
             return tf.nest.map_structure(lambda array: array[:0], self.read(index, 0, 1))
         samples = _as_keras_batch(self._batches.rows(index, start, stop))
@@ -119,10 +124,12 @@ def _as_keras_batch(batch: object) -> object:
 
 
 def _without_lists(batch: object) -> object:
-    """`tf.data` takes lists for tensors."""
+    """Converts lists to tuples, since `tf.data` treats lists as tensors."""
     if isinstance(batch, dict):
         return {name: _without_lists(part) for name, part in batch.items()}
-    return tuple(map(_without_lists, batch)) if isinstance(batch, list | tuple) else batch
+    if isinstance(batch, list | tuple):
+        return tuple(map(_without_lists, batch))
+    return batch
 
 
 def _is_same(one: object, other: object) -> bool:
@@ -133,7 +140,7 @@ def _is_same(one: object, other: object) -> bool:
 
 
 def _labels(sample: object) -> list[np.ndarray]:
-    """As "labels" of `fingerprint_of`, in NumPy."""
+    """Selects the NumPy arrays that `fingerprint_of` would treat as labels."""
     exact = [
         array
         for array in map(np.asarray, tf.nest.flatten(sample))

@@ -1,6 +1,4 @@
-"""The sharding plan of an input pipeline: which transformations a rank applies to its own samples
-only.
-"""
+"""Plans which transformations of an input pipeline a rank applies to its own samples only."""
 
 from __future__ import annotations
 
@@ -40,9 +38,10 @@ _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
 
 Scope = Literal["global", "unmapped", "local"]
-"""What a rank applies a transformation to: all samples.
+"""The samples to which a rank applies a transformation.
 
-All samples, before the upstream `map`; or its own samples.
+"global" is all samples, "unmapped" is all samples before the upstream `map`, and "local" is the
+rank's own samples.
 """
 
 
@@ -60,7 +59,7 @@ class Node:
     dataset: Any = None
 
     def walk(self) -> Iterator[Node]:
-        """This node and all upstream of it."""
+        """Yields this node and all upstream of it."""
         yield self
         for node in self.inputs:
             yield from node.walk()
@@ -76,18 +75,16 @@ class ShardingPlan:
     reason: str = ""  # why it is global, if that keeps upstream transformations from being sharded
 
     def walk(self) -> Iterator[ShardingPlan]:
-        """This plan and all upstream of it."""
+        """Yields this plan and all upstream of it."""
         yield self
         for plan in self.inputs:
             yield from plan.walk()
 
     def global_nodes(self) -> list[Node]:
-        """The last transformations that are applied to all samples, as they were written."""
-        return (
-            [self.node]
-            if self.scope == "global"
-            else [node for plan in self.inputs for node in plan.global_nodes()]
-        )
+        """Returns the last transformations that are applied to all samples, as written."""
+        if self.scope == "global":
+            return [self.node]
+        return [node for plan in self.inputs for node in plan.global_nodes()]
 
     @property
     def reasons(self) -> list[str]:
@@ -109,9 +106,9 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
     """Finds what can be done after sharding, from the end of a pipeline to its source.
 
     ```
-    from_tensor_slices -> shuffle -> map(decode) -> batch -> prefetch          as it was written
-    from_tensor_slices -> shuffle -> batch                                     on every rank, for all samples
-                                     take shard -> map(decode) -> batch        on each rank, for its own
+    as written     from_tensor_slices -> shuffle -> map(decode) -> batch -> prefetch
+    all samples    from_tensor_slices -> shuffle -> batch
+    own samples                                     take shard -> map(decode) -> batch
     ```
 
     A map commutes with what only selects or reorders elements. The search ends at the first
@@ -122,16 +119,14 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
 
 
 def with_global_batch_caches(node: Node) -> Node:
-    """The same pipeline for an elastic job, where cached shards would become stale."""
+    """Marks caches of batches as global, since cached shards become stale in an elastic job."""
     if node.kind == "cache":
         return dataclasses.replace(
             node, why_global=lambda: "cached batches must fit any number of ranks"
         )
-    return (
-        node
-        if node.kind in BATCHES
-        else dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
-    )
+    if node.kind in BATCHES:
+        return node
+    return dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
 
 
 def _all_global(plan: ShardingPlan) -> ShardingPlan:
@@ -139,8 +134,9 @@ def _all_global(plan: ShardingPlan) -> ShardingPlan:
 
 
 def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
-    """`is_end`: whether nothing downstream looks into the batches, so that they can be padded
-    later.
+    """Plans a transformation that yields batches.
+
+    `is_end` means that nothing downstream looks into the batches, so they can be padded later.
     """
     if node.kind in BATCHES:
         reason = "" if is_end and node.kind == "padded_batch" else node.why_global()
@@ -167,23 +163,23 @@ def _of_samples(node: Node) -> ShardingPlan:
         return _of_shuffle(node, inputs[0], "unmapped")
     if node.kind == "map":
         reason = _why_not_deferred(node, inputs)
-        return (
-            ShardingPlan(node, "global", reason=reason)
-            if reason
-            else ShardingPlan(node, "local", inputs)
-        )
+        if reason:
+            return ShardingPlan(node, "global", reason=reason)
+        return ShardingPlan(node, "local", inputs)
     if not any(plan.is_sharded for plan in inputs):
         return ShardingPlan(node, "global", inputs)
     return ShardingPlan(node, "local" if node.kind == "cache" else "unmapped", inputs)
 
 
 def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPlan:
-    """A shuffle is rebuilt only for the sake of a map before it, since finding its seed generator
-    is costly.
+    """Plans a shuffle.
+
+    Finding its seed generator is costly, so it is rebuilt only to shard a map before it.
     """
     if not upstream.is_sharded:
         return ShardingPlan(node, "global", (_all_global(upstream),))
-    if reason := node.why_global():
+    reason = node.why_global()
+    if reason:
         return ShardingPlan(node, "global", reason=reason)
     return ShardingPlan(node, scope, (upstream,))
 
@@ -197,19 +193,21 @@ def _why_global(node: Node) -> str:
 
 
 def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> str:
-    """Why a map cannot wait until its input has been batched and sharded."""
-    sizes = [each.element_bytes for plan in inputs for each in plan.global_nodes()]
+    """Returns why a map cannot wait until its input has been batched and sharded."""
+    sizes = [source.element_bytes for plan in inputs for source in plan.global_nodes()]
     if None in sizes:
         return "its input samples differ in shape"
-    is_small = node.element_bytes is None or sum(filter(None, sizes)) <= max(
-        _SMALL_BYTES, _TIMES_LARGER * node.element_bytes
-    )
-    return "" if is_small else "its input is larger than what it returns"
+    if node.element_bytes is None:
+        return ""
+    if sum(filter(None, sizes)) > max(_SMALL_BYTES, _TIMES_LARGER * node.element_bytes):
+        return "its input is larger than what it returns"
+    return ""
 
 
 def explain_plan(plan: ShardingPlan, size: int) -> str:
-    """A table of the transformations, the last first, with the samples that one of `size` ranks
-    applies each to.
+    """Formats a table of the transformations, the last first.
+
+    Each line shows the samples to which one of `size` ranks applies the transformation.
     """
     scopes = {
         "global": "all",
@@ -217,20 +215,20 @@ def explain_plan(plan: ShardingPlan, size: int) -> str:
         "local": f"its own, 1 of {size}",
     }
     lines = [("", "samples per rank")]
-    for each in plan.walk():
-        lines.append(
-            (
-                each.node.kind,
-                scopes[each.scope] + (f", since {with_advice(each.reason)}" if each.reason else ""),
-            )
-        )
-        if not each.inputs:
-            lines += [(node.kind, "all") for last in each.node.inputs for node in last.walk()]
+    for subplan in plan.walk():
+        description = scopes[subplan.scope]
+        if subplan.reason:
+            description += f", since {with_advice(subplan.reason)}"
+        lines.append((subplan.node.kind, description))
+        if not subplan.inputs:
+            lines += [(node.kind, "all") for last in subplan.node.inputs for node in last.walk()]
     width = max(len(kind) for kind, _ in lines)
     return "\n".join(f"{kind:<{width}}  {text}" for kind, text in lines)
 
 
 def with_advice(reason: str) -> str:
-    """Why all samples are needed, followed by what to write instead."""
-    instead = next((advice for key, advice in _INSTEAD.items() if key in reason), "")
-    return f"{reason}. Instead: {instead}" if instead else reason
+    """Appends what to write instead to a reason why all samples are needed."""
+    for key, advice in _INSTEAD.items():
+        if key in reason:
+            return f"{reason}. Instead: {advice}"
+    return reason

@@ -31,8 +31,9 @@ class InputTracker:
         return None if self.dataset is None else static_batch_size(self.dataset)
 
     def reads_global_batches(self, call: Call | None) -> bool:
-        """Whether a Keras method's steps get global batches; elastic ranks hold them, to take over
-        the samples of a lost one.
+        """Returns whether a Keras method's steps get global batches.
+
+        Elastic ranks hold them so that they can take over the samples of a lost rank.
         """
         is_elastic = (
             self._group.global_world.is_elastic and call is not None and not self.is_sharded
@@ -40,12 +41,13 @@ class InputTracker:
         return is_elastic or (bool(self.first_stages) and is_trained_on(call))
 
     def describe(self) -> str:
-        """What is known of the dataset, as JSON."""
+        """Returns what is known of the dataset, as JSON."""
         return json.dumps(facts_of(self.dataset) if self.dataset is not None else {})
 
     def explain_failure(self, message: str) -> str:
-        """Puts which batch could not be read, and why, into the first line of a message: other
-        ranks see only that.
+        """Prefixes an error message with which batch could not be read, and why.
+
+        Other ranks see only this first line.
         """
         number = self._group.last_fingerprint % 2**NUMBER_BITS
         size = self.batch_size

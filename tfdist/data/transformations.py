@@ -112,11 +112,13 @@ class Ramp(NamedTuple):
     @property
     def steps(self) -> int | None:
         """The batches of an epoch."""
-        return -(-self.num_samples // int(self.size.numpy())) if self.num_samples >= 0 else None
+        if self.num_samples < 0:
+            return None
+        return -(-self.num_samples // int(self.size.numpy()))
 
 
 def steps_of(dataset: tf.data.Dataset) -> int | None:
-    """The batches in an epoch of a rampable dataset; None if they cannot be counted."""
+    """Returns the batches in an epoch of a rampable dataset; None if they cannot be counted."""
     for inner in sources(dataset):
         if hasattr(inner, "tfdist_ramp"):
             return inner.tfdist_ramp.steps

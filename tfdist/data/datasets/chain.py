@@ -1,5 +1,6 @@
-"""Introspection of a `tf.data` pipeline: its transformations, their functions, and facts to compare
-between ranks.
+"""Introspection of a `tf.data` pipeline.
+
+It finds the transformations, their functions, and facts to compare between ranks.
 """
 
 from __future__ import annotations
@@ -32,34 +33,35 @@ _VARIABLE_READS = ("ReadVariableOp", "ResourceGather", "ResourceGatherNd")
 
 
 def unseeded_shuffle(dataset: tf.data.Dataset) -> bool:
-    """Whether a dataset shuffles with a seed that differs between processes."""
+    """Returns whether a dataset shuffles with a seed that differs between processes."""
     shuffles = [
-        each
-        for each in sources(dataset)
-        if "Shuffle" in type(each).__name__ and hasattr(each, "_seed2")
+        source
+        for source in sources(dataset)
+        if "Shuffle" in type(source).__name__ and hasattr(source, "_seed2")
     ]
-    return any(int(each._seed) == int(each._seed2) == 0 for each in shuffles)
+    return any(int(source._seed) == int(source._seed2) == 0 for source in shuffles)
 
 
 def sources(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """The dataset and all upstream of it, the last transformation first."""
-    found = [dataset]
-    for inner in found:
+    """Returns the dataset and all upstream of it, the last transformation first."""
+    datasets = [dataset]
+    for inner in datasets:
         names = getattr(inner, "_filenames", None)
         inputs: list[tf.data.Dataset] = getattr(inner, "_inputs", list)()
-        found.extend(inputs or ([names] if isinstance(names, tf.data.Dataset) else []))
-    return found
+        datasets.extend(inputs or ([names] if isinstance(names, tf.data.Dataset) else []))
+    return datasets
 
 
 def ramp_of(dataset: tf.data.Dataset) -> Ramp | None:
-    """The changeable batch size of a pipeline that uses `tfdist.data.rampable`."""
-    return next(
-        (inner.tfdist_ramp for inner in sources(dataset) if hasattr(inner, "tfdist_ramp")), None
-    )
+    """Returns the changeable batch size of a pipeline that uses `tfdist.data.rampable`."""
+    for source in sources(dataset):
+        if hasattr(source, "tfdist_ramp"):
+            return source.tfdist_ramp
+    return None
 
 
 def static_batch_size(dataset: tf.data.Dataset) -> int | None:
-    """The global batch size of a dataset, if it can be found without reading."""
+    """Returns the global batch size of a dataset, if it can be found without reading."""
     ramp = ramp_of(dataset)
     if ramp is not None:
         return int(ramp.size.numpy())
@@ -71,24 +73,24 @@ def static_batch_size(dataset: tf.data.Dataset) -> int | None:
 
 
 def batch_size_of(*transformations: tf.data.Dataset) -> int | None:
-    """The batch size of the first transformation that batches; None if there is none, or it has
-    several sizes.
+    """Returns the batch size of the first transformation that batches.
+
+    The result is None if none batches, or if that transformation has several sizes.
     """
-    given = (
-        getattr(each, "_batch_size", getattr(each, "_batch_sizes", None))
-        for each in transformations
-    )
-    size = next((each for each in given if each is not None), None)
-    return None if size is None or size.shape.rank else int(size)
+    for dataset in transformations:
+        size = getattr(dataset, "_batch_size", getattr(dataset, "_batch_sizes", None))
+        if size is not None:
+            return None if size.shape.rank else int(size)
+    return None
 
 
 def has_state(dataset: tf.data.Dataset) -> bool:
-    """Whether functions in a pipeline draw random numbers, or call Python."""
+    """Returns whether functions in a pipeline draw random numbers, or call Python."""
     return any(why_not_pure(graph) for inner in sources(dataset) for graph in _graphs(inner))
 
 
 def is_unordered(dataset: tf.data.Dataset) -> bool:
-    """Whether a transformation was given `deterministic=False`."""
+    """Returns whether a transformation was given `deterministic=False`."""
     if "ParallelInterleave" not in type(dataset).__name__:
         return getattr(dataset, "_deterministic", None) == "false"
     if not hasattr(dataset, "tfdist_is_unordered"):
@@ -104,7 +106,7 @@ def is_unordered(dataset: tf.data.Dataset) -> bool:
 
 
 def is_repeatable(dataset: tf.data.Dataset) -> bool:
-    """Whether every pass is known to yield the same elements in the same order.
+    """Returns whether every pass is known to yield the same elements in the same order.
 
     Files and lookup tables count as constant.
     """
@@ -112,9 +114,7 @@ def is_repeatable(dataset: tf.data.Dataset) -> bool:
 
 
 def _may_vary(dataset: tf.data.Dataset) -> bool:
-    """Whether a transformation with pure functions may treat the same input differently in another
-    pass.
-    """
+    """Returns whether a transformation may vary between passes, even with pure functions."""
     original = original_of(dataset)
     if hasattr(original, "_seed2"):
         return getattr(original, "_reshuffle_each_iteration", True) is not False
@@ -122,7 +122,7 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
         return True
     if len(sources(dataset)) == 1 and _kind(dataset) not in _FIXED_SOURCES:
         return True
-    # Possibly another dataset.
+    # A variant may hold another dataset.
     if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):
         return True
     if is_unordered(dataset) or dataset.options().deterministic is False:
@@ -131,21 +131,17 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
 
 
 def _held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
-    """The arrays of a source, and what the functions of a transformation have captured."""
+    """Returns the arrays of a source, and what the functions of a transformation have captured."""
     captured = [tensor for graph in _graphs(dataset) for tensor in graph.external_captures]
     return [*getattr(dataset, "_tensors", []), *captured]
 
 
 def operations(dataset: tf.data.Dataset) -> list[tf.Operation]:
-    """The ops of a transformation's functions, and of the functions that these call."""
+    """Returns the ops of a transformation's functions, and of the functions that these call."""
     graphs = _graphs(dataset)
     for graph in graphs:
-        graphs.extend(
-            called
-            for op in graph.get_operations()
-            for called in called_graphs(op)
-            if called is not None
-        )
+        for op in graph.get_operations():
+            graphs.extend(called for called in called_graphs(op) if called is not None)
     return [op for graph in graphs for op in graph.get_operations()]
 
 
@@ -158,20 +154,20 @@ def _graphs(dataset: tf.data.Dataset) -> list[tf.Graph]:
 
 
 def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """The same data without prefetching at the end of the pipeline."""
+    """Returns the same data without prefetching at the end of the pipeline."""
     options = tf.data.Options()
-    given = dataset.options().experimental_optimization
+    optimization = dataset.options().experimental_optimization
     options.experimental_optimization.apply_default_optimizations = False
-    if given.shuffle_and_repeat_fusion is None:  # a default that decides the order
+    if optimization.shuffle_and_repeat_fusion is None:  # a default that decides the order
         options.experimental_optimization.shuffle_and_repeat_fusion = (
-            given.apply_default_optimizations is not False
+            optimization.apply_default_optimizations is not False
         )
     inner = dataset._inputs()[0] if "Prefetch" in type(dataset).__name__ else dataset
     return inner.with_options(options)
 
 
 def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
-    """The pipeline as a tree of nodes.
+    """Returns the pipeline as a tree of nodes.
 
     Elements are batches downstream of the transformation that batches.
     """
@@ -186,7 +182,7 @@ def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
         kind = "batch"
         inputs = _before_batch(inputs[0])
     nodes = tuple(
-        read_chain(each, is_batched=is_batched and kind not in BATCHES) for each in inputs
+        read_chain(upstream, is_batched=is_batched and kind not in BATCHES) for upstream in inputs
     )
     return Node(
         kind,
@@ -209,11 +205,10 @@ def _kind(dataset: tf.data.Dataset) -> str:
 
 def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool) -> str:
     if kind == "map":
-        reason = (
-            _why_not_for_shards(dataset)
-            if is_batched
-            else why_not_pure(dataset._map_func.function.graph)
-        )
+        if is_batched:
+            reason = _why_not_for_shards(dataset)
+        else:
+            reason = why_not_pure(dataset._map_func.function.graph)
         return reason and f"its function {reason}"
     if kind == "cache" and dataset._filename.numpy():
         return "cache writes all samples to a file"
@@ -244,8 +239,9 @@ def _held_bytes(dataset: tf.data.Dataset) -> int:
 
 
 def _why_not_for_shards(dataset: tf.data.Dataset) -> str:
-    """Why the function of a `map` of batches cannot be applied to shards."""
-    if reason := why_not_pure(dataset._map_func.function.graph):
+    """Returns why the function of a `map` of batches cannot be applied to shards."""
+    reason = why_not_pure(dataset._map_func.function.graph)
+    if reason:
         return reason
     try:
         retraced = retraced_for_shards(dataset)
@@ -257,7 +253,7 @@ def _why_not_for_shards(dataset: tf.data.Dataset) -> str:
 
 
 def _computation(dataset: tf.data.Dataset) -> list[object]:
-    """What the function of a `map` computes, without the names that differ from trace to trace."""
+    """Describes what the function of a `map` computes, without names that differ by trace."""
     ops = operations(dataset)
     positions = {op: position for position, op in enumerate(ops)}
     computation: list[object] = []
@@ -269,20 +265,22 @@ def _computation(dataset: tf.data.Dataset) -> list[object]:
 
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """The input of `batch`, if `unbatch` would restore exactly that; else empty."""
+    """Returns the input of `batch`, if `unbatch` would restore exactly that; else empty."""
     while _kind(batches) in ("prefetch", "options", "restructured"):
-        # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.
-        batches = (
-            batches._inputs()[0]._inputs()[0]
-            if _kind(batches) == "restructured"
-            else batches._inputs()[0]
-        )
-    return batches._inputs() if _kind(batches) == "batch" and not batches._drop_remainder else []
+        if _kind(batches) == "restructured":
+            # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.
+            batches = batches._inputs()[0]
+        batches = batches._inputs()[0]
+
+    if _kind(batches) == "batch" and not batches._drop_remainder:
+        return batches._inputs()
+    return []
 
 
 def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """A `map` of batches for any batch size; its function is traced again only if the size was
-    static.
+    """Returns a version of a `map` of batches that accepts any batch size.
+
+    Its function is traced again only if the size was static.
     """
     batches = dataset._inputs()[0]
     spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
@@ -294,9 +292,8 @@ def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
         )
         retraced = any_batches.map(dataset._map_func._func)
         # The script may since have rebound a name that the function reads, as a loop does.
-        retraced.tfdist_has_changed = _computation(
-            batches.map(dataset._map_func._func)
-        ) != _computation(dataset)
+        current = batches.map(dataset._map_func._func)
+        retraced.tfdist_has_changed = _computation(current) != _computation(dataset)
         dataset.tfdist_retraced = retraced
     return dataset.tfdist_retraced
 
@@ -304,13 +301,15 @@ def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
 def _element_bytes(spec: object) -> int | None:
     specs = tf.nest.flatten(spec)
     if not all(
-        isinstance(each, tf.TensorSpec)
-        and each.shape.is_fully_defined()
-        and each.dtype != tf.variant
-        for each in specs
+        isinstance(component, tf.TensorSpec)
+        and component.shape.is_fully_defined()
+        and component.dtype != tf.variant
+        for component in specs
     ):
         return None
-    return sum(math.prod(each.shape) * (each.dtype.size or _STRING_BYTES) for each in specs)
+    return sum(
+        math.prod(component.shape) * (component.dtype.size or _STRING_BYTES) for component in specs
+    )
 
 
 def call_mapped(dataset: tf.data.Dataset, element: object) -> object:
@@ -323,49 +322,59 @@ def call_mapped(dataset: tf.data.Dataset, element: object) -> object:
 
 
 def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
-    """The facts from which `explain_difference` infers why ranks read different data."""
+    """Returns the facts from which `explain_difference` infers why ranks read different data."""
     chain = sources(dataset)
-    reasons = [(each, why_not_pure(graph)) for each in chain for graph in _graphs(each)]
-    facts = {
-        "elements": int(dataset.cardinality()),
-        "shuffle seeds": [
-            [int(each._seed), int(each._seed2)] for each in chain if hasattr(each, "_seed2")
-        ][:_MAX_FACTS],
-        "not in order": any(
-            getattr(e, "_deterministic", "") == "false" or e.options().deterministic is False
-            for e in chain
-        ),
-        "Python": any("Python" in why or "Generator" in why for _, why in reasons),
-        "drawn in parallel": any(
-            "random" in why and getattr(e, "_num_parallel_calls", None) is not None
-            for e, why in reasons
-        ),
-        **({"cores": os.cpu_count()} if any(map(_depends_on_cores, chain)) else {}),
-        **_source_facts(chain),
-        **next((each.tfdist_facts for each in chain if hasattr(each, "tfdist_facts")), {}),
-    }
-    shards = [
-        [int(each._num_shards), int(each._index)] for each in chain if hasattr(each, "_num_shards")
+    reasons = [(source, why_not_pure(graph)) for source in chain for graph in _graphs(source)]
+    seeds = [
+        [int(source._seed), int(source._seed2)] for source in chain if hasattr(source, "_seed2")
     ]
-    return {**facts, "shard": shards} if shards else facts
+    facts: dict[str, object] = {
+        "elements": int(dataset.cardinality()),
+        "shuffle seeds": seeds[:_MAX_FACTS],
+        "not in order": any(
+            getattr(source, "_deterministic", "") == "false"
+            or source.options().deterministic is False
+            for source in chain
+        ),
+        "Python": any("Python" in reason or "Generator" in reason for _, reason in reasons),
+        "drawn in parallel": any(
+            "random" in reason and getattr(source, "_num_parallel_calls", None) is not None
+            for source, reason in reasons
+        ),
+    }
+    if any(map(_depends_on_cores, chain)):
+        facts["cores"] = os.cpu_count()
+    facts.update(_source_facts(chain))
+    for source in chain:
+        if hasattr(source, "tfdist_facts"):
+            facts.update(source.tfdist_facts)
+            break
+
+    shards = [
+        [int(source._num_shards), int(source._index)]
+        for source in chain
+        if hasattr(source, "_num_shards")
+    ]
+    if shards:
+        facts["shard"] = shards
+    return facts
 
 
 def _depends_on_cores(dataset: tf.data.Dataset) -> bool:
-    """Whether TensorFlow chooses the cycle length of an `interleave`."""
+    """Returns whether TensorFlow chooses the cycle length of an `interleave`."""
     length = getattr(dataset, "_cycle_length", None)
     return length is not None and int(length) == tf.data.AUTOTUNE
 
 
 def _source_facts(chain: list[tf.data.Dataset]) -> dict[str, int]:
-    """Fingerprints of the file names, as listed and sorted; without files, of the first samples of
-    the arrays.
+    """Fingerprints the file names, both as listed and sorted.
+
+    Without files, it fingerprints the first samples of the source arrays.
     """
-    arrays = [
-        tensor
-        for dataset in chain
-        for tensor in getattr(dataset, "_tensors", [])
-        if tensor.shape.rank
-    ]
+    arrays: list[tf.Tensor] = []
+    for dataset in chain:
+        arrays.extend(tensor for tensor in getattr(dataset, "_tensors", []) if tensor.shape.rank)
+
     for names in arrays:
         if names.dtype == tf.string and names.shape.rank == 1:
             return {
@@ -373,6 +382,6 @@ def _source_facts(chain: list[tf.data.Dataset]) -> dict[str, int]:
                 "files, sorted": int(fingerprint_of(tf.constant(np.sort(names.numpy())))),
             }
     first = [array[:_MAX_FACTS] for array in arrays]
-    # Which the first fingerprint omits beside other types.
+    # `fingerprint_of` omits floats if there are other types, so they get their own fingerprint.
     floats = [array for array in first if array.dtype.is_floating]
     return {"first rows": int(fingerprint_of(first)), "first numbers": int(fingerprint_of(floats))}

@@ -51,30 +51,34 @@ def distribute_dataset(
         return RankDataset(PreshardedInput(dataset, strategy.check_input), strategy)
     world = group.world
     policy = dataset.options().experimental_distribute.auto_shard_policy
-    is_whole = inputs.reads_global_batches(call)
-    if is_whole and is_per_rank(dataset):
+    reads_global_batches = inputs.reads_global_batches(call)
+    if reads_global_batches and is_per_rank(dataset):
         check_compatible({Feature.ELASTIC: world.is_elastic, Feature.PER_RANK_DATA: policy.name})
     if world.size > 1 and is_per_rank(dataset):
-        readers = inputs.first_stages if is_whole else ()
-        return RankDataset(
-            PerRankInput.by_policy(
-                dataset, group, shards_files=policy == _POLICY.FILE, readers=readers
-            ),
-            strategy,
+        readers = inputs.first_stages if reads_global_batches else ()
+        per_rank = PerRankInput.by_policy(
+            dataset, group, shards_files=policy == _POLICY.FILE, readers=readers
         )
-    dataset = rewrite_for_ranks(dataset, world.rank) if world.has_peers else dataset
+        return RankDataset(per_rank, strategy)
+
+    if world.has_peers:
+        dataset = rewrite_for_ranks(dataset, world.rank)
     reads_ahead = world.size == 1 or not forbids_reading_ahead(call)
     shards_maps = policy != _POLICY.DATA
-    source = GlobalInput(dataset, world, reads_ahead, shards_maps, strategy.check_input, is_whole)
-    # Not for datasets that Keras creates from arrays, and not again for each `evaluate`.
-    is_of_user = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
+    source = GlobalInput(
+        dataset, world, reads_ahead, shards_maps, strategy.check_input, reads_global_batches
+    )
+
+    # The notice is not for datasets that Keras creates from arrays, nor for each `evaluate`.
+    is_user_dataset = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
     reports = world.size > 1 and world.rank == 0
+    uses_plan = world.is_elastic or not reads_global_batches
     if (
         reports
-        and (world.is_elastic or not is_whole)
+        and uses_plan
         and source.plan.reasons
         and source.plan.has_global_map
-        and is_of_user
+        and is_user_dataset
     ):
         line = "Each rank maps all samples, since %s. See strategy.explain_input(dataset)."
         notice(_log, line, with_advice(source.plan.reasons[0]))
@@ -88,8 +92,7 @@ def distribute_dataset(
 
 
 class RankDataset(input_lib.DistributedDataset):
-    """A distributed dataset whose elements hold the shards of this rank's replicas, read from a
-    `BatchSource`.
+    """A distributed dataset that reads the shards of this rank's replicas from a `BatchSource`.
 
     It is read on the host, by a plain iterator. TensorFlow's multi-device iterator runs its own
     threads, which on busy CPUs outlive it when Keras drops it before its end, as `evaluate` does:
@@ -107,7 +110,7 @@ class RankDataset(input_lib.DistributedDataset):
         self._strategy = strategy
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
-        # By `fast_forward`: a worker may resume, and then join.
+        # `fast_forward` may run twice, since a worker may resume and then join.
         self.epochs_replayed = 0
         self.has_replayed_pass = False
 
@@ -118,7 +121,7 @@ class RankDataset(input_lib.DistributedDataset):
         return self._source.batch_like(may_read=may_read)
 
     def first_batch(self) -> object:
-        """A batch to try a step with; reading it does not change the order of the data."""
+        """Returns a batch to try a step with; reading it does not change the order of the data."""
         return first_unshuffled(self._dataset)
 
     def __iter__(self) -> RankIterator:
@@ -145,7 +148,7 @@ class RankDataset(input_lib.DistributedDataset):
     def reduce(
         self, initial_state: _State, reduce_fn: Callable[[_State, object], _State]
     ) -> _State:
-        # Where `get_next_as_optional` does not return a TensorFlow optional.
+        # In eager mode, `get_next_as_optional` does not return a TensorFlow optional.
         if tf.executing_eagerly():
             return functools.reduce(reduce_fn, self, initial_state)
         return super().reduce(initial_state, reduce_fn)
@@ -201,8 +204,7 @@ class _TracedInput(BatchSource):
 
 
 def _drop(attributes: dict[str, object]) -> None:
-    """Destroys what a dead iterator held in a thread of its own, and waits for that only as long as
-    it normally takes.
+    """Destroys what a dead iterator held in a separate thread, and waits only briefly for it.
 
     tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
     recorded, and sleeps on. The thread that drops the iterator, as Keras does after each epoch,

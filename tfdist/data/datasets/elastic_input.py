@@ -1,10 +1,9 @@
-"""The input of an elastic job: each rank decodes its own samples, and keeps what it needs to decode
-any others.
+"""The input of an elastic job.
 
-```
-an element      the shards, the layout for which they were decoded, and the global batch before decoding, or its index
-ranks change    the batches that are held or prefetched are decoded again; later ones follow the new layout
-```
+Each rank decodes its own samples, and keeps what it needs to decode any others. An element holds
+the shards, the layout for which they were decoded, and the undecoded global batch or its index.
+When the ranks change, held and prefetched batches are decoded again, and later batches follow the
+new layout.
 """
 
 from __future__ import annotations
@@ -41,15 +40,16 @@ from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
 from tfdist.data.sharding_plan import ShardingPlan
 
 Reread = Callable[[int, World], object]
-"""As `ShardReader.reread`."""
+"""The signature of `ShardReader.reread`."""
 _BATCHES_AT_ONCE = 2
 
 
 def for_elastic_steps(
     dataset: object, strategy: tf.distribute.Strategy, reread: Reread | None
 ) -> object:
-    """The distributed dataset of a Keras method, as one of `PendingBatch` if the job is elastic and
-    there is decoding to shard.
+    """Adapts the distributed dataset of a Keras method to an elastic job.
+
+    The result yields `PendingBatch` if the job is elastic and there is decoding to shard.
     """
     if (
         not isinstance(dataset, RankDataset)
@@ -71,8 +71,9 @@ def for_elastic_steps(
         )
     if not isinstance(source, GlobalInput):
         return dataset
-    # The user has distributed it.
-    source = source if source.is_whole else dataclasses.replace(source, is_whole=True)
+    if not source.is_whole:
+        # The user has distributed the dataset, outside of a Keras method.
+        source = dataclasses.replace(source, is_whole=True)
     if not source.plan.is_sharded:
         return RankDataset(source, strategy)
     # Local steps cannot ask other ranks for their longest sample.
@@ -85,44 +86,41 @@ def for_elastic_steps(
 
 
 def as_iterated(data: object, world: World) -> object:
-    """What an elastic job iterates in place of a user's data, and so reshuffles."""
+    """Returns what an elastic job iterates, and so reshuffles, in place of the user's data."""
     if not isinstance(data, tf.data.Dataset):
         return data
-    shards_maps = (
-        data.options().experimental_distribute.auto_shard_policy
-        != tf.data.experimental.AutoShardPolicy.DATA
-    )
-    plan = GlobalInput(
-        rewrite_for_ranks(data, world.rank), world, shards_maps=shards_maps, is_whole=True
-    ).plan
-    return unmapped_batches(plan).dataset
+    policy = data.options().experimental_distribute.auto_shard_policy
+    shards_maps = policy != tf.data.experimental.AutoShardPolicy.DATA
+    rewritten = rewrite_for_ranks(data, world.rank)
+    source = GlobalInput(rewritten, world, shards_maps=shards_maps, is_whole=True)
+    return unmapped_batches(source.plan).dataset
 
 
 class _ElasticInput(BatchSource):
     elements: Elements = "whole batches"
 
-    def __init__(self, given: BatchSource, group: ProcessGroup) -> None:
-        self._given = given
+    def __init__(self, source: BatchSource, group: ProcessGroup) -> None:
+        self._input = source
         self._group = group
-        self.whole = given.whole
+        self.whole = source.whole
 
     @property
     def num_batches(self) -> tf.Tensor:
-        return self._given.num_batches
+        return self._input.num_batches
 
     def skip(self, steps: int) -> BatchSource:
         raise NotImplementedError  # only Keras 2 resumes in this way
 
     def batch_like(self, *, may_read: bool) -> object:
-        return self._given.batch_like(may_read=may_read)
+        return self._input.batch_like(may_read=may_read)
 
     @abc.abstractmethod
     def shards(self, element: tf.Tensor) -> Sequence[object]:
-        """The shards of an element of `dataset` for the current ranks; records its fingerprint."""
+        """Returns an element's shards for the current ranks, and records its fingerprint."""
 
     @abc.abstractmethod
     def first_shards(self) -> Sequence[object]:
-        """Those of some batch; reading it does not change the order of the data."""
+        """Returns the shards of some batch, without changing the order of the data."""
 
 
 class _ElasticDataset(RankDataset):
@@ -140,9 +138,7 @@ class _ElasticDataset(RankDataset):
 
 
 class _Pipeline:
-    """The elements of a sharding plan, mapped for the layout that a variable has when each is
-    read.
-    """
+    """The elements of a sharding plan, each mapped for the value of `layout` when it is read."""
 
     def __init__(
         self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan
@@ -151,12 +147,8 @@ class _Pipeline:
         self.layout = host_variable([0, num_local, 1], tf.int64)
 
         def tag(before: tf.Tensor, batch: object) -> tuple[tf.Tensor, object]:
-            return accumulate(
-                before,
-                fingerprint_of(batch, coverage) % EVEN,
-                (batch, self.layout.read_value()),
-                check,
-            )
+            fingerprint = fingerprint_of(batch, coverage) % EVEN
+            return accumulate(before, fingerprint, (batch, self.layout.read_value()), check)
 
         def shard(batch: tf.Tensor, layout: tf.Tensor) -> tf.data.Dataset:
             return self.batches.shard(
@@ -171,11 +163,11 @@ class _Pipeline:
 
         tagged = fast_scan(self.batches.dataset, tf.constant(origin << NUMBER_BITS, tf.int64), tag)
         maps = [
-            each.node.dataset
-            for each in plan.walk()
-            if each.node.kind == "map" and each.scope == "local"
+            subplan.node.dataset
+            for subplan in plan.walk()
+            if subplan.node.kind == "map" and subplan.scope == "local"
         ]
-        if any(getattr(each, "_num_parallel_calls", None) is not None for each in maps):
+        if any(getattr(mapped, "_num_parallel_calls", None) is not None for mapped in maps):
             self.dataset = tagged.interleave(
                 read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True
             )
@@ -191,17 +183,17 @@ class _Pipeline:
 class _MappedInput(_ElasticInput):
     """A `tf.data` pipeline."""
 
-    _given: GlobalInput
+    _input: GlobalInput
 
-    def __init__(self, given: GlobalInput, group: ProcessGroup, *, maps_all: bool = False) -> None:
-        super().__init__(given, group)
+    def __init__(self, source: GlobalInput, group: ProcessGroup, *, maps_all: bool = False) -> None:
+        super().__init__(source, group)
         self._maps_all = maps_all
-        num_local = 1 if maps_all else given.world.num_local
+        num_local = 1 if maps_all else source.world.num_local
         self._pipeline = cached_on_dataset(_Pipeline)(
-            num_local, given.check, given.coverage, given.origin, given.plan
+            num_local, source.check, source.coverage, source.origin, source.plan
         )
-        dataset = in_order(self._pipeline.dataset.with_options(given.whole.options()))
-        self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if given.reads_ahead else dataset
+        dataset = in_order(self._pipeline.dataset.with_options(source.whole.options()))
+        self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if source.reads_ahead else dataset
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -210,32 +202,30 @@ class _MappedInput(_ElasticInput):
 
     @property
     def undecoded(self) -> tf.data.Dataset:
-        return in_order(self._pipeline.batches.dataset.with_options(self._given.whole.options()))
+        return in_order(self._pipeline.batches.dataset.with_options(self._input.whole.options()))
 
     def shards(self, element: tf.Tensor) -> Sequence[object]:
         (fingerprint, batch, layout), shards = element
-        shards = shards if layout.numpy().tolist() == self._layout() else self._map_again(batch)
+        if layout.numpy().tolist() != self._layout():
+            shards = self._map_again(batch)
         self._group.record_fingerprint(fingerprint)
-        padding = self._given.padding_of_shards
-        return (
-            pad_to_longest(shards, padding, self._group.all_reduce_max)
-            if padding and not self._maps_all
-            else self._own(shards)
-        )
+
+        padding = self._input.padding_of_shards
+        if padding and not self._maps_all:
+            return pad_to_longest(shards, padding, self._group.all_reduce_max)
+        return self._local_shards(shards)
 
     def first_shards(self) -> Sequence[object]:
-        return self._own(self._map_again(first_unshuffled(self._pipeline.batches.dataset)))
+        return self._local_shards(self._map_again(first_unshuffled(self._pipeline.batches.dataset)))
 
     def _layout(self) -> list[int]:
         return [0, 1, 1] if self._maps_all else layout_of(self._group.global_world)
 
-    def _own(self, shards: Sequence[object]) -> Sequence[object]:
+    def _local_shards(self, shards: Sequence[object]) -> Sequence[object]:
         world = self._group.global_world
-        return (
-            [take_shard(shards[0], each, world.num_replicas) for each in world.parts]
-            if self._maps_all
-            else shards
-        )
+        if not self._maps_all:
+            return shards
+        return [take_shard(shards[0], replica, world.num_replicas) for replica in world.parts]
 
     def _map_again(self, batch: object) -> Sequence[object]:
         with tf.device("CPU:0"):
@@ -247,16 +237,15 @@ class _PartialReads(_ElasticInput):
     """The elements of a `ShardReader`."""
 
     def __init__(
-        self, given: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool
+        self, source: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool
     ) -> None:
-        super().__init__(given, group)
+        super().__init__(source, group)
         self._reread = reread
         self._checks = checks
-        self._dataset = (
-            without_read_ahead(given.whole)
-            if forbids_reading_ahead(current_call())
-            else given.whole
-        )
+        if forbids_reading_ahead(current_call()):
+            self._dataset = without_read_ahead(source.whole)
+        else:
+            self._dataset = source.whole
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -264,7 +253,8 @@ class _PartialReads(_ElasticInput):
 
     def shards(self, element: tf.Tensor) -> Sequence[object]:
         index, *layout = element[PLACE_KEY].numpy().tolist()
-        element = element if layout == layout_of(self._group.global_world) else self._read(index)
+        if layout != layout_of(self._group.global_world):
+            element = self._read(index)
         if self._checks:
             self._group.record_fingerprint(numbered(element[FINGERPRINT_KEY][0], index + 1))
         return element[SHARDS_KEY]

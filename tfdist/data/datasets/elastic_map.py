@@ -1,6 +1,4 @@
-"""Splits a pipeline into its global batches before any map, and a function that maps a rank's
-samples of one.
-"""
+"""Splits a pipeline into unmapped global batches and a function that maps a rank's samples."""
 
 from __future__ import annotations
 
@@ -37,52 +35,61 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
         return UnmappedBatches(node.dataset, _take)
     if node.kind in BATCHES:
         return _of_samples(Batching(node), unmapped(plan.inputs[0]))
-    inputs = [unmapped_batches(each) for each in plan.inputs]
+    inputs = [unmapped_batches(input_plan) for input_plan in plan.inputs]
     if node.kind == "zip":
 
-        def regroup(of_inputs: Sequence[Sequence[object]]) -> object:
+        def regroup(shards_by_input: Sequence[Sequence[object]]) -> object:
             return tuple(
-                nest.pack_sequence_as(node.dataset._datasets, each)
-                for each in zip(*of_inputs, strict=True)
+                nest.pack_sequence_as(node.dataset._datasets, components)
+                for components in zip(*shards_by_input, strict=True)
             )
 
         def shard(
-            batches: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor
+            batches: tf.Tensor, replicas: Sequence[tf.Tensor], num_replicas: tf.Tensor
         ) -> tf.data.Dataset:
             shards = tuple(
-                each.shard(batch, replicas, count)
-                for each, batch in zip(inputs, batches, strict=True)
+                source.shard(batch, replicas, num_replicas)
+                for source, batch in zip(inputs, batches, strict=True)
             )
             return fast_map(tf.data.Dataset.zip(shards), regroup)
 
-        return UnmappedBatches(tf.data.Dataset.zip(tuple(each.dataset for each in inputs)), shard)
+        return UnmappedBatches(
+            tf.data.Dataset.zip(tuple(source.dataset for source in inputs)), shard
+        )
     (upstream,) = inputs
     if node.kind != "map":
         return upstream._replace(dataset=reapply(node, upstream.dataset))
     mapped = retraced_for_shards(node.dataset)
-    call = no_autograph(lambda *shards: tuple(call_mapped(mapped, each) for each in shards))
+    call = no_autograph(
+        lambda *shards: tuple(call_mapped(mapped, local_shard) for local_shard in shards)
+    )
     return upstream._replace(shard=lambda *arguments: upstream.shard(*arguments).map(call))
 
 
-def _take(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
+def _take(
+    batch: tf.Tensor, replicas: Sequence[tf.Tensor], num_replicas: tf.Tensor
+) -> tf.data.Dataset:
     is_scalar = isinstance(batch, tf.Tensor) and batch.shape.rank == 0
     return tf.data.Dataset.from_tensors(
-        tuple(batch if is_scalar else take_shard(batch, each, count) for each in replicas)
+        tuple(
+            batch if is_scalar else take_shard(batch, replica, num_replicas) for replica in replicas
+        )
     )
 
 
 def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
-    def shard(batch: tf.Tensor, replicas: Sequence[tf.Tensor], count: tf.Tensor) -> tf.data.Dataset:
-        bounds = [shard_bounds(count_samples(batch), each, count) for each in replicas]
+    def shard(
+        batch: tf.Tensor, replicas: Sequence[tf.Tensor], num_replicas: tf.Tensor
+    ) -> tf.data.Dataset:
+        bounds = [shard_bounds(count_samples(batch), replica, num_replicas) for replica in replicas]
         end = bounds[-1][1]
         # Without a sample there would be no element: one is mapped, and dropped.
         start = tf.minimum(bounds[0][0], end - 1)
-        own = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
-        mapped = remap(
-            samples.maps,
-            on_element(lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), own),
-            own,
+        local_samples = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
+        apply_maps = on_element(
+            lambda sample: (samples.apply(sample), tf.zeros([2], tf.int64)), local_samples
         )
+        mapped = remap(samples.maps, apply_maps, local_samples)
         if any(tensor.dtype == tf.resource for tensor in mapped._map_func.function.captured_inputs):
             # A map that reads a variable or table gets a control edge, on which tf.data's fusion of
             # map and batch fails.

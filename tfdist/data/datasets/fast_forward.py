@@ -1,6 +1,4 @@
-"""Fast-forwards the data of a `fit` over the epochs that a resumed run, or a joining worker, has
-missed.
-"""
+"""Fast-forwards the data of a `fit` over epochs that a resumed run or a joining worker missed."""
 
 import itertools
 import logging
@@ -22,60 +20,60 @@ _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
 
 
 def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
-    """Repeats what Keras did to the training and validation data before `epoch`; in its order,
-    since they may share a shuffle.
+    """Replays what Keras did to the training and validation data before `epoch`.
+
+    It keeps Keras's order, since the two may share a shuffle.
 
     `iterators` is the number that it had created over the training `data`. An epoch reads only the
     first that it creates.
     """
     if not isinstance(data, RankDataset):
         return
-    given = call.arguments
+    arguments = call.arguments
     validation = validation_data(data, call)
     if interleaves(data, validation, call):
         # The training iterator is older than some validations; see `ShuffleState`.
         validation = None
-    first = given.get("initial_epoch") or 0
-    steps = given.get("steps_per_epoch")
-    for each in range(first + data.epochs_replayed, epoch):
+    first_epoch = arguments.get("initial_epoch") or 0
+    steps = arguments.get("steps_per_epoch")
+    for past_epoch in range(first_epoch + data.epochs_replayed, epoch):
         data.epochs_replayed += 1
-        count = (iterators - data.iterators_made) // (epoch - each)
+        count = (iterators - data.iterators_made) // (epoch - past_epoch)
         if count > 0:
-            _replay_pass(data, steps and steps * (epoch - first))
+            _replay_pass(data, steps and steps * (epoch - first_epoch))
         for _ in range(count - 1):
             iter(data)
-        if validation is not None and call.model._should_eval(
-            each, given.get("validation_freq", 1)
-        ):
-            _replay_validation(validation, given.get("validation_steps"))
+        frequency = arguments.get("validation_freq", 1)
+        if validation is not None and call.model._should_eval(past_epoch, frequency):
+            _replay_validation(validation, arguments.get("validation_steps"))
     for _ in range(iterators - data.iterators_made):
         iter(data)
 
 
 def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
-    """The validation data as Keras will distribute it, if it has shuffles to replay."""
-    given = call.arguments.get("validation_data")
-    if isinstance(given, tf.data.Dataset) and shuffles_of(given):
-        # Without comparing ranks.
-        given = distribute_dataset(given, data._strategy, data._strategy.extended.runner.inputs)
-    validation = for_elastic_steps(given, data._strategy, None)
-    return (
-        validation
-        if isinstance(validation, RankDataset) and shuffles_of(validation._dataset)
-        else None
-    )
+    """Returns the validation data as Keras will distribute it, if it has shuffles to replay."""
+    dataset = call.arguments.get("validation_data")
+    if isinstance(dataset, tf.data.Dataset) and shuffles_of(dataset):
+        # Distribute it directly, without comparing ranks.
+        dataset = distribute_dataset(dataset, data._strategy, data._strategy.extended.runner.inputs)
+    validation = for_elastic_steps(dataset, data._strategy, None)
+    if isinstance(validation, RankDataset) and shuffles_of(validation._dataset):
+        return validation
+    return None
 
 
 def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -> bool:
-    """Whether validation uses a shuffle of the training data in the middle of a pass over that."""
-    is_shared = validation is not None and set(shuffles_of(validation._dataset)) & set(
-        shuffles_of(data._dataset)
-    )
-    return bool(is_shared and call.arguments.get("steps_per_epoch"))
+    """Returns whether validation uses a shuffle of the training data during a training pass."""
+    if validation is None:
+        return False
+    shared_shuffles = set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
+    return bool(shared_shuffles and call.arguments.get("steps_per_epoch"))
 
 
 def _replay_validation(data: RankDataset, steps: int | None) -> None:
-    """For a whole pass, Keras 2 creates an unread iterator before it, and Keras 3 after it if the
+    """Replays one validation.
+
+    Keras 2 creates an unread iterator before a full pass. Keras 3 creates one after it, if the
     length is known.
     """
     length = int(data.cardinality)
@@ -90,12 +88,13 @@ def _replay_pass(data: RankDataset, steps: int | None) -> None:
     dataset = data._source.undecoded
     is_first = not data.has_replayed_pass
     is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
-    limit = (
-        steps * (len(data._strategy.extended.worker_devices) if data.is_per_rank else 1)
-        if steps and steps > 0
-        else None
-    )
-    data.iterators_made = data.iterators_made + 1
+    limit = None
+    if steps and steps > 0:
+        limit = steps
+        if data.is_per_rank:
+            limit = steps * len(data._strategy.extended.worker_devices)
+
+    data.iterators_made += 1
     data.has_replayed_pass = True
     reads = must_read(dataset, is_first=is_first) and bool(limit or not is_endless)
     if reads and is_first and data._strategy.is_chief:
@@ -108,18 +107,20 @@ def _replay_pass(data: RankDataset, steps: int | None) -> None:
 
 
 def must_read(dataset: tf.data.Dataset, *, is_first: bool) -> bool:
-    """Whether only reading a pass changes the order as that pass did.
+    """Returns whether only reading a pass changes the order as that pass did.
 
     ```
     shuffle -> cache                    keeps the order of the first pass, so that one is read
     shuffle -> repeat, concatenate      reshuffles within a pass, so each is read
     ```
     """
-    kinds = ("RepeatDataset", "ConcatenateDataset", *(("CacheDataset",) if is_first else ()))
+    kinds: tuple[str, ...] = ("RepeatDataset", "ConcatenateDataset")
+    if is_first:
+        kinds += ("CacheDataset",)
     return any(
-        shuffles_of(each._inputs()[-1])
-        for each in sources(dataset)
-        if type(each).__name__.endswith(kinds)
+        shuffles_of(source._inputs()[-1])
+        for source in sources(dataset)
+        if type(source).__name__.endswith(kinds)
     )
 
 
@@ -141,7 +142,7 @@ def replay_pass(
 
 
 def _without_decoding(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """A pipeline up to the last transformation that decides the order or the end of a pass."""
+    """Cuts a pipeline after the last transformation that decides the order or end of a pass."""
     last = dataset
     while len(last._inputs()) == 1 and not any(
         kind in type(original_of(last)).__name__ for kind in _ORDERING

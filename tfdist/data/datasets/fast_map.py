@@ -33,31 +33,22 @@ def fast_map(
     or every time without one.
     """
     traced, spec = _trace(function, (dataset.element_spec,), key)
-    return wrap_variant(
-        tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec)),
-        spec,
-        dataset,
-    )
+    variant = tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec))
+    return wrap_variant(variant, spec, dataset)
 
 
 def fast_scan(
     dataset: tf.data.Dataset, state: tf.Tensor, function: Callable[..., object], *key: Hashable
 ) -> tf.data.Dataset:
-    """As `Dataset.scan`; see `fast_map` for `key`."""
-    traced, (_, spec) = _trace(
-        function, (tf.TensorSpec.from_tensor(state), dataset.element_spec), key
-    )
-    return wrap_variant(
-        tf.raw_ops.ScanDataset(initial_state=[state], **_arguments(dataset, traced, spec)),
-        spec,
-        dataset,
-    )
+    """Scans like `Dataset.scan`; see `fast_map` for `key`."""
+    input_specs = (tf.TensorSpec.from_tensor(state), dataset.element_spec)
+    traced, (_, spec) = _trace(function, input_specs, key)
+    variant = tf.raw_ops.ScanDataset(initial_state=[state], **_arguments(dataset, traced, spec))
+    return wrap_variant(variant, spec, dataset)
 
 
 def wrap_variant(variant: tf.Tensor, spec: object, upstream: tf.data.Dataset) -> tf.data.Dataset:
-    """The result of a raw op as a dataset that knows its input, as the results of the public
-    methods do.
-    """
+    """Wraps the result of a raw op in a dataset that knows its input, as public methods do."""
     dataset = dataset_ops._VariantDataset(variant, spec)
     dataset._inputs = lambda: [upstream]
     return dataset
@@ -66,7 +57,7 @@ def wrap_variant(variant: tf.Tensor, spec: object, upstream: tf.data.Dataset) ->
 def _trace(
     function: Callable[..., object], inputs: tuple[object, ...], key: tuple[Hashable, ...]
 ) -> tuple[Any, Any]:
-    """The function on flat lists of tensors, as datasets call it, and the spec of its result."""
+    """Traces a function on flat tensors, as datasets call it; also returns its output spec."""
     cache = _traced if key else {}
     full_key = (key, repr(inputs))
     specs = []

@@ -94,9 +94,9 @@ class GlobalInput(BatchSource):
     @functools.cached_property
     def padding_of_shards(self) -> Padding:
         local = [
-            Batching(each.node)
-            for each in self.plan.walk()
-            if each.node.kind in BATCHES and each.scope == "local"
+            Batching(subplan.node)
+            for subplan in self.plan.walk()
+            if subplan.node.kind in BATCHES and subplan.scope == "local"
         ]
         return next((batching.padding for batching in local if batching.padding), ())
 
@@ -107,11 +107,13 @@ class GlobalInput(BatchSource):
         if self.world.num_replicas == 1:
             return self.whole
         if self.world.size == 1:
-            local = self.world.parts
-            count = self.world.num_replicas
+            replicas = self.world.parts
+            num_replicas = self.world.num_replicas
             return fast_map(
                 self.whole,
-                lambda batch: tuple(take_shard(batch, each, count) for each in local),
+                lambda batch: tuple(
+                    take_shard(batch, replica, num_replicas) for replica in replicas
+                ),
                 "shards",
                 self.world,
             )
@@ -121,22 +123,20 @@ class GlobalInput(BatchSource):
 
     @property
     def coverage(self) -> Coverage:
-        """Stateful functions may augment differently on each rank, which is harmless: then only
-        labels are compared.
+        """The parts of a batch that ranks compare.
+
+        Stateful functions may augment differently on each rank. That is harmless, so only labels
+        are compared then.
         """
         if self.check == "every":
             return "all"
-        return (
-            "labels"
-            if any(has_state(node.dataset) for node in self.plan.global_nodes())
-            else "start"
-        )
+        if any(has_state(node.dataset) for node in self.plan.global_nodes()):
+            return "labels"
+        return "start"
 
     @property
     def may_differ(self) -> bool:
-        """Whether Python code may yield different samples on each rank, with nothing of them being
-        compared.
-        """
+        """Whether Python code may yield different samples on each rank without being detected."""
         is_covered = (
             self.check == "off" or self.coverage != "labels" or has_labels(self.whole.element_spec)
         )
@@ -150,23 +150,21 @@ class GlobalInput(BatchSource):
         """
         if self.coverage != "labels":
             return 0
-        # Which may make no difference.
+        # Hosts with different numbers of cores may still read the same data.
         facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}
         return zlib.crc32(json.dumps(facts).encode())
 
     def batch_like(self, *, may_read: bool) -> object:
-        shards = (
-            self.dataset.element_spec[1]
-            if self.elements == "fingerprinted shards"
-            else self.dataset.element_spec
-        )
+        shards = self.dataset.element_spec
+        if self.elements == "fingerprinted shards":
+            shards = shards[1]
         spec = shards[0] if self.world.num_local > 1 and not self.is_whole else shards
-        dense = [each.shape for each in tf.nest.flatten(spec) if isinstance(each, tf.TensorSpec)]
+        dense = [part.shape for part in tf.nest.flatten(spec) if isinstance(part, tf.TensorSpec)]
         if not may_read or all(
             shape.rank is not None and shape[1:].is_fully_defined() for shape in dense
         ):
             return tf.nest.map_structure(
-                lambda each: each if hasattr(each, "shape") else None, spec
+                lambda part: part if hasattr(part, "shape") else None, spec
             )
         return first_unshuffled(without_read_ahead(self.whole))
 
@@ -186,12 +184,10 @@ def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
             f"With the policy {policy.name}, each rank reads its own data and applies every "
             "transformation to it."
         )
-    return explain_plan(
-        GlobalInput(
-            dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic
-        ).plan,
-        world.size,
+    source = GlobalInput(
+        dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic
     )
+    return explain_plan(source.plan, world.size)
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:

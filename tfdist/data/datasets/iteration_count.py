@@ -1,6 +1,4 @@
-"""Creation of dataset iterators, and their count, which determines the order of a dataset that
-reshuffles.
-"""
+"""Counts dataset iterators, since their number determines the order of a reshuffling dataset."""
 
 import functools
 
@@ -25,9 +23,9 @@ def count_iterators(patch: Patch) -> None:
     @functools.wraps(create)
     def create_and_count(self: tf.data.Dataset) -> tf.data.Iterator:
         shuffles = shuffles_of(self)
-        before = {id(each): times_shuffled(each) for each in shuffles}
-        for each in shuffles:
-            setattr(each, _COUNT, getattr(each, _COUNT, 0) + 1)
+        before = {id(shuffle): times_shuffled(shuffle) for shuffle in shuffles}
+        for shuffle in shuffles:
+            setattr(shuffle, _COUNT, getattr(shuffle, _COUNT, 0) + 1)
         iterator = create(self)
         iterator.tfdist_counts_before = before
         return iterator
@@ -36,14 +34,14 @@ def count_iterators(patch: Patch) -> None:
 
 
 def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """The user's shuffles and random sources that a pipeline draws from, the last first."""
+    """Returns the user's shuffles and random sources that a pipeline draws from, the last first."""
     return [
         original for original in map(original_of, sources(dataset)) if hasattr(original, "_seed2")
     ]
 
 
 def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """The shuffles and random sources that give each iterator another order."""
+    """Returns the shuffles and random sources that give each iterator another order."""
     return [
         shuffle
         for shuffle in shuffles_of(dataset)
@@ -52,48 +50,46 @@ def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
 
 
 def times_shuffled(shuffle: tf.data.Dataset) -> int:
-    """How many iterators were created over a user's shuffle and its rebuilt versions."""
+    """Returns how many iterators were created over a user's shuffle and its rebuilt versions."""
     return getattr(shuffle, _COUNT, 0)
 
 
 def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
-    """An iterator in place of one that tf.data creates itself."""
+    """Returns an iterator in place of one that tf.data creates itself."""
     return iterator_ops.OwnedIterator(dataset)
 
 
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
-    """Does to the order what reading from a new iterator does: only then does a shuffle create the
-    iterator of its input.
+    """Advances upstream shuffles as the first read from a new iterator does.
+
+    A shuffle creates the iterator of its input only when it is read.
     """
     shuffles = [source for source in sources(dataset) if hasattr(original_of(source), "_seed2")]
-    for upstream in (source for shuffle in shuffles for source in shuffle._inputs()):
-        if shuffles_of(upstream):
-            uncounted_iterator(upstream)
+    for shuffle in shuffles:
+        for upstream in shuffle._inputs():
+            if shuffles_of(upstream):
+                uncounted_iterator(upstream)
 
 
 def iteration_count(dataset: object) -> int:
-    """How many iterators were created over a dataset that shuffles; 0 for anything else."""
+    """Counts the iterators created over a dataset that shuffles; returns 0 for anything else."""
     if not isinstance(dataset, tf.data.Dataset):
         return 0
     return max(map(times_shuffled, shuffles_of(dataset)), default=0)
 
 
 def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
-    """Creates iterators until there have been `times`, so that the next one has the same order as
-    elsewhere.
-    """
+    """Creates iterators until there have been `times`, to reproduce the order of the next one."""
     for _ in range(times - iteration_count(dataset)):
         iter(dataset)
 
 
 def first_unshuffled(dataset: tf.data.Dataset) -> object:
-    """The first element of a copy without shuffles, so that reading it does not change the
-    dataset's order.
-    """
+    """Reads the first element of an unshuffled copy, which leaves the dataset's order unchanged."""
     graph = graph_of(dataset)
     # The copy shares the dataset's caches, and could fill them in the wrong order.
     caches_order = any(
-        "Cache" in type(each).__name__ and shuffles_of(each) for each in sources(dataset)
+        "Cache" in type(source).__name__ and shuffles_of(source) for source in sources(dataset)
     )
     removed = ("ShuffleDataset", "CacheDataset") if caches_order else ("ShuffleDataset",)
     upstream = {node.name: node.input[0] for node in graph.node if node.op.startswith(removed)}

@@ -23,9 +23,7 @@ _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)
 
 
 class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIteratorInterface):
-    """Yields the shards of this rank's replicas for each step, from an iterator over the dataset of
-    a `BatchSource`.
-    """
+    """An iterator over a `BatchSource` that yields the shards of this rank's replicas."""
 
     def __init__(
         self,
@@ -45,8 +43,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return self
 
     def read_ahead(self) -> None:
-        """From now on, copies each batch to the GPUs during the step before; batches must then be
-        taken by `next` only.
+        """Starts copying each batch to the GPUs during the previous step.
+
+        Afterwards, batches must be taken by `next` only.
         """
         devices = self._strategy.extended.worker_devices
         if (
@@ -68,7 +67,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             raise StopIteration from None
 
     def get_next(self) -> object:
-        """The shards of the next batch.
+        """Returns the shards of the next batch.
 
         Only with per-rank data must ranks communicate to find out whether there is one.
         """
@@ -84,7 +83,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
-        """The shards of the next batch, or an empty optional at the end."""
+        """Returns the shards of the next batch, or an empty optional at the end."""
         if tf.executing_eagerly():
             value = next(self, None)
             call = current_call()
@@ -92,28 +91,32 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
                 return _Optional(value)
             # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only
             # TensorFlow's.
-            return (
-                tf.experimental.Optional.empty(None)
-                if value is None
-                else tf.experimental.Optional.from_value(value)
-            )
+            if value is None:
+                return tf.experimental.Optional.empty(None)
+            return tf.experimental.Optional.from_value(value)
+
         if self._elements == "replica batches":
             any_rank_has_data, batches = self._next_per_rank()
             return self._optional(any_rank_has_data, lambda: batches)
         element = self._strategy.extended.group.timed_read(self._iterator.get_next_as_optional)
-        is_one = len(self._strategy.extended.worker_devices) == 1
-        is_ready = self._elements == "whole batches" or (self._elements == "shards" and is_one)
-        return element if is_ready else self._optional(element.has_value(), element.get_value)
+        has_one_replica = len(self._strategy.extended.worker_devices) == 1
+        is_ready = self._elements == "whole batches" or (
+            self._elements == "shards" and has_one_replica
+        )
+        if is_ready:
+            return element
+        return self._optional(element.has_value(), element.get_value)
 
     def position(self) -> tuple[tf.Tensor, Future[object] | None]:
-        """The iterator's state, including shuffle buffers.
+        """Returns the iterator's state, including shuffle buffers.
 
         Datasets that call Python cannot be serialized.
         """
         pending = self._ahead.settle() if self._ahead else None
-        return tf.raw_ops.SerializeIterator(
+        state = tf.raw_ops.SerializeIterator(
             resource_handle=self._iterator._iterator_resource, external_state_policy=1
-        ), pending
+        )
+        return state, pending
 
     def seek(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
         """Restores a state that `position` returned."""
@@ -139,17 +142,22 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def _next_per_rank(self) -> tuple[tf.Tensor, list[object]]:
-        """Whether any rank has data left, and a batch for each local replica: an empty one where
-        this rank has none.
+        """Returns whether any rank has data left, and a batch for each local replica.
+
+        A batch is empty if this rank has run out. This is a collective: every rank must call it.
         """
         group = self._strategy.extended.group
         replicas = self._strategy.extended.worker_devices
-        found = group.timed_read(lambda: [self._iterator.get_next_as_optional() for _ in replicas])
+        optionals = group.timed_read(
+            lambda: [self._iterator.get_next_as_optional() for _ in replicas]
+        )
         ranks_with_data = group.barrier(
-            lambda: "see who has more data", tf.cast(found[0].has_value(), tf.int64)
+            lambda: "see who has more data", tf.cast(optionals[0].has_value(), tf.int64)
         )
         empty = functools.partial(tf.nest.map_structure, empty_like, self._iterator.element_spec)
-        batches = [tf.cond(each.has_value(), each.get_value, empty) for each in found]
+        batches = [
+            tf.cond(optional.has_value(), optional.get_value, empty) for optional in optionals
+        ]
         runner = self._strategy.extended.runner
         if (
             group.active_world.has_peers
@@ -169,13 +177,15 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             self._strategy.extended.group.record_fingerprint(fingerprint)
         if self._elements == "whole batches":
             return self.convert(element)
-        is_one = len(self._strategy.extended.worker_devices) == 1
-        shards = (element,) if is_one and self._elements != "replica batches" else tuple(element)
+        has_one_replica = len(self._strategy.extended.worker_devices) == 1
+        if has_one_replica and self._elements != "replica batches":
+            element = (element,)
+        shards = tuple(element)
         if self._padding:
             shards = pad_to_longest(
                 shards, self._padding, self._strategy.extended.group.all_reduce_max
             )
-        return shards[0] if is_one else distribute_utils.regroup(shards)
+        return shards[0] if has_one_replica else distribute_utils.regroup(shards)
 
     @property
     def _type_spec(self) -> RankIteratorSpec:
@@ -248,12 +258,14 @@ class RankIteratorSpec(tf.TypeSpec):
 
 
 def distributed_spec(spec: Any, strategy: tf.distribute.Strategy, elements: Elements) -> object:
-    """The element spec of a `RankIterator`, from that of its source's dataset."""
+    """Returns the element spec of a `RankIterator`, from that of its source's dataset."""
     num_local = len(strategy.extended.worker_devices)
     if elements == "replica batches":
         spec = tf.nest.map_structure(with_unknown_batch_size, spec)
-        spec = (spec,) * num_local if num_local > 1 else spec
-    spec = spec[1] if elements == "fingerprinted shards" else spec
+        if num_local > 1:
+            spec = (spec,) * num_local
+    if elements == "fingerprinted shards":
+        spec = spec[1]
     if num_local == 1 or elements == "whole batches":
         return spec
     shard = tf.nest.map_structure(
@@ -297,28 +309,31 @@ class ReadAhead:
 
         Returns the batch that it has read and that was not taken yet.
         """
-        wait([self.pending] if self.pending else [])
+        if self.pending:
+            wait([self.pending])
         return self.pending
 
     def _batch(self) -> object:
-        fingerprint, batch = self._read() if self._has_fingerprint else (None, self._read())
-        copied = (
-            _copy_to(batch, self._devices[0])
-            if len(self._devices) == 1
-            else tuple(map(_copy_to, batch, self._devices))
-        )
-        return (fingerprint, copied) if self._has_fingerprint else copied
+        if not self._has_fingerprint:
+            return self._copy_to_devices(self._read())
+        fingerprint, batch = self._read()
+        return fingerprint, self._copy_to_devices(batch)
+
+    def _copy_to_devices(self, batch: Sequence[object]) -> object:
+        if len(self._devices) == 1:
+            return _copy_to(batch, self._devices[0])
+        return tuple(map(_copy_to, batch, self._devices))
 
 
 def are_gpus(devices: Sequence[str]) -> bool:
-    """Whether all devices are GPUs; otherwise there is nothing to copy."""
+    """Returns whether all devices are GPUs; otherwise there is nothing to copy."""
     return all("GPU" in device for device in devices)
 
 
 def _copy_to(shard: object, device: str) -> object:
     with tf.device(device):
         return tf.nest.map_structure(
-            lambda t: t if t.dtype in _STAY_ON_HOST else tf.identity(t),
+            lambda tensor: tensor if tensor.dtype in _STAY_ON_HOST else tf.identity(tensor),
             shard,
             expand_composites=True,
         )

@@ -59,11 +59,13 @@ class PerRankInput(BatchSource):
         shards_files: bool,
         readers: Sequence[int] = (),
     ) -> PerRankInput:
-        """The source for the policy FILE or OFF: each of the rank's batches is split among its
-        replicas.
+        """Creates the source for the policy FILE or OFF.
+
+        Each of the rank's batches is split among its replicas. This is a collective: every rank
+        must call it.
         """
         check_per_rank_data(dataset, group, shards_files=shards_files)
-        own = _shard_files(dataset, group.world, readers) if shards_files else dataset
+        rank_dataset = _shard_files(dataset, group.world, readers) if shards_files else dataset
         count = group.world.num_local
 
         def split(batch: object) -> tf.data.Dataset:
@@ -73,7 +75,9 @@ class PerRankInput(BatchSource):
             ]
             return functools.reduce(tf.data.Dataset.concatenate, shards)
 
-        return cls(own if count == 1 else own.flat_map(on_element(split, own)), group)
+        if count != 1:
+            rank_dataset = rank_dataset.flat_map(on_element(split, rank_dataset))
+        return cls(rank_dataset, group)
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -84,17 +88,19 @@ class PerRankInput(BatchSource):
 
     @functools.cached_property
     def num_batches(self) -> tf.Tensor:
-        """The steps of the rank that has most."""
-        of_all = self._group.all_gather_stacked(np.array(self.dataset.cardinality(), np.int64))
-        return tf.constant(
-            of_all.min() if of_all.min() < 0 else -(-of_all.max() // self._num_local), tf.int64
-        )
+        """The largest number of steps of any rank.
+
+        The first read is a collective: every rank must make it.
+        """
+        lengths = self._group.all_gather_stacked(np.array(self.dataset.cardinality(), np.int64))
+        if lengths.min() < 0:
+            # The cardinality of some rank is unknown or infinite.
+            return tf.constant(lengths.min(), tf.int64)
+        return tf.constant(-(-lengths.max() // self._num_local), tf.int64)
 
 
 class PreshardedInput(BatchSource):
-    """A dataset of the elements of `ShardReader`, which already hold the shards of this rank's
-    replicas.
-    """
+    """A dataset of `ShardReader` elements, which already hold this rank's shards."""
 
     elements: Elements = "fingerprinted shards"
     whole: tf.data.Dataset
@@ -108,8 +114,8 @@ class PreshardedInput(BatchSource):
         check = self._check  # the traced function is cached, and must not keep the data alive
 
         def read(before: tf.Tensor, element: object) -> tuple[tf.Tensor, object]:
-            found = _unwrapped(element)
-            return accumulate(before, found[FINGERPRINT_KEY][0], found[SHARDS_KEY], check)
+            fields = _unwrapped(element)
+            return accumulate(before, fields[FINGERPRINT_KEY][0], fields[SHARDS_KEY], check)
 
         return fast_scan(self.whole, tf.constant(0, tf.int64), read, "presharded", check)
 
@@ -125,27 +131,26 @@ class PreshardedInput(BatchSource):
 
 
 def is_presharded(dataset: tf.data.Dataset) -> bool:
-    """Whether the elements are those of `ShardReader`."""
+    """Returns whether the elements are those of `ShardReader`."""
     spec = _unwrapped(dataset.element_spec)
     return isinstance(spec, dict) and FINGERPRINT_KEY in spec
 
 
 def _unwrapped(element: object) -> Any:
-    """Without the tuple that Keras 2 puts around it."""
+    """Removes the tuple that Keras 2 puts around an element."""
     return element[0] if isinstance(element, tuple) and len(element) == 1 else element
 
 
 def is_per_rank(data: object) -> bool:
-    """Whether any input of a Keras method differs between ranks: by its `AutoShardPolicy`, or as a
-    distributed dataset.
+    """Returns whether the input of a Keras method differs between ranks.
+
+    A dataset declares that by its `AutoShardPolicy`, and a distributed dataset by an attribute.
     """
     if not isinstance(data, tf.data.Dataset):
         return getattr(data, "is_per_rank", False)
     with tf.init_scope():  # TensorFlow warns if options are read while tracing
-        return data.options().experimental_distribute.auto_shard_policy in (
-            _POLICY.FILE,
-            _POLICY.OFF,
-        )
+        policy = data.options().experimental_distribute.auto_shard_policy
+        return policy in (_POLICY.FILE, _POLICY.OFF)
 
 
 def check_per_rank_data(
@@ -155,14 +160,16 @@ def check_per_rank_data(
     shards_files: bool = False,
     reason: str = "the policy OFF",
 ) -> None:
-    """Compares the facts of the ranks' datasets: they must list the same files to shard these, and
-    should differ otherwise.
+    """Compares the facts of the ranks' datasets.
+
+    They must list the same files if `shards_files`, and should differ otherwise. This is a
+    collective: every rank must call it.
     """
     facts = facts_of(dataset)
     compared = [facts.get("files")] if shards_files else list(facts.values())
-    distinct = len(
-        set(group.all_gather_stacked(np.array(zlib.crc32(json.dumps(compared).encode()))).tolist())
-    )
+    checksum = zlib.crc32(json.dumps(compared).encode())
+    distinct = len(set(group.all_gather_stacked(np.array(checksum)).tolist()))
+
     if shards_files and distinct > 1:
         raise UnsupportedError(
             "With the policy FILE, all ranks must list the same files in the same order, since "
@@ -177,22 +184,16 @@ def check_per_rank_data(
         )
 
 
-def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
-    """Reads this rank's share of the files, in batches of its share of the global batch size; given
-    `readers`, only they read.
-    """
-    chain = sources(dataset)
-    count = len(readers) or world.size
-    reads = any(
-        hasattr(each, "_filenames") or any(op.type in _READERS for op in operations(each))
-        for each in chain
+def _check_file_sharding(chain: list[tf.data.Dataset], count: int) -> None:
+    """Raises unless the files of a pipeline can be sharded over `count` ranks."""
+    reads_files = any(
+        hasattr(source, "_filenames") or any(op.type in _READERS for op in operations(source))
+        for source in chain
     )
     # The source of the pipeline is the list of file names.
-    files = (
-        int(chain[-1].cardinality())
-        if reads and chain[-1].element_spec == tf.TensorSpec([], tf.string)
-        else None
-    )
+    files = None
+    if reads_files and chain[-1].element_spec == tf.TensorSpec([], tf.string):
+        files = int(chain[-1].cardinality())
     if files is None or files < count:
         raise UnsupportedError(
             "The policy FILE needs at least one file per rank, read by TFRecordDataset, "
@@ -201,19 +202,31 @@ def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int])
             files=files,
             ranks=count,
         )
-    batches = next((each for each in chain if hasattr(each, "_batch_size")), None)
+    batches = next((source for source in chain if hasattr(source, "_batch_size")), None)
     if bool(getattr(batches, "_drop_remainder", False)):
         raise UnsupportedError(
             "With the policy FILE, each rank would drop up to a global batch. Remove "
             "`drop_remainder` from `batch`: ranks may have different numbers of samples.",
             drop_remainder=True,
         )
+
+
+def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
+    """Reads this rank's share of the files, in batches of its share of the global batch size.
+
+    If `readers` is not empty, only those ranks read.
+    """
+    chain = sources(dataset)
+    count = len(readers) or world.size
+    _check_file_sharding(chain, count)
     if readers and world.rank not in readers:
         return dataset.take(0)
     index = readers.index(world.rank) if readers else world.rank
     shards = ([index], count) if readers else (world.parts, world.num_replicas)
-    own = distribute._AutoShardDataset(
+    rank_dataset = distribute._AutoShardDataset(
         with_own_caches(dataset, f".shard{index}of{count}"), count, index
     )
     size = static_batch_size(dataset)
-    return own if size is None else own.rebatch(max(local_batch_size(size, *shards), 1))
+    if size is None:
+        return rank_dataset
+    return rank_dataset.rebatch(max(local_batch_size(size, *shards), 1))

@@ -22,14 +22,14 @@ def reapply(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
 
     Prefetching and options are applied at the end instead.
     """
-    return dataset if node.kind in _SKIPPED else _REAPPLY[node.kind](node.dataset, dataset)
+    if node.kind in _SKIPPED:
+        return dataset
+    return _REAPPLY[node.kind](node.dataset, dataset)
 
 
-def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Shares the seed generator of the user's shuffle, so that a pass over either one reshuffles
-    both.
-    """
-    original = original_of(given)
+def _shuffle(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Shuffles with the seed generator of the user's shuffle, so that a pass advances both."""
+    original = original_of(template)
     seed_generator = resource_of(original)
     if seed_generator is None:
         seed_generator = tf.raw_ops.DummySeedGenerator()
@@ -52,25 +52,27 @@ def _shuffle(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Datase
     return shuffled
 
 
-def _repeat(given: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """TensorFlow fuses a shuffle with an adjacent repeat, which changes later epochs' order: those
-    written apart stay apart.
+def _repeat(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Repeats a dataset as the user's transformation does.
+
+    TensorFlow fuses a shuffle with an adjacent repeat, which changes the order of later epochs. If
+    the user wrote them apart, empty options keep them apart.
     """
-    (upstream,) = given._inputs()
+    (upstream,) = template._inputs()
     is_adjacent = "Shuffle" in type(original_of(upstream)).__name__
-    return (dataset if is_adjacent else dataset.with_options(tf.data.Options())).repeat(
-        given._count
-    )
+    if not is_adjacent:
+        dataset = dataset.with_options(tf.data.Options())
+    return dataset.repeat(template._count)
 
 
 _SKIPPED = ("assert_cardinality", "options", "prefetch", "unbatch")
 _REAPPLY: dict[str, Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset]] = {
-    "cache": lambda given, dataset: dataset.cache(),
+    "cache": lambda template, dataset: dataset.cache(),
     "repeat": _repeat,
-    "shard": lambda given, dataset: dataset.shard(given._num_shards, given._index),
+    "shard": lambda template, dataset: dataset.shard(template._num_shards, template._index),
     "shuffle": _shuffle,
-    "skip": lambda given, dataset: dataset.skip(given._count),
-    "take": lambda given, dataset: dataset.take(given._count),
+    "skip": lambda template, dataset: dataset.skip(template._count),
+    "take": lambda template, dataset: dataset.take(template._count),
 }
 
 
@@ -79,39 +81,36 @@ class Batching:
 
     def __init__(self, node: Node) -> None:
         self._kind = node.kind
-        self._given = node.dataset
+        self._original = node.dataset
         self.size = None if node.kind == "rampable" else batch_size_of(node.dataset)
-        self.drops_remainder = bool(getattr(self._given, "_drop_remainder", False))
+        self.drops_remainder = bool(getattr(self._original, "_drop_remainder", False))
 
     @property
     def padding(self) -> Padding:
         """How it pads a batch to its longest sample."""
         if self._kind != "padded_batch":
             return ()
-        shapes = nest.flatten(self._given._padded_shapes)
-        values = nest.flatten(self._given._padding_values)
+        shapes = nest.flatten(self._original._padded_shapes)
+        values = nest.flatten(self._original._padding_values)
         axes = [
             tuple(axis + 1 for axis, size in enumerate(shape.numpy()) if size < 0)
             for shape in shapes
         ]
-        return (
-            tuple((value.numpy().item(), each) for value, each in zip(values, axes, strict=True))
-            if any(axes)
-            else ()
-        )
+        if not any(axes):
+            return ()
+        scalars = [value.numpy().item() for value in values]
+        return tuple(zip(scalars, axes, strict=True))
 
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
         """Batches samples that are not mapped yet, and all have one shape."""
         if self._kind == "rampable":
-            return self._given.tfdist_ramp.batch(samples)
+            return self._original.tfdist_ramp.batch(samples)
         return samples.batch(self.size, self.drops_remainder)
 
     def local_batches(
         self, samples: tf.data.Dataset, local_size: Callable[[tf.Tensor], tf.Tensor]
     ) -> tf.data.Dataset:
-        """Batches pairs of a mapped sample and its tag, whose first number is the size of its
-        global batch.
-        """
+        """Batches pairs of a mapped sample and its tag, which starts with its global batch size."""
         if self._kind == "rampable":
             return samples.group_by_window(
                 key_func=lambda sample, tag: local_size(tag[0]),
@@ -125,10 +124,10 @@ class Batching:
     def tagged_batches(
         self, samples: tf.data.Dataset, size: int | tf.Tensor, *, drops_remainder: bool = False
     ) -> tf.data.Dataset:
-        """Batches such pairs by one size."""
+        """Batches pairs of a mapped sample and its tag by a fixed size."""
         if self._kind == "padded_batch":
-            shapes = (self._given._padded_shapes, [2])
-            values = (self._given._padding_values, tf.constant(0, tf.int64))
+            shapes = (self._original._padded_shapes, [2])
+            values = (self._original._padding_values, tf.constant(0, tf.int64))
             return samples.padded_batch(size, shapes, values, drops_remainder)
         batch = samples.ragged_batch if self._kind == "ragged_batch" else samples.batch
         return batch(size, drops_remainder)
@@ -137,16 +136,13 @@ class Batching:
 def remap(
     maps: list[Node], function: Callable[..., object], dataset: tf.data.Dataset
 ) -> tf.data.Dataset:
-    """Maps a function in place of some of the user's: in order, and with the highest parallelism
-    among them.
-    """
+    """Maps a function in place of the user's `maps`, in order and at their highest parallelism."""
     numbers = [getattr(node.dataset, "_num_parallel_calls", None) for node in maps]
-    given = [int(number) for number in numbers if number is not None]
-    if not given:
+    requested = [int(number) for number in numbers if number is not None]
+    if not requested:
         return dataset.map(function)
-    return dataset.map(
-        function, tf.data.AUTOTUNE if tf.data.AUTOTUNE in given else max(given), deterministic=True
-    )
+    parallel_calls = tf.data.AUTOTUNE if tf.data.AUTOTUNE in requested else max(requested)
+    return dataset.map(function, parallel_calls, deterministic=True)
 
 
 def on_element(

@@ -1,5 +1,4 @@
-"""The resources in which tf.data keeps state between passes: the seed generator of a shuffle, and
-the contents of a cache.
+"""The state that tf.data keeps between passes: a shuffle's seed generator, a cache's contents.
 
 A rebuilt pipeline must never hold a second copy of state that could diverge from the script's. It
 uses the resource of the user's transformation where it can. Where it cannot, and passes may differ,
@@ -14,20 +13,21 @@ _IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
 
 
 def original_of(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """The user's shuffle, if this is a rebuilt one; otherwise the dataset itself."""
+    """Returns the user's shuffle, if this is a rebuilt one; otherwise the dataset itself."""
     return getattr(dataset, "tfdist_original", dataset)
 
 
 def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
-    """The graph that creates a dataset, including its source arrays."""
+    """Returns the graph that creates a dataset, including its source arrays."""
     return graph_pb2.GraphDef.FromString(
         dataset._as_serialized_graph(external_state_policy=_IGNORE).numpy()
     )
 
 
 def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
-    """The handle of the resource of a `shuffle` or an in-memory `cache`; None if the dataset cannot
-    be serialized.
+    """Returns the resource handle of a `shuffle` or an in-memory `cache`.
+
+    The result is None if the dataset cannot be serialized.
 
     The kernel creates the resource, and reveals its name only in the dataset's graph. The handle is
     valid while the dataset lives.

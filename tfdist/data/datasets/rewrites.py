@@ -25,8 +25,7 @@ Returns the replacement, or None if there can be none.
 
 
 def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
-    """A dataset that yields the same order on all ranks, and writes no file that another rank
-    writes.
+    """Rewrites a dataset so that all ranks read the same order, and no two write the same file.
 
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
@@ -82,8 +81,9 @@ def redirect_cached_reads(patch: Patch) -> None:
 
 
 def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
-    """A pipeline with separate caches, for sharding by file, which would fill the user's with one
-    shard or read all from them.
+    """Rebuilds a pipeline with separate caches, for sharding by file.
+
+    Otherwise it would fill the user's caches with one shard, or read all shards from them.
     """
 
     def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
@@ -141,7 +141,8 @@ def _needs_rewrite(dataset: tf.data.Dataset) -> bool:
 
 
 def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset | None:
-    if file := _file_of(cache):
+    file = _file_of(cache)
+    if file:
         return upstream.cache(getattr(cache, "tfdist_rank_file", file))
     if resource_of(cache) is None:
         return None
@@ -187,7 +188,7 @@ def _rebuild(
 
 
 def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
-    """A user's transformation of other inputs, in order; None if it cannot be reapplied."""
+    """Reapplies a user's transformation to other inputs, in order; returns None if it cannot."""
     original = node.dataset
     upstream = inputs[0]
     call = on_element(lambda element: call_mapped(original, element), upstream)

@@ -44,7 +44,7 @@ def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
     def cached(*arguments: Any) -> _Built:
         *others, plan = arguments
         cache = plan.node.dataset.__dict__.setdefault("tfdist_built", {})
-        key = (build.__name__, *others, *(each.scope for each in plan.walk()))
+        key = (build.__name__, *others, *(subplan.scope for subplan in plan.walk()))
         if key not in cache:
             cache[key] = build(*arguments)
         return cache[key]
@@ -62,13 +62,12 @@ class ShardedMap:
 
     @cached_on_dataset
     def build(self, origin: int, plan: ShardingPlan) -> tf.data.Dataset:
-        """A dataset of "fingerprinted shards", whose running fingerprint starts from `origin`."""
-        is_global = plan.scope == "global"
-        dataset = (
-            fast_map(plan.node.dataset, self._take, "take whole", self)
-            if is_global
-            else self._elements(plan)
-        )
+        """Builds "fingerprinted shards" whose running fingerprint starts from `origin`."""
+        if plan.scope == "global":
+            dataset = fast_map(plan.node.dataset, self._take, "take whole", self)
+        else:
+            dataset = self._elements(plan)
+
         initial = tf.constant(origin << NUMBER_BITS, tf.int64)
         return fast_scan(
             dataset,
@@ -80,7 +79,7 @@ class ShardedMap:
 
     @cached_on_dataset
     def _elements(self, plan: ShardingPlan) -> tf.data.Dataset:
-        """A dataset of `_Element`."""
+        """Returns a dataset of `_Element`."""
         node = plan.node
         if plan.scope == "global":
             return fast_map(
@@ -88,28 +87,27 @@ class ShardedMap:
             )
         if node.kind in BATCHES:
             return self._map_local_samples(Batching(node), unmapped(plan.inputs[0]))
-        inputs = [self._elements(each) for each in plan.inputs]
+        inputs = [self._elements(subplan) for subplan in plan.inputs]
         if node.kind == "zip":
             return fast_map(
                 tf.data.Dataset.zip(tuple(inputs)), lambda elements: _zip(node.dataset, elements)
             )
         if node.kind == "map":
             mapped = retraced_for_shards(node.dataset)
-            call = no_autograph(
-                lambda fingerprint, shards: (
-                    fingerprint,
-                    tuple(call_mapped(mapped, each) for each in shards),
-                )
-            )
+
+            @no_autograph
+            def call(fingerprint: tf.Tensor, shards: tuple[object, ...]) -> _Element:
+                return fingerprint, tuple(call_mapped(mapped, shard) for shard in shards)
+
             return remap([node], call, inputs[0])
         return reapply(node, inputs[0])
 
     def _take(self, batch: tf.Tensor, *, may_be_scalar: bool = False) -> _Element:
-        """`may_be_scalar`: one number for a whole batch goes to every replica."""
+        """Shards a global batch; with `may_be_scalar`, a scalar goes to every replica."""
         is_scalar = may_be_scalar and isinstance(batch, tf.Tensor) and batch.shape.rank == 0
         shards = tuple(
-            batch if is_scalar else take_shard(batch, each, self.world.num_replicas)
-            for each in self.world.parts
+            batch if is_scalar else take_shard(batch, replica, self.world.num_replicas)
+            for replica in self.world.parts
         )
         return self._fingerprint(batch), shards
 
@@ -121,8 +119,7 @@ class ShardedMap:
         )
 
     def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:
-        """Selects this rank's samples of each global batch, maps them, and batches them into shards
-        again.
+        """Selects this rank's samples of each global batch, maps them, and batches them again.
 
         Each sample carries a tag: the size of its global batch, since the last may be short, and
         that batch's fingerprint.
@@ -132,24 +129,23 @@ class ShardedMap:
 
         def select(batch: object) -> tuple[object, tf.Tensor]:
             count = count_samples(batch)
-            chosen = tf.concat(
-                [
-                    tf.range(*shard_bounds(count, replica, world.num_replicas))
-                    for replica in world.parts
-                ],
-                0,
-            )
+            ranges = [
+                tf.range(*shard_bounds(count, replica, world.num_replicas))
+                for replica in world.parts
+            ]
+            chosen = tf.concat(ranges, 0)
             # If the batch has no sample for this rank, one is mapped and dropped later: else there
             # would be no element.
-            chosen = tf.concat(
-                [chosen, tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)], 0
-            )
+            filler = tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)
+            chosen = tf.concat([chosen, filler], 0)
             tags = tf.tile(tf.stack([count, self._fingerprint(batch)])[None], [tf.size(chosen), 1])
             return tf.nest.map_structure(lambda tensor: tf.gather(tensor, chosen), batch), tags
 
         def local_size(count: int | tf.Tensor) -> int | tf.Tensor:
             size = local_batch_size(count, world.parts, world.num_replicas)
-            return size + (size == 0 if isinstance(size, int) else tf.cast(size == 0, size.dtype))
+            if isinstance(size, int):
+                return max(size, 1)
+            return size + tf.cast(size == 0, size.dtype)
 
         def split(element: tuple[object, tf.Tensor]) -> _Element:
             batch, tags = element
@@ -175,7 +171,8 @@ def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     fingerprints, shards = zip(*elements, strict=True)
     fingerprint = with_evenness(joined(list(fingerprints)), tf.reduce_min(fingerprints) >= EVEN)
     return fingerprint, tuple(
-        nest.pack_sequence_as(dataset._datasets, each) for each in zip(*shards, strict=True)
+        nest.pack_sequence_as(dataset._datasets, components)
+        for components in zip(*shards, strict=True)
     )
 
 
@@ -193,14 +190,13 @@ def unmapped(plan: ShardingPlan) -> Unmapped:
     node = plan.node
     if plan.scope == "global":
         return Unmapped(node.dataset, lambda sample: sample, [])
-    inputs = [unmapped(each) for each in plan.inputs]
-    maps = [each for upstream in inputs for each in upstream.maps]
+    inputs = [unmapped(subplan) for subplan in plan.inputs]
+    maps = [map_node for upstream in inputs for map_node in upstream.maps]
     if node.kind == "zip":
 
         def apply(sample: tuple[object, ...]) -> object:
-            return nest.pack_sequence_as(
-                node.dataset._datasets, [i.apply(s) for i, s in zip(inputs, sample, strict=True)]
-            )
+            mapped = [source.apply(part) for source, part in zip(inputs, sample, strict=True)]
+            return nest.pack_sequence_as(node.dataset._datasets, mapped)
 
         return Unmapped(
             tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps
@@ -222,14 +218,13 @@ def unmapped(plan: ShardingPlan) -> Unmapped:
 def _memoized(
     function: Callable[[object], object], cache: tf.data.Dataset
 ) -> Callable[[object], object]:
-    """Replaces the user's `cache` by a table of the function's results, which lives as long as that
-    dataset.
+    """Replaces the user's `cache` by a table of the function's results, with the same lifetime.
 
     A sample may belong to another rank in the next epoch, so a rank's table grows until it has seen
     all samples.
     """
     spec = cache.element_spec
-    dtypes = [each.dtype for each in structure.get_flat_tensor_specs(spec)]
+    dtypes = [part.dtype for part in structure.get_flat_tensor_specs(spec)]
     if not hasattr(cache, "tfdist_table"):
         with tf.init_scope(), tf.device("CPU:0"):
             cache.tfdist_table = tf.lookup.experimental.MutableHashTable(
@@ -239,20 +234,18 @@ def _memoized(
 
     def call_once(sample: object) -> object:
         key = fingerprint_of_sample(sample)
-        known = table.lookup(key)
+        cached = table.lookup(key)
 
         def call() -> tf.Tensor:
-            texts = tf.stack(
-                [
-                    tf.io.serialize_tensor(tensor)
-                    for tensor in structure.to_tensor_list(spec, function(sample))
-                ]
-            )
-            with tf.control_dependencies([table.insert(key, texts)]):
-                return tf.identity(texts)
+            results = structure.to_tensor_list(spec, function(sample))
+            serialized = tf.stack([tf.io.serialize_tensor(tensor) for tensor in results])
+            with tf.control_dependencies([table.insert(key, serialized)]):
+                return tf.identity(serialized)
 
-        texts = tf.cond(known[0] == "", call, lambda: known)
-        tensors = [tf.io.parse_tensor(texts[index], dtype) for index, dtype in enumerate(dtypes)]
+        serialized = tf.cond(cached[0] == "", call, lambda: cached)
+        tensors = [
+            tf.io.parse_tensor(serialized[index], dtype) for index, dtype in enumerate(dtypes)
+        ]
         return structure.from_compatible_tensor_list(spec, tensors)
 
     return call_once
