@@ -1,6 +1,4 @@
-"""The adapter to `tf.distribute`: hands its calls to the step runner, the process group and the
-state store.
-"""
+"""Forwards the calls of `tf.distribute` to the step runner, process group and state store."""
 
 import contextlib
 import functools
@@ -64,7 +62,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         )
         # Keras reads these attributes of MultiWorkerMirroredStrategy.
         self._cluster_resolver = None
-        self._task_type, self._task_id = "worker", self.group.rank
+        self._task_type = "worker"
+        self._task_id = self.group.rank
         super().__init__(
             strategy, devices=devices, cross_device_ops=cross_device_ops.ReductionToOneDevice()
         )
@@ -84,24 +83,20 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         step = self.runner.context.step
         replicas = self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
-        if (
-            replicas > 1
-            and (not is_in_step or corrector() is not None)
-            and (frame := user_frame()) is not None
-        ):
-            return self.runner.replica_count_reads.read(
-                replicas, frame, step.model if step else None
-            )
+        if replicas > 1 and (not is_in_step or corrector() is not None):
+            frame = user_frame()
+            if frame is not None:
+                model = step.model if step else None
+                return self.runner.replica_count_reads.read(replicas, frame, model)
+
         if step is None or not is_in_step:
             return replicas
         if step.averages:
             # There is nothing to divide a loss by.
             return BatchShard.of_share(self._world.num_replicas, tf.ones([]))
-        return (
-            self._world.num_replicas
-            if step.shards is None
-            else step.shards[values_util.get_current_replica_id_as_int()]
-        )
+        if step.shards is None:
+            return self._world.num_replicas
+        return step.shards[values_util.get_current_replica_id_as_int()]
 
     def _get_replica_id_in_sync_group(self, replica_id: int) -> int:
         return self.group.global_world.first_replica + replica_id
@@ -148,26 +143,26 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self, value_fn: Callable[..., object]
     ) -> object:
         world = self._world
-        context = tf.distribute.experimental.ValueContext
         contexts = [
-            context(world.first_replica + local, world.num_replicas)
+            tf.distribute.experimental.ValueContext(world.first_replica + local, world.num_replicas)
             for local in range(world.num_local)
         ]
-        return distribute_utils.regroup([value_fn(each) for each in contexts], always_wrap=True)
+        values = [value_fn(context) for context in contexts]
+        return distribute_utils.regroup(values, always_wrap=True)
 
     def _call_for_each_replica(
         self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords
     ) -> object:
-        is_inside = self.runner.context.step is not None
-        if is_inside:  # an optimizer calls the replicas again to branch on a common decision
-            # Subclasses Keras: see `_compat/keras_version.py`.
+        # Within a step, an optimizer calls the replicas again to branch on a common decision.
+        if self.runner.context.step is not None:
+            # Imported late because it subclasses Keras: see `_compat/keras_version.py`.
             from tfdist.integration.optimizers.loss_scale import check_decision
 
             check_decision(getattr(fn, "__self__", None))
             return super()._call_for_each_replica(fn, args, kwargs)
-        self.random_owner = weakref.ref(
-            getattr(current_call(), "model", self._container_strategy())
-        )
+
+        owner = getattr(current_call(), "model", self._container_strategy())
+        self.random_owner = weakref.ref(owner)
         return self._run_step(fn, args, kwargs, requested_jit())
 
     def _run_step(
@@ -177,12 +172,12 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if not self._world.has_other_replicas:
             step = functools.partial(replicas, fn, args, kwargs)
             # An optimizer may call the replica again.
-            compiles = jit and not tf.executing_eagerly() and not is_compiled()
-            return (
-                run_compiled(step, self.worker_devices, jit, self.runner.context.log_fallback)
-                if compiles
-                else step()
-            )
+            if jit and not tf.executing_eagerly() and not is_compiled():
+                return run_compiled(
+                    step, self.worker_devices, jit, self.runner.context.log_fallback
+                )
+            return step()
+
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
@@ -192,8 +187,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return outputs
 
     def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
-        """Wraps a user's `tf.function` together with the phases around the replicas, since
-        TensorFlow traces it only once.
+        """Wraps a user's `tf.function` together with the phases around the replicas.
+
+        They must be in one function, since TensorFlow traces it only once.
         """
         if fn not in self._traced_steps:
             function = fn.python_function
@@ -202,23 +198,20 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             run = tf.autograph.experimental.do_not_convert(self._run_step)
 
             def step(*args: object, **kwargs: object) -> object:
-                # The means are returned too, since nothing else of a graph can be used outside of
-                # it.
-                return run(
-                    autograph.tf_convert(function, autograph.control_status_ctx()),
-                    args,
-                    kwargs,
-                    jit,
-                ), self.means
+                converted = autograph.tf_convert(function, autograph.control_status_ctx())
+                outputs = run(converted, args, kwargs, jit)
+                # Return the means too: only the outputs of a graph can be used outside of it.
+                return outputs, self.means
 
-            self._traced_steps[fn] = clone = fn._clone(python_function=step)
+            clone = fn._clone(python_function=step)
+            self._traced_steps[fn] = clone
             clone._jit_compile = None  # the runner compiles it, around its collectives
         return self._traced_steps[fn]
 
     def _batch_reduce_to(
         self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object
     ) -> list[Gradient]:
-        destinations = [to for _, to in value_destination_pairs]
+        destinations = [destination for _, destination in value_destination_pairs]
         if are_weights(destinations):
             totals = self.runner.exchange(value_destination_pairs)
         else:
@@ -259,14 +252,15 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             and value.shape.num_elements() == 1
             and reduce_op == tf.distribute.ReduceOp.SUM
         ):
-            return tf.reshape(
-                self.group.barrier(lambda: "ask whether there is more data", tf.reshape(value, [])),
-                value.shape,
+            total = self.group.barrier(
+                lambda: "ask whether there is more data", tf.reshape(value, [])
             )
+            return tf.reshape(total, value.shape)
+
         total = self.runner.all_reduce([[value]])[0]
-        return (
-            total if reduce_op == tf.distribute.ReduceOp.SUM else mean(total, self.group.world.size)
-        )
+        if reduce_op == tf.distribute.ReduceOp.SUM:
+            return total
+        return mean(total, self.group.world.size)
 
     def _gather_to_implementation(
         self, value: tf.Tensor, destinations: object, axis: int, options: object
@@ -275,9 +269,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if self._world.has_peers and tf.executing_eagerly():
             self.group.barrier(lambda: "gather a value")
         order = [axis, *(other for other in range(local.shape.rank) if other != axis)]
-        gathered = tf.transpose(
-            self.group.all_gather(tf.transpose(local, order)), tf.math.invert_permutation(order)
-        )
+        gathered = self.group.all_gather(tf.transpose(local, order))
+        gathered = tf.transpose(gathered, tf.math.invert_permutation(order))
         return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)
 
     def _create_variable(
@@ -295,18 +288,22 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self.runner.initial_values.add(variable)
         self.runner.state.track(variable)
         if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:
-            for copy in variable.values:
-                declare_metric_state(copy.handle)
-            with tf.init_scope(), tf.device("CPU:0"):
-                start = variable.values[0].read_value()
-                if self._world.has_peers:
-                    variable.tfdist_total = variable_on(
-                        self.group.device or "CPU:0", start, variable.dtype
-                    )
-                variable.distribute_total(start)
+            self._initialize_summed_variable(variable)
         for component in self.runner.components:
             component.on_variable_created(variable)
         return variable
+
+    def _initialize_summed_variable(self, variable: OnReadVariable) -> None:
+        """Declares a variable as metric state, and makes its copies sum to its initial value."""
+        for copy in variable.values:
+            declare_metric_state(copy.handle)
+        with tf.init_scope(), tf.device("CPU:0"):
+            start = variable.values[0].read_value()
+            if self._world.has_peers:
+                variable.tfdist_total = variable_on(
+                    self.group.device or "CPU:0", start, variable.dtype
+                )
+            variable.distribute_total(start)
 
     @contextlib.contextmanager
     def placing_on(self, device: str) -> Iterator[None]:

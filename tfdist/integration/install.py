@@ -1,6 +1,4 @@
-"""Installs the patches of Keras that every strategy needs; under any other strategy they change
-nothing.
-"""
+"""Installs the patches of Keras that our strategies need; under others they change nothing."""
 
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.registration import after_import
@@ -28,26 +26,31 @@ from tfdist.integration.saving import patch_downloads, patch_model_saving
 
 
 def patch_keras() -> None:
-    """Installs those that are not installed."""
-    of_models = (patch_model_methods, patch_model_saving, patch_downloads, patch_predictions)
-    of_losses = (
-        patch_losses,
-        patch_loss_reductions,
-        patch_gradients,
-        patch_average_loss,
-        patch_regularization_loss,
-        patch_metrics,
-    )
-    of_layers = (patch_batch_shapes, patch_layer_statistics, patch_layer_build)
-    of_keras_3 = (
-        patch_seeds,
-        patch_keras_3_optimizers,
-        patch_jit_compile,
-        patch_direct_calls,
-        patch_single_batches,
-        patch_archives,
-    )
-    of_version = of_keras_3 if KERAS_3 else (patch_nadam,)
-    for install in (*of_models, *of_losses, *of_layers, *of_version):
-        install()
+    """Installs the patches that are not installed yet."""
+    patch_model_methods()
+    patch_model_saving()
+    patch_downloads()
+    patch_predictions()
+
+    patch_losses()
+    patch_loss_reductions()
+    patch_gradients()
+    patch_average_loss()
+    patch_regularization_loss()
+    patch_metrics()
+
+    patch_batch_shapes()
+    patch_layer_statistics()
+    patch_layer_build()
+
+    if KERAS_3:
+        patch_seeds()
+        patch_keras_3_optimizers()
+        patch_jit_compile()
+        patch_direct_calls()
+        patch_single_batches()
+        patch_archives()
+    else:
+        patch_nadam()
+
     after_import("keras_hub", lambda _: patch_keras_hub())

@@ -13,11 +13,14 @@ from tfdist.integration.saving import is_local, write_and_move
 from tfdist.state.storage import sync
 
 _CLASSES = (
-    *(
-        f"models.{name}"
-        for name in ("Backbone", "Task", "CausalLM", "Preprocessor", "CausalLMPreprocessor")
-    ),
-    *(f"layers.{name}Converter" for name in ("Audio", "Image", "Video")),
+    "models.Backbone",
+    "models.Task",
+    "models.CausalLM",
+    "models.Preprocessor",
+    "models.CausalLMPreprocessor",
+    "layers.AudioConverter",
+    "layers.ImageConverter",
+    "layers.VideoConverter",
     "tokenizers.Tokenizer",
 )
 _Write = Callable[[str], object]
@@ -61,7 +64,7 @@ def _atomic(
 
 def _write_folder(folder: str, write: _Write) -> object:
     os.makedirs(folder, exist_ok=True)
-    # Inside the folder, which may be a mount point.
+    # Write inside the folder, since it may be a mount point.
     with tempfile.TemporaryDirectory(prefix=".saving.", dir=folder) as temporary:
         result = write(temporary)
         for source in sorted(pathlib.Path(temporary).rglob("*")):

@@ -16,16 +16,14 @@ _SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
 
 
 def seed_offset() -> int:
-    """What a replica adds to seeds to get its own stream; 0 for values drawn once, under
-    `tf.init_scope`.
+    """Returns what a replica adds to seeds to get its own stream.
+
+    The offset is 0 for values that are drawn once, under `tf.init_scope`.
     """
     step = step_context().step if in_replica() else None
-    is_once = step is None or (step.graph.building_function and tf.executing_eagerly())
-    return (
-        0
-        if is_once
-        else int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
-    )
+    if step is None or (step.graph.building_function and tf.executing_eagerly()):
+        return 0
+    return int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
 
 
 @patch(
@@ -33,9 +31,7 @@ def seed_offset() -> int:
     "thread."
 )
 def patch_seeds(patch: Patch) -> None:
-    """Offsets the seeds of Keras 3, as for dropout, and shares one global generator among a model's
-    replicas.
-    """
+    """Offsets Keras 3's seeds, as for dropout, and shares one global generator per model."""
     module = keras_module("src.random.seed_generator")
     find = module.global_seed_generator
     original = keras.random.SeedGenerator.next
@@ -51,10 +47,12 @@ def patch_seeds(patch: Patch) -> None:
         owner = getattr(tf.distribute.get_strategy().extended, "random_owner", lambda: None)()
         if owner is None or tf.distribute.in_cross_replica_context():
             return find()
-        return generators.get(owner) or generators.setdefault(owner, keras.random.SeedGenerator())
+        if owner not in generators:
+            generators.setdefault(owner, keras.random.SeedGenerator())
+        return generators[owner]
 
     def set_global_attribute(name: str, value: object) -> None:
-        # By `keras.utils.set_random_seed`.
+        # This is how `keras.utils.set_random_seed` resets the generator.
         if name == module.GLOBAL_SEED_GENERATOR and value is None:
             retired.extend(generators.values())
             generators.clear()
@@ -63,11 +61,9 @@ def patch_seeds(patch: Patch) -> None:
     @functools.wraps(original)
     def next_seed(self: keras.random.SeedGenerator, *args: object, **kwargs: object) -> tf.Tensor:
         seed = original(self, *args, **kwargs)
-        return (
-            seed + tf.constant([seed_offset(), 0], seed.dtype)
-            if tf.is_tensor(seed) and seed_offset()
-            else seed
-        )
+        if tf.is_tensor(seed) and seed_offset():
+            seed = seed + tf.constant([seed_offset(), 0], seed.dtype)
+        return seed
 
     patch.set(state, "set_global_attribute", set_global_attribute)
     patch.set(module, "global_seed_generator", global_seed_generator)
@@ -81,10 +77,9 @@ def patch_op_seeds(patch: Patch) -> None:
 
     def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
         first, second = original(op_seed)
-        return (
-            first if first is None or not seed_offset() else (first + seed_offset()) % 2**31,
-            second,
-        )
+        if first is not None and seed_offset():
+            first = (first + seed_offset()) % 2**31
+        return first, second
 
     patch.set(random_seed, "get_seed", get_seed)
 

@@ -44,47 +44,47 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
                 devices_per_process=world.num_local,
             )
         with using(None):
-            return distribute_utils.select_replica(
-                0, tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
-            )
+            result = tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
+            return distribute_utils.select_replica(0, result)
 
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
-        if (current := corrector()) is None:
-            return super().all_gather(
-                tf.nest.map_structure(lambda part: _without_dummy(part, axis), value), axis, options
-            )
+        current = corrector()
+        if current is None:
+            inputs = tf.nest.map_structure(lambda part: _without_dummy(part, axis), value)
+            return super().all_gather(inputs, axis, options)
+
         share = current.replica.share if current.replica.averages else 1.0
         # TensorFlow sums the replicas' gradients of the result, which an averaging step has not
         # weighted yet.
-        given = tf.nest.map_structure(
-            lambda each: current.exact(tf.convert_to_tensor(each)).tensor, value
+        inputs = tf.nest.map_structure(
+            lambda part: current.exact(tf.convert_to_tensor(part)).tensor, value
         )
-        given = tf.nest.map_structure(lambda part: _without_dummy(part, axis), given)
+        inputs = tf.nest.map_structure(lambda part: _without_dummy(part, axis), inputs)
         with using(None):
-            given = tf.nest.map_structure(
-                lambda each: _scale_gradient(each, tf.math.reciprocal_no_nan(share)), given
+            inputs = tf.nest.map_structure(
+                lambda part: _scale_gradient(part, tf.math.reciprocal_no_nan(share)), inputs
             )
-            whole = tf.nest.map_structure(
-                lambda each: _scale_gradient(each, share), super().all_gather(given, axis, options)
-            )
-        for each in tf.nest.flatten(whole):
-            label(each, Dependence())
-        return whole
+            gathered = super().all_gather(inputs, axis, options)
+            gathered = tf.nest.map_structure(lambda part: _scale_gradient(part, share), gathered)
+        for part in tf.nest.flatten(gathered):
+            label(part, Dependence())
+        return gathered
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(
         self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object = None
     ) -> object:
-        if (current := corrector()) is None:
+        current = corrector()
+        if current is None:
             return self._all_reduce(reduce_op, value, options)
         is_mean = str(getattr(reduce_op, "value", reduce_op)).upper() == "MEAN"
-        given, dependences = zip(
-            *(current.for_all_reduce(each, is_mean=is_mean) for each in tf.nest.flatten(value)),
-            strict=True,
-        )
+        prepared = [
+            current.for_all_reduce(part, is_mean=is_mean) for part in tf.nest.flatten(value)
+        ]
+        inputs, dependences = zip(*prepared, strict=True)
         with using(None):
-            results = tf.nest.flatten(self._all_reduce(reduce_op, list(given), options))
+            results = tf.nest.flatten(self._all_reduce(reduce_op, list(inputs), options))
         for result, dependence in zip(results, dependences, strict=True):
             if isinstance(result, tf.IndexedSlices):
                 label(result.indices, Dependence())
@@ -96,17 +96,18 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
     ) -> object:
         values = tf.nest.flatten(value)
         if self.num_replicas_in_sync > 1:
-            for each in values:
-                check_numbers(each)
+            for part in values:
+                check_numbers(part)
         if len(values) == 1 or not is_ours(self._strategy):
             return super().all_reduce(reduce_op, value, options)
-        operation = (
-            tf.distribute.ReduceOp(reduce_op.upper()) if isinstance(reduce_op, str) else reduce_op
-        )
+        if isinstance(reduce_op, str):
+            operation = tf.distribute.ReduceOp(reduce_op.upper())
+        else:
+            operation = reduce_op
 
         def reduce(distribution: tf.distribute.Strategy, *copies: Gradient) -> list[Gradient]:
             return distribution.extended.batch_reduce_to(
-                operation, [(each, each) for each in copies], options
+                operation, [(part, part) for part in copies], options
             )
 
         results = self.merge_call(reduce, args=tuple(values))
@@ -130,7 +131,7 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
 
 
 def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
-    """What a replica adds to an all-gather along an axis: nothing of a dummy sample."""
+    """Drops a dummy sample from a replica's input to an all-gather along `axis`."""
     shard = step_context().shard if in_replica() else None
     if shard is None or not shard.may_have_dummy or not isinstance(tensor, tf.Tensor):
         return tensor
@@ -149,12 +150,15 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
 
 
 def _scale_gradient(tensor: tf.Tensor, factor: tf.Tensor | float) -> tf.Tensor:
-    """The same tensor, whose gradient is multiplied by a factor."""
+    """Returns a tensor unchanged, but multiplies its gradient by a factor."""
     if not tensor.dtype.is_floating:
         return tensor
-    return tf.custom_gradient(
-        lambda same: (tf.identity(same), lambda gradient: scale(gradient, factor))
-    )(tensor)
+
+    @tf.custom_gradient
+    def identity(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], object]]:
+        return tf.identity(value), lambda gradient: scale(gradient, factor)
+
+    return identity(tensor)
 
 
 @patch("MirroredStrategy has no hook for the class of its replica context.")

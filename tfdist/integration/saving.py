@@ -21,7 +21,7 @@ from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 _PRIVATE_SCHEMES = ("ram://", "file://")  # of one process or host
-# Of the job; process-wide, since a `tf.train.Checkpoint` knows no strategy.
+# The job's control plane is process-wide, since a `tf.train.Checkpoint` knows no strategy.
 _controls: list[ControlPlane] = []
 _WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
 _KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
@@ -37,7 +37,8 @@ _KERAS_2_WRITERS = {
 )
 def patch_model_saving(patch: Patch) -> None:
     """Saves the models of our strategy atomically."""
-    for name, functions in (_WRITERS | (_KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS)).items():
+    version_writers = _KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS
+    for name, functions in (_WRITERS | version_writers).items():
         module = keras_module(f"src.{name}")
         for function in functions:
             patch.set(module, function, _atomic(getattr(module, function)))
@@ -63,9 +64,8 @@ def patch_downloads(patch: Patch) -> None:
         folder = os.path.abspath(path)
         os.makedirs(folder, exist_ok=True)
         # Keras 2 passes the download folder; Keras 3 a folder for this archive.
-        with tempfile.TemporaryDirectory(
-            prefix=".unpacked.", dir=os.path.dirname(folder) if KERAS_3 else folder
-        ) as temporary:
+        parent = os.path.dirname(folder) if KERAS_3 else folder
+        with tempfile.TemporaryDirectory(prefix=".unpacked.", dir=parent) as temporary:
             is_done = extract(file_path, temporary, archive_format)
             _move_into(temporary, folder)
         return is_done
@@ -85,8 +85,9 @@ def coordinate_checkpoint_saving(control: ControlPlane) -> None:
     "others' unfinished files."
 )
 def patch_checkpoint_saving(patch: Patch) -> None:
-    """Saves checkpoints atomically, also those of `CheckpointManager`; to a URL, only rank 0
-    writes.
+    """Saves checkpoints atomically, including those of `CheckpointManager`.
+
+    Only rank 0 writes to a URL.
     """
     save = checkpoint.TrackableSaver.save
 
@@ -132,14 +133,14 @@ def _warn_of_skipping() -> None:
 def _move_into(source: str, target: str) -> None:
     """Moves a folder's entries, and merges those that exist as folders in the target."""
     for name in os.listdir(source):
-        here = os.path.join(source, name)
-        there = os.path.join(target, name)
+        source_path = os.path.join(source, name)
+        target_path = os.path.join(target, name)
         try:
-            os.replace(here, there)
+            os.replace(source_path, target_path)
         except OSError:  # a non-empty folder
-            if not os.path.isdir(there):
+            if not os.path.isdir(target_path):
                 raise
-            _move_into(here, there)
+            _move_into(source_path, target_path)
 
 
 def _atomic(write: Callable[..., object]) -> Callable[..., object]:
@@ -159,7 +160,7 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
 
 
 def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextManager[None]:
-    """A context in which sharded optimizer state is gathered, so that it can be saved.
+    """Returns a context in which sharded optimizer state is gathered, so that it can be saved.
 
     All ranks must enter it.
     """
@@ -167,12 +168,12 @@ def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextMa
 
 
 def is_local(path: object) -> bool:
-    """Whether a path is on the local file system."""
+    """Returns whether a path is on the local file system."""
     return isinstance(path, str | os.PathLike) and "://" not in str(path)
 
 
 def is_remote(path: object) -> bool:
-    """Whether a path is a URL that names the same file on all hosts."""
+    """Returns whether a path is a URL that names the same file on all hosts."""
     return (
         isinstance(path, str | os.PathLike)
         and not is_local(path)
@@ -181,8 +182,9 @@ def is_remote(path: object) -> bool:
 
 
 def write_and_move(path: str, write: Callable[[str], object]) -> object:
-    """Calls `write` with a temporary path, then moves its files to `path` and to names with that
-    prefix.
+    """Calls `write` with a temporary path, then moves its files into place.
+
+    They end up at `path`, and at names with that prefix.
     """
     folder, base = os.path.split(path)
     os.makedirs(folder or os.curdir, exist_ok=True)

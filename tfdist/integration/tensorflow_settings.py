@@ -26,13 +26,14 @@ from tfdist.step.replicas import corrector, in_replica, step_context
 
 
 def prepare_tensorflow(processes: int) -> None:
-    """Configures TensorFlow for a host with this many ranks; has no effect once TensorFlow has
-    initialized.
+    """Configures TensorFlow for a host with this many ranks.
+
+    It has no effect once TensorFlow has initialized.
     """
     # The BFC allocator reuses freed memory; otherwise the kernel zeroes new pages for each large
     # tensor of each step.
-    # Its default limit of 64 GB would be too low for some.
     os.environ.setdefault("TF_CPU_ALLOCATOR_USE_BFC", "true")
+    # The allocator's default limit of 64 GB would be too low for some jobs.
     all_mb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
     os.environ.setdefault("TF_CPU_BFC_MEM_LIMIT_IN_MB", str(all_mb))
     if processes == 1 or has_cores_to_spare(os.cpu_count() or 1, processes):
@@ -48,8 +49,9 @@ def prepare_tensorflow(processes: int) -> None:
 def synchronize_process_settings(
     world: World, control: ControlPlane, coordinator: Coordinator
 ) -> None:
-    """Makes arithmetic, shuffling and random state consistent across ranks, and checkpoints
-    atomic.
+    """Makes arithmetic, shuffling and random state consistent across ranks.
+
+    It also makes checkpoints atomic. This is a collective: every rank must call it.
     """
     if world.has_other_replicas:
         disable_arithmetic_optimizer()
@@ -74,8 +76,9 @@ def disable_arithmetic_optimizer() -> None:
 
 
 def _share_seed(seed: int) -> None:
-    """Seeds all ranks alike, unless the user has set the global seed; ops with their own seed draw
-    as without a strategy.
+    """Seeds all ranks alike, unless the user has set the global seed.
+
+    Ops with their own seed draw the same numbers as without a strategy.
     """
     if context.global_seed() is None:
         tf.random.set_seed(random_seed.DEFAULT_GRAPH_SEED)
@@ -87,19 +90,20 @@ def _share_seed(seed: int) -> None:
     "aborts the process."
 )
 def patch_onednn_ops(patch: Patch) -> None:
-    """Keeps empty batches from these ops where no dummy sample does: in custom training loops, and
-    after a layer has filtered.
+    """Keeps empty batches away from oneDNN's convolutions and max pooling.
+
+    No dummy sample does that in custom training loops, or after a layer has filtered the batch.
     """
-    for name in (
-        ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d")
-        if IsMklEnabled()
-        else ()
-    ):
+    if not IsMklEnabled():
+        return
+    for name in ("conv2d", "conv3d", "depthwise_conv2d_native", "max_pool", "max_pool3d"):
         patch.set(gen_nn_ops, name, functools.partial(_with_padding, getattr(gen_nn_ops, name)))
 
 
 def _may_be_empty(tensor: tf.Tensor) -> bool:
-    """Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has
+    """Returns whether a batch may be empty, and so needs padding.
+
+    Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has
     hidden the batch size.
     """
     context = step_context()
@@ -131,11 +135,11 @@ def _with_padding(
     ):
         return op(input, *args, **kwargs)
     count = tf.shape(input)[0]
-    others = input.shape.rank - 1
-    padded = tf.pad(input, tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * others))
-    # Or oneDNN would fuse both ops.
-    found = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)
-    return tf.ensure_shape(
-        tf.slice(found, [0] + [0] * others, [count] + [-1] * others),
-        [input.shape[0], *found.shape[1:]],
+    sample_rank = input.shape.rank - 1
+    padded = tf.pad(
+        input, tf.maximum(1 - count, 0) * tf.constant([[0, 1]] + [[0, 0]] * sample_rank)
     )
+    # `ensure_shape` keeps oneDNN from fusing the padding with the op.
+    output = op(tf.ensure_shape(padded, [None, *input.shape[1:]]), *args, **kwargs)
+    unpadded = tf.slice(output, [0] + [0] * sample_rank, [count] + [-1] * sample_rank)
+    return tf.ensure_shape(unpadded, [input.shape[0], *output.shape[1:]])

@@ -45,8 +45,8 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         copy = self._get_on_device_or_primary()
         if step is None:
             return update_fn(copy, value, **kwargs)
-        mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
-        if self._aggregation == tf.VariableAggregation.SUM or mean:
+        is_mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
+        if self._aggregation == tf.VariableAggregation.SUM or is_mean:
             step.written.setdefault(id(self), self)
         return _update_unless_empty(step, copy, update_fn, value, **kwargs)
 
@@ -71,7 +71,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         return result
 
     def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
-        # Keras 2's metrics do so, also in a loop outside of replicas.
+        # Keras 2's metrics call this, also in a loop outside of replicas.
         if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
             return super().assign_add(value, *args, **kwargs)
         return self.assign(self._get_cross_replica() + tf.cast(value, self.dtype), *args, **kwargs)
@@ -82,8 +82,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
 
     def distribute_total(self, total: tf.Tensor) -> None:
-        """Makes the copies of all ranks sum to a value; TensorFlow would divide it among them, and
-        round integers.
+        """Makes the copies of all ranks sum to a value.
+
+        TensorFlow would divide it among them, which rounds integers.
         """
         is_chief = self._distribute_strategy.extended.group.rank == 0
         for index, copy in enumerate(self.values):
@@ -169,20 +170,23 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
 
 
 def are_weights(destinations: Sequence[object]) -> bool:
-    """Whether what is reduced to these are gradients.
+    """Returns whether all destinations are trainable weights, and so receive gradients.
 
     Anything else may be statistics, which must not be compressed.
     """
-    return all(isinstance(each, MirroredVariable) and each.trainable for each in destinations)
+    return all(
+        isinstance(variable, MirroredVariable) and variable.trainable for variable in destinations
+    )
 
 
 def _is_random(value: tf.Tensor) -> bool:
-    """Whether a value depends on random numbers, which differ between replicas; assumed in eager
-    mode.
+    """Returns whether a value depends on random numbers, which differ between replicas.
+
+    In eager mode it is assumed to.
     """
-    return tf.executing_eagerly() or any(
-        "Random" in op.type or "TruncatedNormal" in op.type for op in upstream_ops(value)
-    )
+    if tf.executing_eagerly():
+        return True
+    return any("Random" in op.type or "TruncatedNormal" in op.type for op in upstream_ops(value))
 
 
 def _update_unless_empty(
@@ -192,14 +196,13 @@ def _update_unless_empty(
     value: tf.Tensor,
     **kwargs: object,
 ) -> object:
-    """Updates a replica's copy unless its shard is empty: the mean over no samples is NaN, and
-    would persist.
+    """Updates a replica's copy unless its shard is empty.
+
+    The mean over no samples is NaN, and would persist.
     """
-    has_samples = (
-        True
-        if step.shards is None
-        else step.shards[values_util.get_current_replica_id_as_int()].has_samples
-    )
+    if step.shards is None:
+        return update_fn(copy, value, **kwargs)
+    has_samples = step.shards[values_util.get_current_replica_id_as_int()].has_samples
     if has_samples is True:
         return update_fn(copy, value, **kwargs)
     before = copy.read_value()

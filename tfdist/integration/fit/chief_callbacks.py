@@ -18,12 +18,12 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.saving import gathered_optimizer_state, is_remote
 from tfdist.step.components import Recovery
 
-# The attribute with the path.
+# Maps each logger class to the attribute that holds its path.
 LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}
 
 
 def hash_paths(paths: Sequence[str]) -> int:
-    """A fingerprint of a list of paths, independent of the working directory; -1 for none."""
+    """Hashes a list of paths, independently of the working directory; returns -1 for none."""
     keys = [path if "://" in path else os.path.abspath(path) for path in paths]
     return zlib.crc32("\n".join(keys).encode()) if keys else -1
 
@@ -44,7 +44,9 @@ class ChiefCallbacks:
         self._recovery = recovery
         self._group = group
         self.checkpoints = checkpoints
-        self.shares_checkpoints = self._is_written_on_host = self._is_written_in_job = False
+        self.shares_checkpoints = False
+        self._is_written_on_host = False
+        self._is_written_in_job = False
         self._standbys: list[_StandbyCallback | StandbySaver] = []
         self._logs: list[int] = []
         self._standby_loggers: list[tuple[int, _StandbyCallback]] = []
@@ -52,58 +54,56 @@ class ChiefCallbacks:
     def assign(
         self, callbacks: list[keras.callbacks.Callback], call: Call
     ) -> list[keras.callbacks.Callback]:
-        """This rank's callbacks; in an elastic job rank 0 has the backup and the progress bar, and
-        the others stand by.
+        """Returns this rank's callbacks.
+
+        In an elastic job, rank 0 runs the backup and the progress bar, and the others stand by.
         """
         if not self._recovery.is_elastic:
             return callbacks
         if self._group.rank:
-            callbacks = [
-                self._standby(each) if type(each) is keras.callbacks.BackupAndRestore else each
-                for each in callbacks
-            ]
-            callbacks += (
-                [self._standby(keras.callbacks.ProgbarLogger(), verbose=1)]
-                if call.is_silenced
-                else []
-            )
+            callbacks = list(callbacks)
+            for index, callback in enumerate(callbacks):
+                if type(callback) is keras.callbacks.BackupAndRestore:
+                    callbacks[index] = self._standby(callback)
+            if call.is_silenced:
+                callbacks.append(self._standby(keras.callbacks.ProgbarLogger(), verbose=1))
         return self._recovery.wrap_callbacks(callbacks, self._take_over)
 
     def assign_loggers(
-        self, callbacks: list[keras.callbacks.Callback], most: int
+        self, callbacks: list[keras.callbacks.Callback], max_loggers: int
     ) -> list[keras.callbacks.Callback]:
         """Leaves each log to the lowest rank that has its path.
 
-        All ranks must call it; `most` is the most loggers that one has.
+        `max_loggers` is the largest number of loggers on any rank. This is a collective: every
+        rank must call it.
         """
-        self._logs = [_hash_log(each) for each in callbacks if type(each) in LOGGERS]
-        taken = self._logs_of_lower_ranks(self._group.all_gather_stacked, self._group.rank, most)
+        self._logs = [_hash_log(callback) for callback in callbacks if type(callback) in LOGGERS]
+        taken = self._logs_of_lower_ranks(
+            self._group.all_gather_stacked, self._group.rank, max_loggers
+        )
         if self._recovery.is_joining:
             taken = set(self._logs)  # it learns the others' paths when it joins
         assigned = []
-        for each in callbacks:
-            if type(each) not in LOGGERS or _hash_log(each) not in taken:
-                assigned.append(each)
+        for callback in callbacks:
+            if type(callback) not in LOGGERS or _hash_log(callback) not in taken:
+                assigned.append(callback)
             elif self._recovery.is_elastic:
-                assigned.append(_StandbyCallback(each, self._num_committed))
-                self._standby_loggers.append((_hash_log(each), assigned[-1]))
+                assigned.append(_StandbyCallback(callback, self._num_committed))
+                self._standby_loggers.append((_hash_log(callback), assigned[-1]))
         return assigned
 
     def _logs_of_lower_ranks(
-        self, all_gather: Callable[[np.ndarray], np.ndarray], rank: int, most: int
+        self, all_gather: Callable[[np.ndarray], np.ndarray], rank: int, max_loggers: int
     ) -> set[int]:
-        if not most:
+        if not max_loggers:
             return set()
-        padded = np.array(self._logs + [-1] * (most - len(self._logs)), np.int64)
-        return set(all_gather(padded).reshape(-1, most)[:rank].ravel().tolist())
+        padded = np.array(self._logs + [-1] * (max_loggers - len(self._logs)), np.int64)
+        return set(all_gather(padded).reshape(-1, max_loggers)[:rank].ravel().tolist())
 
     def standby_saver(self, model: keras.Model, path: object) -> StandbySaver:
-        """A stand-in for a model that another rank saves to a path, now or after a
-        reconfiguration.
-        """
-        self._standbys.append(
-            saver := StandbySaver(model, lambda: self._is_writer(path), self._num_committed)
-        )
+        """Creates a stand-in for a model that another rank saves, now or after reconfiguring."""
+        saver = StandbySaver(model, lambda: self._is_writer(path), self._num_committed)
+        self._standbys.append(saver)
         return saver
 
     def _is_writer(self, path: object) -> bool:
@@ -111,11 +111,11 @@ class ChiefCallbacks:
         return not self.is_written(path)
 
     def is_written(self, path: object) -> bool:
-        """Whether a lower rank writes this checkpoint: one of this host, or any for a URL."""
+        """Returns whether a lower rank writes this checkpoint: on this host, or any for a URL."""
         return self._is_written_in_job if is_remote(path) else self._is_written_on_host
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
-        """Learns each rank's `checkpoints`."""
+        """Determines who writes checkpoints, from each rank's `checkpoints` fingerprint."""
         hosts = self._group.active_world.topology.hosts
         rank = self._group.rank
         lower = [hosts[other] for other in range(rank) if numbers[other] == numbers[rank]]
@@ -137,7 +137,8 @@ class ChiefCallbacks:
             standby.take_over(is_first=control.rank == 0)
 
     def _standby(self, callback: keras.callbacks.Callback, **params: object) -> _StandbyCallback:
-        self._standbys.append(standby := _StandbyCallback(callback, self._num_committed, **params))
+        standby = _StandbyCallback(callback, self._num_committed, **params)
+        self._standbys.append(standby)
         return standby
 
     def _num_committed(self) -> int:
@@ -145,8 +146,9 @@ class ChiefCallbacks:
 
 
 class _StandbyCallback(keras.callbacks.Callback):
-    """Holds a Keras callback inactive until this rank becomes the chief, then continues where the
-    lost rank stopped.
+    """A callback that is inactive until this rank becomes the chief.
+
+    It then continues where the lost rank stopped.
 
     `num_committed` counts the operations that all ranks have finished; `params` are added to those
     that `fit` sets.
@@ -170,7 +172,8 @@ class _StandbyCallback(keras.callbacks.Callback):
         elif hook == "on_epoch_begin":
             self._epoch = args[0]
         elif hook == "on_epoch_end":
-            self._epoch, self._last_epoch_end = None, (self._num_committed(), args, kwargs)
+            self._epoch = None
+            self._last_epoch_end = (self._num_committed(), args, kwargs)
         elif hook == "on_train_end":
             self._is_active = True  # too late to take over
 
@@ -184,7 +187,7 @@ class _StandbyCallback(keras.callbacks.Callback):
         callback.set_model(self.model)
         if isinstance(callback, keras.callbacks.CSVLogger):
             callback.append = True
-        # Which would restore the backup.
+        # `BackupAndRestore.on_train_begin` would restore the backup.
         if not isinstance(callback, keras.callbacks.BackupAndRestore):
             callback.on_train_begin()
         committed, args, kwargs = self._last_epoch_end
@@ -195,7 +198,7 @@ class _StandbyCallback(keras.callbacks.Callback):
 
 
 def _has_written(callback: keras.callbacks.Callback, epoch: int) -> bool:
-    """Whether the end of an epoch is already logged, or need not be."""
+    """Returns whether the end of an epoch is already logged, or need not be."""
     if isinstance(callback, keras.callbacks.CSVLogger):
         lines = pathlib.Path(callback.filename).read_text().splitlines()
         return bool(lines) and lines[-1].startswith(f"{epoch}{callback.sep}")
@@ -208,9 +211,7 @@ for _hook in dir(keras.callbacks.Callback):
 
 
 class StandbySaver:
-    """Stands in for the model of a ModelCheckpoint, and saves it only while `is_writer` returns
-    True.
-    """
+    """A stand-in for a ModelCheckpoint's model, which saves only while `is_writer()` is true."""
 
     def __init__(
         self, model: keras.Model, is_writer: Callable[[], bool], num_committed: Callable[[], int]
@@ -222,7 +223,7 @@ class StandbySaver:
 
     @property
     def metrics(self) -> list[keras.metrics.Metric]:
-        """Keras infers the mode of the monitored metric from these."""
+        """The model's metrics, from which Keras infers the mode of the monitored one."""
         return self._model.metrics
 
     def save(self, *args: object, **kwargs: object) -> None:
@@ -234,8 +235,11 @@ class StandbySaver:
     def take_over(self, *, is_first: bool) -> None:
         """Repeats the save that a lost rank may not have finished, if no step was taken since."""
         del is_first  # what counts is to be the first of a host
-        if self._skipped and self._skipped[0] == self._num_committed() and self._is_writer():
-            self._skipped[1]()
+        if self._skipped is None:
+            return
+        num_committed, save = self._skipped
+        if num_committed == self._num_committed() and self._is_writer():
+            save()
 
     def _save(self, save: Callable[[], None]) -> None:
         if self._is_writer():

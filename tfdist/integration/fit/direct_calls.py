@@ -50,15 +50,15 @@ class DirectCalls:
         ):
             trace = self._traced.get_concrete_function(batch)
             inputs = trace.function_type.unpack_inputs(trace.function_type.bind(batch))
-            self._traces[signature] = (
-                trace if list(map(id, inputs)) == list(map(id, tensors)) else None
-            )
+            has_same_inputs = list(map(id, inputs)) == list(map(id, tensors))
+            self._traces[signature] = trace if has_same_inputs else None
         return result
 
 
 def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
-    """The structure, shapes and dtypes of a batch, whose tensors are appended; None if it holds
-    anything but dense tensors.
+    """Returns the structure, shapes and dtypes of a batch, and appends its tensors to `tensors`.
+
+    The result is None if the batch holds anything but dense tensors.
     """
     if isinstance(batch, tf.Tensor):
         tensors.append(batch)
@@ -96,8 +96,8 @@ def patch_direct_calls(patch: Patch) -> None:
             return wrap(self, step)
 
         def retraced() -> StepFunction:
-            again = tf.function(step.python_function, reduce_retracing=True)
-            return DirectCalls(again, wrap(self, again))
+            traced = tf.function(step.python_function, reduce_retracing=True)
+            return DirectCalls(traced, wrap(self, traced))
 
         return with_fallback(
             DirectCalls(step, wrap(self, step)),

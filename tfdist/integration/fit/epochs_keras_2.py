@@ -30,7 +30,7 @@ def _has_other_ranks(strategy: tf.distribute.Strategy) -> bool:
 def _without_generator_workers(
     arguments: dict[str, object], strategy: tf.distribute.Strategy
 ) -> dict[str, object]:
-    """Workers read a generator ahead, and by a different number of batches on each rank."""
+    """Turns off a generator's workers, which read ahead by a different amount on each rank."""
     has_workers = arguments.get("workers", 1) not in (0, 1) or arguments.get("use_multiprocessing")
     if not (
         has_workers
@@ -47,20 +47,20 @@ def _without_generator_workers(
 
 
 class Epochs(StepHooks, data_adapter.DataHandler):
-    """Keras's data handler, which also reports its training position and resumes from one, like
-    that of Keras 3.
-    """
+    """Keras's data handler, extended to report its training position and resume from one."""
 
     _dataset: tf.data.Dataset
     # Whether the iterator that Keras creates before the first epoch exists already.
     _is_open = False
 
     def __init__(self, *args: object, **kwargs: object) -> None:
-        given = with_local_shards(kwargs, tf.distribute.get_strategy())
-        if given is not kwargs and not given["model"].built:
+        arguments = with_local_shards(kwargs, tf.distribute.get_strategy())
+        if arguments is not kwargs and not arguments["model"].built:
             # Builds the model from one of the user's batches.
             data_adapter.KerasSequenceAdapter(**kwargs)
-        super().__init__(*args, **_without_generator_workers(given, tf.distribute.get_strategy()))
+        super().__init__(
+            *args, **_without_generator_workers(arguments, tf.distribute.get_strategy())
+        )
         self.iterator: object = None  # of the dataset, from the first epoch on
         if getattr(self._dataset, "is_per_rank", False) and not self._steps_per_epoch:
             # Keras has counted the steps of the user's dataset, which differ by rank.
@@ -71,11 +71,12 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     def _configure_dataset_and_inferred_steps(
         self, strategy: tf.distribute.Strategy, *args: object
     ) -> None:
-        """Removes Keras's prefetching of a generator, from which ranks would lose different numbers
-        of batches.
+        """Removes Keras's prefetching of a generator.
+
+        Each rank would lose a different number of prefetched batches.
         """
         if type(self._adapter) is data_adapter.GeneratorDataAdapter and _has_other_ranks(strategy):
-            # It adds two, and applies `class_weight` after them.
+            # Keras adds two prefetches, and applies `class_weight` after them.
             while "Prefetch" in type(self._adapter._dataset).__name__:
                 (self._adapter._dataset,) = self._adapter._dataset._inputs()
         super()._configure_dataset_and_inferred_steps(strategy, *args)
@@ -84,18 +85,22 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         steps = self.inferred_steps
         first = self._current_step
         last = self._current_step + self.step_increment
-        return (
-            (min(last + 1, steps) - first, last + 1 >= steps) if steps else (last - first + 1, None)
-        )
+        if not steps:
+            return last - first + 1, None
+        return min(last + 1, steps) - first, last + 1 >= steps
 
     def set_steps(self, steps: int | None) -> None:
         self._inferred_steps = steps
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
-        """The position before an epoch's first step; its iterator exists if `on_epoch_begin` was
-        called (`has_begun`).
+        """Returns the position before an epoch's first step.
+
+        `has_begun` means that `on_epoch_begin` was called, so the epoch's iterator exists.
         """
-        return TrainingPosition(epoch, 0, self.iterators_made() - has_begun, 0)
+        iterators = self.iterators_made()
+        if has_begun:
+            iterators -= 1
+        return TrainingPosition(epoch, 0, iterators, 0)
 
     def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
         return TrainingPosition(epoch, step, self.iterators_made() - 1, step)
@@ -118,7 +123,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             )
             position = position._replace(iterators=0)
         elif position.iterators and not self.iterators_made(1):
-            # The one that Keras creates before that of the first epoch, and never reads.
+            # Keras creates an iterator before that of the first epoch, and never reads it.
             iter(self._dataset)
             self.iterator = iter(())
             self._is_open = True
@@ -150,9 +155,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
 
 class _SkipOneIterator:
-    """Replaces the dataset of a data handler until that asks for an iterator, and gives it the
-    existing one.
-    """
+    """A one-time stand-in for a data handler's dataset, which returns the existing iterator."""
 
     def __init__(self, epochs: Epochs) -> None:
         self._epochs = epochs
@@ -164,21 +167,22 @@ class _SkipOneIterator:
 
 
 class DatasetAdapter(data_adapter.DatasetAdapter):
-    """Treats a dataset that our strategy has distributed as a plain one: an epoch is one pass over
-    it.
+    """An adapter that makes an epoch one pass over a dataset that our strategy has distributed.
 
     Keras assumes that a distributed dataset has no known length, demands `steps_per_epoch`, and
     never restarts it.
     """
 
     def __init__(self, x: object, *args: object, **kwargs: object) -> None:
-        self._cardinality = int(x.cardinality) if hasattr(x, "iterators_made") else None  # type: ignore[attr-defined]
+        self._cardinality: int | None = None
+        if hasattr(x, "iterators_made"):
+            self._cardinality = int(x.cardinality)  # type: ignore[attr-defined]
         super().__init__(x, *args, **kwargs)
 
     def get_size(self) -> int | None:
-        return (
-            self._cardinality if self._cardinality is not None and self._cardinality >= 0 else None
-        )
+        if self._cardinality is None or self._cardinality < 0:
+            return None
+        return self._cardinality
 
     def should_recreate_iterator(self) -> bool:
         if self._cardinality is None:
@@ -189,7 +193,7 @@ class DatasetAdapter(data_adapter.DatasetAdapter):
         self, y: object, sample_weights: object, steps: int | None, *args: object
     ) -> None:
         may_end = self._cardinality not in (None, int(tf.data.INFINITE_CARDINALITY))
-        # It only checks that there is a number.
+        # Keras only checks that there is a number of steps.
         super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)
 
 
@@ -197,8 +201,8 @@ class DatasetAdapter(data_adapter.DatasetAdapter):
 def patch_epoch_iterator(patch: Patch) -> None:
     """Installs `Epochs` and `DatasetAdapter`."""
     adapters = [
-        DatasetAdapter if each is data_adapter.DatasetAdapter else each
-        for each in data_adapter.ALL_ADAPTER_CLS
+        DatasetAdapter if adapter is data_adapter.DatasetAdapter else adapter
+        for adapter in data_adapter.ALL_ADAPTER_CLS
     ]
     patch.set(data_adapter, "DataHandler", Epochs)
     patch.set(data_adapter, "ALL_ADAPTER_CLS", adapters)

@@ -25,21 +25,20 @@ from tfdist.step.runner import runner_of
 
 
 class Epochs(StepHooks, trainer.TFEpochIterator):
-    """Keras's iterator over the steps of an epoch, which also reports its training position and
-    resumes from one.
-    """
+    """Keras's epoch iterator, extended to report its training position and resume from one."""
 
     def __init__(
         self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object
     ) -> None:
-        given = with_local_shards(kwargs, distribute_strategy)
-        super().__init__(distribute_strategy, **given)
-        reread = getattr(given.get("x"), "tfdist_reread", None)
+        arguments = with_local_shards(kwargs, distribute_strategy)
+        super().__init__(distribute_strategy, **arguments)
+        reread = getattr(arguments.get("x"), "tfdist_reread", None)
         self._distributed_dataset: tf.data.Dataset = for_elastic_steps(
             self._distributed_dataset, distribute_strategy, reread
         )
         self.iterator: object = None  # of the dataset, from the first step on
-        self._first = self._last = 0
+        self._first = 0
+        self._last = 0
         self._start: TrainingPosition | None = None
         self._order = BatchOrder()
         self._is_reading = False
@@ -50,8 +49,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         record_epoch_iterator(self)
 
     def execution(self) -> tuple[int, bool | None]:
-        """The number of steps in the current execution, and whether it is the epoch's last; None if
-        unknown.
+        """Returns the number of steps in the current execution, and whether it ends the epoch.
+
+        The second value is None if the epoch's length is unknown.
         """
         # Keras's own count is one too high if the length is unknown.
         steps = self.steps_per_epoch or self.data_adapter.num_batches
@@ -64,8 +64,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self._num_batches = steps
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
-        """The position before an epoch's first step; `has_begun`: whether `on_epoch_begin` was
-        called.
+        """Returns the position before an epoch's first step.
+
+        `has_begun` means that `on_epoch_begin` was called.
         """
         if self._reads_across_epochs():
             order = self._order.current if self._steps_seen else ()
@@ -73,11 +74,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         return TrainingPosition(epoch, 0, self.iterators_made(), 0)
 
     def position_within_epoch(self, epoch: int, step: int) -> TrainingPosition:
-        """The position before the step that is about to run."""
-        read = self._steps_seen - self.steps_per_execution if self._reads_across_epochs() else step
-        return TrainingPosition(
-            epoch, step, self.iterators_made() - 1, read, self._order.current if read else ()
-        )
+        """Returns the position before the step that is about to run."""
+        read = step
+        if self._reads_across_epochs():
+            read = self._steps_seen - self.steps_per_execution
+        order = self._order.current if read else ()
+        return TrainingPosition(epoch, step, self.iterators_made() - 1, read, order)
 
     def start_at(self, model: keras.Model, epoch: int) -> None:
         """Skips epochs without advancing the data."""
@@ -103,11 +105,11 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         return self._distributed_dataset
 
     def continued_iterator(self) -> object:
-        """Between epochs, the iterator that the next one will read; None if it creates its own."""
+        """Returns the iterator that the next epoch will read, or None if it creates its own."""
         return self._current_iterator if self._reads_across_epochs() else None
 
     def open_iterator(self) -> None:
-        """Creates that iterator, before the first epoch."""
+        """Creates the iterator that is read across epochs, before the first epoch."""
         self._current_iterator = iter(self._distributed_dataset)
 
     def try_step(self, model: keras.Model) -> None:
@@ -116,9 +118,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         model.train_function(iter([self._distributed_dataset.first_batch()]))
 
     def _get_iterator(self) -> Iterable[object]:
-        """Keras creates an iterator at the end of an epoch too, and replaces it unread.
+        """Skips the iterator that Keras creates at the end of an epoch and replaces unread.
 
-        For arrays that changes no order.
+        It is skipped only for arrays, where it does not change the order.
         """
         is_unread = self._is_reading and self.steps_per_epoch is None
         self._is_reading = True
@@ -169,9 +171,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             super()._interrupted_warning()
 
     def _reads_across_epochs(self) -> bool:
-        """Whether Keras keeps its iterator when an epoch ends, as it does with
-        `steps_per_epoch`.
-        """
+        """Returns whether Keras keeps its iterator between epochs, as with `steps_per_epoch`."""
         return bool(self.steps_per_epoch) and self._current_iterator is not None
 
     def iterators_made(self) -> int:
@@ -190,29 +190,32 @@ def patch_epoch_iterator(patch: Patch) -> None:
         dataset: tf.data.Dataset = getattr(iterator, "_distributed_dataset", None)
         if not hasattr(dataset, "batch_like"):
             build(self, iterator, data_batch)
+            return
         # Keras 3.15 has no such method.
-        elif any(getattr(self, "_get_unbuilt_components", lambda: (True,))()):
-            # A batch of a generator, or of a PyDataset's workers, cannot be read twice.
-            may_read = "TFDataset" in type(iterator.data_adapter).__name__
-            has_custom_step = type(self).train_step is not keras.Model.train_step
-            try:
-                with warnings.catch_warnings():
-                    if has_custom_step:
-                        warnings.simplefilter("ignore")
-                    build(self, data_batch=dataset.batch_like(may_read=may_read))
-            # Its `call` may take other inputs than the training data; its step builds what it
-            # calls.
-            except Exception:
-                if not has_custom_step and not _is_made_of_built_models(self):
-                    raise
+        if hasattr(self, "_get_unbuilt_components") and not any(self._get_unbuilt_components()):
+            return
+
+        # A batch of a generator, or of a PyDataset's workers, cannot be read twice.
+        may_read = "TFDataset" in type(iterator.data_adapter).__name__
+        has_custom_step = type(self).train_step is not keras.Model.train_step
+        try:
+            with warnings.catch_warnings():
+                if has_custom_step:
+                    warnings.simplefilter("ignore")
+                build(self, data_batch=dataset.batch_like(may_read=may_read))
+        except Exception:
+            # The model's `call` may take other inputs than the training data. Its step then builds
+            # what it calls.
+            if not has_custom_step and not _is_made_of_built_models(self):
+                raise
 
     patch.set(keras.Model, "_maybe_symbolic_build", build_by_shapes)
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:
-    """Whether only the outer model is unbuilt, which is never called: its `train_step` calls the
-    inner ones.
+    """Returns whether only the outer model is unbuilt.
+
+    That model is never called: its `train_step` calls the inner ones.
     """
-    return all(layer.built for layer in model._flatten_layers(include_self=False)) and bool(
-        model.variables
-    )
+    layers = model._flatten_layers(include_self=False)
+    return all(layer.built for layer in layers) and bool(model.variables)

@@ -21,15 +21,18 @@ _BACKUP = keras.callbacks.BackupAndRestore
 
 @contextlib.contextmanager
 def file_callbacks_once(call: Call) -> Iterator[None]:
-    """Gives each file of a `fit` one writer, and lets background writes finish: after an error,
-    Keras calls no callback.
+    """Gives each file of a `fit` one writer, and lets background writes finish on exit.
+
+    Callbacks cannot wait for these themselves, since Keras calls none after an error.
     """
     try:
         with _assigning_writers(call):
             yield
     finally:
-        for callback in getattr(call.callbacks, "callbacks", ()) if call.method == "fit" else ():
-            getattr(callback, "on_fit_exit", lambda: None)()
+        if call.method == "fit":
+            for callback in getattr(call.callbacks, "callbacks", ()):
+                if hasattr(callback, "on_fit_exit"):
+                    callback.on_fit_exit()
 
 
 @contextlib.contextmanager
@@ -37,55 +40,65 @@ def _assigning_writers(call: Call) -> Iterator[None]:
     """Replaces the callbacks of a `fit`, so that each file has one writer.
 
     ```
-    CSVLogger, TensorBoard    the lowest rank with that path: rank 0 if all have the same, each rank if it has its own
-    ModelCheckpoint           the first rank of each host, or of all for a URL; all wait for the file, which a script may read
+    CSVLogger, TensorBoard    the lowest rank with that path: rank 0 if all have the same,
+                              each rank if it has its own
+    ModelCheckpoint           the first rank of each host, or of all for a URL;
+                              all wait for the file, which a script may read
     BackupAndRestore          rank 0, which broadcasts what it has restored
-    TrainingReport            rank 0; `is_on_all_ranks` tells each whether it can gather the others' numbers
+    TrainingReport            rank 0; `is_on_all_ranks` says whether it can gather
+                              the other ranks' numbers
     ```
 
     Subclasses are left alone, and so is a ModelCheckpoint whose path differs by rank. Keras 2
-    itself saves on rank 0 only.
+    itself saves on rank 0 only. For `fit` this is a collective: every rank must enter it.
     """
     strategy = call.model.distribute_strategy
-    given = call.arguments.get("callbacks")
+    user_callbacks = call.arguments.get("callbacks")
     group = group_of(strategy)
     has_peers = is_ours(strategy) and group.active_world.has_peers
-    if call.method != "fit" or not has_peers or isinstance(given, keras.callbacks.CallbackList):
+    if (
+        call.method != "fit"
+        or not has_peers
+        or isinstance(user_callbacks, keras.callbacks.CallbackList)
+    ):
         yield
         return
-    given = [each for each in tf.nest.flatten(given) if each is not None]
-    checkpoints = [each for each in given if type(each) is _CHECKPOINT]
+
+    user_callbacks = [
+        callback for callback in tf.nest.flatten(user_callbacks) if callback is not None
+    ]
+    checkpoints = [callback for callback in user_callbacks if type(callback) is _CHECKPOINT]
     chief = ChiefCallbacks(
         runner_of(strategy).recovery,
         group,
-        hash_paths([str(each.filepath) for each in checkpoints]),
+        hash_paths([str(callback.filepath) for callback in checkpoints]),
     )
-    callbacks = chief.assign(given, call)
-    backups = [each for each in callbacks if type(each) is _BACKUP]
-    reports = [each for each in callbacks if hasattr(each, "is_on_all_ranks")]
-    loggers = [each for each in callbacks if type(each) in LOGGERS]
-    table = group.all_gather_stacked(
-        np.array([chief.checkpoints, len(backups), len(reports), len(loggers)])
-    )
-    callbacks = chief.assign_loggers(callbacks, int(table[:, 3].max()))
+    callbacks = chief.assign(user_callbacks, call)
+    backups = [callback for callback in callbacks if type(callback) is _BACKUP]
+    reports = [callback for callback in callbacks if hasattr(callback, "is_on_all_ranks")]
+    loggers = [callback for callback in callbacks if type(callback) in LOGGERS]
+    local_row = np.array([chief.checkpoints, len(backups), len(reports), len(loggers)])
+    path_hashes, num_backups, num_reports, num_loggers = group.all_gather_stacked(local_row).T
+
+    callbacks = chief.assign_loggers(callbacks, int(num_loggers.max()))
     for report in reports:
-        report.is_on_all_ranks = bool((table[:, 2] == len(reports)).all())
-    call.arguments["callbacks"] = (
-        _with_backup(callbacks, backups, table[:, 1], group) if table[:, 1].any() else callbacks
-    )
-    chief.compare_checkpoints(table[:, 0].tolist())
+        report.is_on_all_ranks = bool((num_reports == len(reports)).all())
+    if num_backups.any():
+        call.arguments["callbacks"] = _with_backup(callbacks, backups, num_backups, group)
+    else:
+        call.arguments["callbacks"] = callbacks
+    chief.compare_checkpoints(path_hashes.tolist())
+
     with contextlib.ExitStack() as stack:
-        for checkpoint in checkpoints if KERAS_3 else []:
-            if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:
-                stack.enter_context(
-                    _saving_by(
-                        checkpoint, call.model, chief.standby_saver(call.model, checkpoint.filepath)
-                    )
-                )
-        for board in [
-            each for each in callbacks if type(each) is keras.callbacks.TensorBoard and not KERAS_3
-        ]:
-            stack.enter_context(_writing_in_place(board))
+        if KERAS_3:
+            for checkpoint in checkpoints:
+                if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:
+                    saver = chief.standby_saver(call.model, checkpoint.filepath)
+                    stack.enter_context(_saving_by(checkpoint, call.model, saver))
+        else:
+            for callback in callbacks:
+                if type(callback) is keras.callbacks.TensorBoard:
+                    stack.enter_context(_writing_in_place(callback))
         yield
     # Losing a rank changes the writer.
     if chief.shares_checkpoints or group.active_world.is_elastic:
@@ -98,12 +111,15 @@ def _with_backup(
     counts: np.ndarray,
     group: ProcessGroup,
 ) -> list[keras.callbacks.Callback]:
-    """Restores on rank 0 and resumes all ranks from there; `counts` is each rank's number of
-    `BackupAndRestore`.
+    """Returns callbacks that restore on rank 0 and resume all ranks from there.
+
+    `counts` is each rank's number of `BackupAndRestore` callbacks.
     """
     if KERAS_3:
-        others = [each for each in callbacks if type(each) is not _BACKUP]
-        return [*([] if group.rank else backups), _ResumeFromChief(), *others]
+        others = [callback for callback in callbacks if type(callback) is not _BACKUP]
+        if group.rank == 0:
+            return [*backups, _ResumeFromChief(), *others]
+        return [_ResumeFromChief(), *others]
     if not counts.all():
         raise InvalidArgumentError(
             "With Keras 2, pass BackupAndRestore on all ranks: only rank 0 writes, but each must "
@@ -129,7 +145,7 @@ def _saving_by(
 
 @contextlib.contextmanager
 def _writing_in_place(board: keras.callbacks.TensorBoard) -> Iterator[None]:
-    """On every rank but the first, Keras 2 would write to a temporary folder and delete it."""
+    """Keeps Keras 2 from logging to a temporary folder, which it deletes, on ranks above 0."""
     board._get_log_write_dir = lambda: board.log_dir
     board._delete_tmp_write_dir = lambda: None
     try:
@@ -144,18 +160,14 @@ class _ResumeFromChief(keras.callbacks.Callback):
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         strategy = self.model.distribute_strategy
         if KERAS_3:
-            epoch = int(
-                group_of(strategy).all_gather_stacked(np.array([self.model._initial_epoch or 0]))[
-                    0, 0
-                ]
-            )
+            local_epoch = np.array([self.model._initial_epoch or 0])
+            epoch = int(group_of(strategy).all_gather_stacked(local_epoch)[0, 0])
             self.model._initial_epoch = epoch or None
         else:
             state = self.model._training_state
             position = [state._ckpt_saved_epoch, state._ckpt_saved_batch]
-            numbers = group_of(strategy).all_gather_stacked(
-                np.array([int(number) for number in position])
-            )[0]
+            local_position = np.array([int(number) for number in position])
+            numbers = group_of(strategy).all_gather_stacked(local_position)[0]
             for variable, number in zip(position, numbers, strict=True):
                 variable.assign(number)
         strategy.broadcast(self.model)

@@ -22,59 +22,60 @@ _NUM_INSPECTED = 2  # batches, as Keras does
 _PyDataset: Any = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 
 
-def with_local_shards(given: dict[str, Any], strategy: tf.distribute.Strategy) -> dict[str, Any]:
-    """The arguments of an epoch iterator, with an `x` that reads only this rank's samples, if it
-    supports partial reads.
+def with_local_shards(
+    arguments: dict[str, Any], strategy: tf.distribute.Strategy
+) -> dict[str, Any]:
+    """Replaces `x` in an epoch iterator's arguments by one that reads only this rank's samples.
 
     ```
-    PyDataset with `rows` and `num_rows`      a PyDataset with the same workers
-    grain.MapDataset, grain.DataLoader        a dataset from a generator, as in Keras
-    anything else                             unchanged: all ranks read all samples, and keep their shard
+    PyDataset with `rows` and `num_rows`   a PyDataset with the same workers
+    grain.MapDataset, grain.DataLoader     a dataset from a generator, as in Keras
+    anything else                          unchanged: ranks read all samples, and keep their shard
     ```
     """
     if not is_ours(strategy):
-        return given
+        return arguments
     runner = runner_of(strategy)
-    x = given.get("x")
-    is_whole = runner.group.size == 1 or runner.inputs.reads_global_batches(current_call())
-    if (is_whole and not runner.recovery.is_elastic) or given.get("class_weight"):
-        return given
+    x = arguments.get("x")
+    reads_global_batches = runner.group.size == 1 or runner.inputs.reads_global_batches(
+        current_call()
+    )
+    if (reads_global_batches and not runner.recovery.is_elastic) or arguments.get("class_weight"):
+        return arguments
     if runner.sync.has_client_data and is_trained_on(current_call()):
-        return given
+        return arguments
     if (
         isinstance(x, _PyDataset)
         and callable(getattr(x, "rows", None))
         and callable(getattr(x, "num_rows", None))
     ):
-        return given | {"x": ShardedPyDataset(x, runner.group.world)}
+        return arguments | {"x": ShardedPyDataset(x, runner.group.world)}
     batches = read_grain(x) if KERAS_3 else None
-    return (
-        given
-        if batches is None
-        else given | {"x": _dataset(batches, runner.group.world), "shuffle": False}
-    )
+    if batches is None:
+        return arguments
+    return arguments | {"x": _dataset(batches, runner.group.world), "shuffle": False}
 
 
 class ShardedPyDataset(_PyDataset):
     """This rank's shards of the batches of a user's `PyDataset` that has `rows` and `num_rows`."""
 
-    def __init__(self, given: keras.utils.PyDataset, world: World) -> None:
+    def __init__(self, dataset: keras.utils.PyDataset, world: World) -> None:
         if KERAS_3:
-            super().__init__(given.workers, given.use_multiprocessing, given.max_queue_size)
-        self._given = given
-        self._shards = ShardReader(given, world)
+            super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
+        self._original = dataset
+        self._shards = ShardReader(dataset, world)
         self._shards.probe()
-        # So it may not be thread-safe.
-        is_serial = world.is_elastic and given.workers <= 1 and not given.use_multiprocessing
+        # A dataset without workers may not be thread-safe.
+        is_serial = world.is_elastic and dataset.workers <= 1 and not dataset.use_multiprocessing
         self._lock = threading.Lock() if is_serial else contextlib.nullcontext()
 
     def __len__(self) -> int:
-        return len(self._given)
+        return len(self._original)
 
     @property
     def num_batches(self) -> int | None:
         """The number of batches; None if endless."""
-        return self._given.num_batches
+        return self._original.num_batches
 
     def __getitem__(self, index: int) -> object:
         with self._lock:
@@ -85,44 +86,42 @@ class ShardedPyDataset(_PyDataset):
             return self._shards.reread(index, world)
 
     def on_epoch_begin(self) -> None:
-        self._given.on_epoch_begin()
+        self._original.on_epoch_begin()
 
     def on_epoch_end(self) -> None:
-        self._given.on_epoch_end()
+        self._original.on_epoch_end()
 
 
 def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
     shards = ShardReader(batches, world, json.dumps(batches.facts))
-    spec = tf.nest.map_structure(
-        _spec, *(shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED)))
-    )
+    samples = [shards.read(index, 0, 1) for index in range(min(len(batches), _NUM_INSPECTED))]
+    spec = tf.nest.map_structure(_spec, *samples)
 
     def read() -> Iterator[object]:
         count = 0
         while count < len(batches):
-            known = shards.world
+            initial_world = shards.world
             for element in batches.each(shards.__getitem__, count):
                 yield element
                 count += 1
-                if shards.world is not known:  # worker processes have a copy of the old one
+                if shards.world is not initial_world:  # worker processes have a copy of the old one
                     break
 
-    numbers = dict.fromkeys(
-        [FINGERPRINT_KEY, PLACE_KEY] if world.is_elastic else [FINGERPRINT_KEY],
-        tf.TensorSpec([None], tf.int64),
-    )
-    signature = {**numbers, SHARDS_KEY: (spec,) * world.num_local}
-    dataset = tf.data.Dataset.from_generator(read, output_signature=signature).prefetch(
-        tf.data.AUTOTUNE
-    )
-    dataset.tfdist_facts, dataset.tfdist_reread = batches.facts, shards.reread
+    signature = {FINGERPRINT_KEY: tf.TensorSpec([None], tf.int64)}
+    if world.is_elastic:
+        signature[PLACE_KEY] = tf.TensorSpec([None], tf.int64)
+    signature[SHARDS_KEY] = (spec,) * world.num_local
+
+    dataset = tf.data.Dataset.from_generator(read, output_signature=signature)
+    dataset = dataset.prefetch(tf.data.AUTOTUNE)
+    dataset.tfdist_facts = batches.facts
+    dataset.tfdist_reread = shards.reread
     return dataset
 
 
 def _spec(*parts: object) -> tf.TensorSpec:
-    """The spec of a shard of any size; dimensions that differ between batches are unknown."""
+    """Infers the spec of a shard of any size; dimensions that differ by batch are unknown."""
     tensors = [tf.convert_to_tensor(part) for part in parts]
     sizes = [set(size) for size in zip(*(tensor.shape[1:] for tensor in tensors), strict=True)]
-    return tf.TensorSpec(
-        [None, *(size.pop() if len(size) == 1 else None for size in sizes)], tensors[0].dtype
-    )
+    sample_shape = [size.pop() if len(size) == 1 else None for size in sizes]
+    return tf.TensorSpec([None, *sample_shape], tensors[0].dtype)

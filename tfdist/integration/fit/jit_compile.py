@@ -25,7 +25,7 @@ _requested: contextvars.ContextVar[Jit] = contextvars.ContextVar("tfdist_jit", d
 
 
 def requested_jit() -> Jit:
-    """What the model whose step function is running was compiled with."""
+    """Returns what the model whose step function is running was compiled with."""
     return _requested.get()
 
 
@@ -40,7 +40,9 @@ def patch_jit_compile(patch: Patch) -> None:
     setting = keras.Model.jit_compile
 
     def resolve_auto(self: keras.Model) -> bool:
-        return compiles_by_default(self) if is_ours(self.distribute_strategy) else resolve(self)
+        if is_ours(self.distribute_strategy):
+            return compiles_by_default(self)
+        return resolve(self)
 
     def set_jit_compile(self: keras.Model, value: bool) -> None:
         if not is_ours(self.distribute_strategy):
@@ -54,25 +56,22 @@ def patch_jit_compile(patch: Patch) -> None:
 
     @functools.wraps(compile_model)
     def compile_and_note(self: keras.Model, *args: object, **kwargs: object) -> None:
-        # Sets what "auto" resolves to, as it would the user's True.
+        # Keras stores what "auto" resolves to, which looks like a user's True.
         compile_model(self, *args, **kwargs)
-        given = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
+        arguments = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
         if (
             is_ours(self.distribute_strategy)
-            and given.get("jit_compile", "auto") == "auto"
+            and arguments.get("jit_compile", "auto") == "auto"
             and self.jit_compile
         ):
             vars(self)["tfdist_jit_is_auto"] = True
-            # So that it may still fall back after it is saved and loaded.
+            # Keep "auto", so that the model may still fall back after it is saved and loaded.
             self._compile_config.config["jit_compile"] = "auto"
 
     # Keras does not compile a loaded model whose class has another `compile` than the one that
     # defines it.
-    patch.set(
-        next(cls for cls in keras.Model.__mro__ if "compile" in vars(cls)),
-        "compile",
-        compile_and_note,
-    )
+    owner = next(cls for cls in keras.Model.__mro__ if "compile" in vars(cls))
+    patch.set(owner, "compile", compile_and_note)
     patch.set(keras.Model, "_resolve_auto_jit_compile", resolve_auto)
     patch.set(keras.Model, "jit_compile", setting.setter(set_jit_compile))
     for kind in ("train", "test", "predict"):
@@ -80,21 +79,22 @@ def patch_jit_compile(patch: Patch) -> None:
 
 
 def supports_jit(model: keras.Model) -> bool:
-    """Whether no layer of a Keras 3 model objects to XLA."""
+    """Returns whether no layer of a Keras 3 model objects to XLA."""
     return bool(keras_module("src.trainers.trainer").model_supports_jit(model))
 
 
 def compiles_by_default(model: keras.Model) -> bool:
-    """What "auto" means for a model in one process."""
+    """Returns what "auto" means for a model in one process."""
     return has_accelerator() and supports_jit(model)
 
 
 def resolve_jit(model: keras.Model, jit: Jit) -> Jit:
-    """Applies Keras 3's rules to a model whose step Keras does not compile itself; "auto" stays if
-    it means yes.
+    """Applies Keras 3's `jit_compile` rules to a model whose step Keras does not compile itself.
+
+    The result stays "auto" if that resolves to compiling.
     """
     if jit == "auto":
-        return compiles_by_default(model) and jit
+        return jit if compiles_by_default(model) else False
     if jit and not supports_jit(model):
         warnings.warn(
             "A layer of the model doesn't support `jit_compile=True`; it runs uncompiled.",
@@ -105,7 +105,7 @@ def resolve_jit(model: keras.Model, jit: Jit) -> Jit:
 
 
 def has_accelerator() -> bool:
-    """Whether TensorFlow sees a device that is no CPU."""
+    """Returns whether TensorFlow sees a device that is no CPU."""
     return any(device.device_type != "CPU" for device in tf.config.list_physical_devices())
 
 
@@ -126,12 +126,11 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
             make(self, force)
         finally:
             self._jit_compile = True
-        is_auto = vars(self).get("tfdist_jit_is_auto", True)  # a model that was never compiled
-        setattr(
-            self,
-            name,
-            functools.partial(_call_with, "auto" if is_auto else True, getattr(self, name)),
-        )
+
+        # A model that was never compiled lacks the attribute.
+        is_auto = vars(self).get("tfdist_jit_is_auto", True)
+        jit: Jit = "auto" if is_auto else True
+        setattr(self, name, functools.partial(_call_with, jit, getattr(self, name)))
         return None
 
     return make_function
@@ -140,10 +139,12 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
 def with_fallback(
     step: StepFunction, retraced: Callable[[], StepFunction], context: StepContext
 ) -> StepFunction:
-    """Under "auto", repeats the first step without XLA if the compiler fails on its forward or
-    backward pass, and stays without.
+    """Wraps a step to fall back from XLA under "auto".
 
-    All ranks compile the same graph for it, so all fail, and before any of them has sent a
+    If the compiler fails on the forward or backward pass of the first step, that step is repeated
+    without XLA, and later steps run without it too.
+
+    All ranks compile the same first graph, so all fail, and before any of them has sent a
     gradient. A later batch may have a new shape on some ranks only, and the others would wait in
     the all-reduce while those repeat the step.
     """
@@ -154,7 +155,7 @@ def with_fallback(
         is_first = not has_run
         has_run = True
         if is_first and requested_jit() == "auto" and tf.executing_eagerly():
-            # Or a failure could cancel the barrier on some ranks, and not on others.
+            # Otherwise a failure could cancel the barrier on some ranks, and not on others.
             context.group.forget_evenness()
         try:
             return step(batch)
@@ -165,9 +166,9 @@ def with_fallback(
                 or not is_compiler_failure(error, is_harmless=True)
             ):
                 raise
-            context.log_fallback(
-                f"XLA has failed to compile it ({error.message.strip().splitlines()[0][:200]})"
-            )
+            reason = error.message.strip().splitlines()[0][:200]
+            context.log_fallback(f"XLA has failed to compile it ({reason})")
+
         step = functools.partial(_call_with, False, retraced())
         return step(batch)
 

@@ -15,8 +15,9 @@ from tfdist._compat.variables import unwrap
 def global_metrics(
     call: Call | None, outputs: object, means: Mapping[str, tf.Tensor]
 ) -> dict[str, tf.Tensor]:
-    """Computes the metrics among a step's `outputs` from their state over all replicas; `means` are
-    the outputs' global means.
+    """Computes the metrics among a step's `outputs` from their state over all replicas.
+
+    `means` holds the global means of the outputs.
 
     Keras 3 averages what each replica reports, which is wrong for unequal shards, and for a metric
     that is no mean, such as AUC.
@@ -24,29 +25,28 @@ def global_metrics(
     if call is None or call.method.startswith("predict") or not isinstance(outputs, Mapping):
         return {}
     results = call.model.get_metrics_result()
-    found = {
+    logs = {
         name: results[name]
         for name in outputs
         if name in results and not isinstance(results[name], Mapping)
     }
     # The compiled metrics are one container, whose result has an entry for each.
     metrics = {metric.name: metric for metric in call.model.metrics}
-    groups = {name: outputs[name] for name in metrics if isinstance(outputs.get(name), Mapping)}
-    found |= {
-        name: {inner: results[inner] for inner in group}
-        for name, group in groups.items()
-        if group.keys() <= results.keys()
-    }
+    for name in metrics:
+        group = outputs.get(name)
+        if isinstance(group, Mapping) and group.keys() <= results.keys():
+            logs[name] = {inner: results[inner] for inner in group}
+
     tracker: keras.metrics.Mean = getattr(call.model, "_loss_tracker", None) if KERAS_3 else None
-    is_of_compile = tracker is not None and metrics.get(tracker.name) is tracker
+    is_default_tracker = tracker is not None and metrics.get(tracker.name) is tracker
     if (
-        is_of_compile
-        and tracker.name in found.keys() & means.keys()
+        is_default_tracker
+        and tracker.name in logs.keys() & means.keys()
         and has_custom_step(call.model)
     ):
         # `compile` creates the tracker even for a step that never updates it.
-        counted = found[tracker.name]
+        counted = logs[tracker.name]
         mean = means[tracker.name]
         is_counted = tf.convert_to_tensor(unwrap(tracker.count)) > 0
-        found[tracker.name] = tf.where(is_counted, counted, tf.cast(mean, counted.dtype))
-    return found
+        logs[tracker.name] = tf.where(is_counted, counted, tf.cast(mean, counted.dtype))
+    return logs

@@ -25,7 +25,7 @@ class FitData(NamedTuple):
 
 
 def running_fit() -> Call:
-    """The running `fit`; its `epochs` report the training position, and resume from one."""
+    """Returns the running `fit`; its `epochs` report the training position, and resume from one."""
     call = current_call()
     if call is None or call.method != "fit":
         raise UsageError(
@@ -36,36 +36,33 @@ def running_fit() -> Call:
 
 
 def fit_data() -> FitData:
-    """The training data of the running `fit`."""
-    given = running_fit().arguments
-    x = given.get("x")
+    """Returns the training data of the running `fit`."""
+    arguments = running_fit().arguments
+    x = arguments.get("x")
     return FitData(
         x,
-        _batch_size(x, given.get("batch_size")),
-        bool(given.get("steps_per_epoch")),
+        _batch_size(x, arguments.get("batch_size")),
+        bool(arguments.get("steps_per_epoch")),
         first_epoch(),
     )
 
 
 def first_epoch() -> int:
-    """The epoch at which the running `fit` starts."""
+    """Returns the epoch at which the running `fit` starts."""
     call = running_fit()
     # Callbacks that resume training set these, for Keras 3 and Keras 2.
-    initial = getattr(call.model, "_initial_epoch", None) or getattr(
-        getattr(call.model, "_training_state", None), "_epoch", None
-    )
+    state = getattr(call.model, "_training_state", None)
+    initial = getattr(call.model, "_initial_epoch", None) or getattr(state, "_epoch", None)
     return int(initial or call.arguments.get("initial_epoch") or 0)
 
 
 def is_validated_each_epoch() -> bool:
-    """Whether the running `fit` validates after each epoch, if at all."""
+    """Returns whether the running `fit` validates after each epoch, if at all."""
     return running_fit().arguments.get("validation_freq", 1) == 1
 
 
 def set_steps(steps: int | None) -> None:
-    """Sets the number of steps of the epoch that begins, for `fit` and its callbacks; None if
-    unknown.
-    """
+    """Sets the length of the epoch that begins, for `fit` and its callbacks; None if unknown."""
     running_fit().epochs.set_steps(steps)
     for callback in fit_callbacks():
         if getattr(callback, "params", None) is not None:
@@ -75,8 +72,9 @@ def set_steps(steps: int | None) -> None:
 
 
 def steps_of_execution() -> tuple[int, bool | None]:
-    """The number of steps in the current execution, and whether it is the epoch's last; None if
-    unknown.
+    """Returns the number of steps in the current execution, and whether it ends the epoch.
+
+    The second value is None if the epoch's length is unknown.
     """
     call = current_call()
     if call is not None and call.method == "train_on_batch":
@@ -85,12 +83,12 @@ def steps_of_execution() -> tuple[int, bool | None]:
 
 
 def fit_callbacks() -> list[keras.callbacks.Callback]:
-    """The callbacks of the running `fit`, including those that Keras has added."""
+    """Returns the callbacks of the running `fit`, including those that Keras has added."""
     return list(running_fit().callbacks.callbacks)
 
 
 def data_position() -> tuple[object, object] | None:
-    """The current epoch's iterator with its position; None if the dataset cannot report one."""
+    """Returns the epoch's iterator and its position, or None if the dataset cannot report one."""
     iterator = running_fit().epochs.iterator
     if not hasattr(iterator, "position"):
         return None
@@ -113,9 +111,7 @@ def rewind(position: tuple[Any, object] | None) -> bool:
 
 
 def skip_to(position: TrainingPosition) -> None:
-    """Skips the batches that were read before a position; called before the first step of a resumed
-    `fit`.
-    """
+    """Skips the batches read before a position; call it before a resumed `fit` takes a step."""
     iterator = running_fit().epochs.iterator
     for _ in range(position.read):
         next(iterator)
@@ -126,7 +122,7 @@ def clear_resume_epoch(model: keras.Model) -> None:
     setattr(model, "_initial_epoch" if KERAS_3 else "_training_state", None)
 
 
-def _batch_size(x: Any, given: int | None) -> int | None:
+def _batch_size(x: Any, requested: int | None) -> int | None:
     batches = read_grain(x)
     if batches is not None:
         return batches.num_rows(0)
@@ -136,4 +132,4 @@ def _batch_size(x: Any, given: int | None) -> int | None:
         return int(tf.nest.flatten(x[0])[0].shape[0])
     if isinstance(x, tf.data.Dataset | tf.distribute.DistributedDataset) or hasattr(x, "__next__"):
         return None
-    return int(given or _DEFAULT_BATCH_SIZE)
+    return int(requested or _DEFAULT_BATCH_SIZE)

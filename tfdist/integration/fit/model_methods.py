@@ -1,6 +1,4 @@
-"""Wraps `fit`, `evaluate`, `predict` and their `_on_batch` forms, to tell the strategy what
-runs.
-"""
+"""Wraps `fit`, `evaluate`, `predict` and their `_on_batch` forms to record the running call."""
 
 from __future__ import annotations
 
@@ -51,7 +49,8 @@ def patch_model_methods(patch: Patch) -> None:
         self: keras.callbacks.CallbackList, *args: object, **kwargs: object
     ) -> None:
         end_epoch(self, *args, **kwargs)
-        if handler := current_handler():
+        handler = current_handler()
+        if handler:
             handler.end_epoch(self)
 
     patch.set(keras.callbacks.CallbackList, "on_epoch_end", end_epoch_and_stop)
@@ -63,7 +62,7 @@ def patch_model_methods(patch: Patch) -> None:
 
 
 def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
-    # Subclasses Keras: see `_compat/keras_version.py`.
+    # Imported late because it subclasses Keras: see `_compat/keras_version.py`.
     from tfdist.integration.fit.file_callbacks import file_callbacks_once
 
     name = method.__name__
@@ -72,31 +71,33 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(method)
     def run(self: keras.Model, *args: object, **kwargs: object) -> object:
         try:
-            given = signature.bind(self, *args, **kwargs)
+            bound = signature.bind(self, *args, **kwargs)
         except TypeError:
             return method(self, *args, **kwargs)  # raises Keras's own error
-        given.apply_defaults()
-        call = Call(name, self, given.arguments)
+        bound.apply_defaults()
+        call = Call(name, self, bound.arguments)
         strategy = self.distribute_strategy
         patch_custom_losses(self)
         if name in ("fit", "train_on_batch"):
             check_distributed(self)
         if name == "train_on_batch" and is_ours(strategy):
             strategy.preflight.before_train_on_batch(call)
-        if given.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):
-            given.arguments["verbose"], call.is_silenced = 0, True
+        if bound.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):
+            bound.arguments["verbose"] = 0
+            call.is_silenced = True
+
         is_our_fit = name == "fit" and is_ours(strategy)
         with _supervised(call) as announce:
             if is_our_fit:
-                strategy.preflight.before_fit(given.arguments)
+                strategy.preflight.before_fit(bound.arguments)
             with within(call), contextlib.ExitStack() as files:
                 try:
                     with _explaining_errors(strategy):
                         files.enter_context(file_callbacks_once(call))
-                        result = method(*given.args, **given.kwargs)
+                        result = method(*bound.args, **bound.kwargs)
                         files.close()
                 except BaseException as error:
-                    # Before the files close, which waits for a checkpoint that is being written.
+                    # Announce first: closing the files waits for a checkpoint being written.
                     announce(error)
                     if is_our_fit:
                         strategy.preflight.after_fit(self, completed=False)
@@ -110,8 +111,9 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
 
 @contextlib.contextmanager
 def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
-    """Watches a method for stalled and failed ranks, and a `fit` for preemption too; yields what
-    `Monitor.watching` does.
+    """Watches a method for stalled and failed ranks, and a `fit` for preemption too.
+
+    Yields the function from `Monitor.watching` that announces an error.
     """
     strategy = call.model.distribute_strategy
 
@@ -128,25 +130,25 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
             monitor.graphs_can_block = backend.transport is None or backend is not backend.host
             announce = stack.enter_context(monitor.watching(call.method, is_in_step))
         if call.method == "fit":
-            coordinator = (
-                strategy._coordinator if is_ours(strategy) else Coordinator(LocalControlPlane())
-            )
+            if is_ours(strategy):
+                coordinator = strategy._coordinator
+            else:
+                coordinator = Coordinator(LocalControlPlane())
             stack.enter_context(PreemptionHandler(call, coordinator).running())
         yield announce or (lambda error: None)
 
 
 @contextlib.contextmanager
 def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
-    """Recovers a mismatch of ranks from TensorFlow's error, and says what failed to compile, or
-    which batch to read.
-    """
+    """Explains TensorFlow errors caused by mismatched ranks, compilation or an unreadable batch."""
     try:
         yield
     except tf.errors.OpError as error:
         if not is_ours(strategy):
             raise
         runner = runner_of(strategy)
-        if mismatch := runner.group.mismatch_in(error.message):
+        mismatch = runner.group.mismatch_in(error.message)
+        if mismatch:
             raise mismatch.with_traceback(None) from None
         if "RankMismatchError" in error.message:
             strategy._coordinator.monitor.interrupt.check()
@@ -158,6 +160,5 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
             raise CompilationError(message, error=type(error).__name__) from error
         if not reads_data(error.message):
             raise
-        raise type(error)(
-            error.node_def, error.op, runner.inputs.explain_failure(error.message)
-        ) from error
+        message = runner.inputs.explain_failure(error.message)
+        raise type(error)(error.node_def, error.op, message) from error

@@ -29,9 +29,10 @@ def patch_predictions(patch: Patch) -> None:
     patch.set(module, "_multi_worker_concat", concat)
     # Keras hands the results of one process's devices to `tf.sparse.concat` as a tuple, which it
     # rejects.
-    of_devices = module.concat
-    patch.set(
-        module,
-        "concat",
-        functools.wraps(of_devices)(lambda tensors, axis=0: of_devices(list(tensors), axis)),
-    )
+    original_local = module.concat
+
+    @functools.wraps(original_local)
+    def concat_local(tensors: tuple[tf.Tensor, ...], axis: int = 0) -> object:
+        return original_local(list(tensors), axis)
+
+    patch.set(module, "concat", concat_local)

@@ -16,8 +16,15 @@ from tfdist._compat.variables import model_variables, name_and_shape
 # only.
 _STEERING = ("EarlyStopping", "LearningRateScheduler", "ReduceLROnPlateau", "TerminateOnNaN")
 _ARGUMENTS = (
-    *("batch_size", "epochs", "initial_epoch", "steps_per_epoch", "steps"),
-    *("validation_steps", "validation_freq", "shuffle", "class_weight"),
+    "batch_size",
+    "epochs",
+    "initial_epoch",
+    "steps_per_epoch",
+    "steps",
+    "validation_steps",
+    "validation_freq",
+    "shuffle",
+    "class_weight",
 )
 _NUMBERED = (
     "name",
@@ -49,9 +56,7 @@ def call_settings(call: Call) -> dict[str, Any]:
 
 
 def script_settings(call: Call) -> dict[str, Any]:
-    """The settings that a resumed script must repeat: all but its variables and the range of
-    epochs.
-    """
+    """Returns the settings that a resumed script must repeat: all but variables and epoch range."""
     settings = call_settings(call)
     del settings["variables"]
     for name in ("epochs", "initial_epoch"):
@@ -60,8 +65,9 @@ def script_settings(call: Call) -> dict[str, Any]:
 
 
 def lasting_settings(call: Call) -> dict[str, Any]:
-    """The script's settings that also hold for a joining worker, which skipped the calls that built
-    models and changed rates.
+    """Returns the script's settings that also hold for a joining worker.
+
+    That worker has skipped the calls that built models and changed learning rates.
 
     A numeric learning rate arrives with the variables.
     """
@@ -75,33 +81,34 @@ def lasting_settings(call: Call) -> dict[str, Any]:
 def _without_rates(config: object) -> object:
     if not isinstance(config, Mapping):
         return config
-    is_rate = {
-        name: name == "learning_rate" and not isinstance(value, Mapping)
+    return {
+        name: _without_rates(value)
         for name, value in config.items()
+        if name != "learning_rate" or isinstance(value, Mapping)
     }
-    return {name: _without_rates(value) for name, value in config.items() if not is_rate[name]}
 
 
 def _arguments(call: Call) -> dict[str, object]:
-    given = call.arguments
-    plain = {name: _describe(given[name]) for name in _ARGUMENTS if name in given}
+    arguments = call.arguments
+    plain = {name: _describe(arguments[name]) for name in _ARGUMENTS if name in arguments}
     if call.method == "fit":
         plain["validation"] = (
-            bool(given.get("validation_split")) or given.get("validation_data") is not None
+            bool(arguments.get("validation_split")) or arguments.get("validation_data") is not None
         )
-    callbacks = given.get("callbacks")
+    callbacks = arguments.get("callbacks")
     callbacks = getattr(callbacks, "callbacks", callbacks) or []
-    callbacks = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
+    if not isinstance(callbacks, list | tuple):
+        callbacks = [callbacks]
     plain["callbacks that steer training"] = [
-        _describe(each)
-        for each in callbacks
-        if type(each).__name__ in _STEERING or getattr(each, "steers", False)
+        _describe(callback)
+        for callback in callbacks
+        if type(callback).__name__ in _STEERING or getattr(callback, "steers", False)
     ]
     return plain
 
 
 def _layers(model: keras.Model) -> list[dict[str, object]]:
-    """The configuration of the model, or of each layer where a subclassed model has none."""
+    """Returns the layer configs from the model's config, or else from the layers themselves."""
     config = _config(model)
     if "layers" in config:
         return [
@@ -112,41 +119,40 @@ def _layers(model: keras.Model) -> list[dict[str, object]]:
     ]
 
 
-def _config(thing: keras.layers.Layer) -> dict[str, Any]:
+def _config(value: keras.layers.Layer) -> dict[str, Any]:
     try:
-        return _plain(thing.get_config())
+        return _plain(value.get_config())
     except Exception:  # user code, which may never have been called
         return {}
 
 
 def _plain(value: object) -> Any:
-    """Nested plain values; names that Keras numbers by the order of creation are left out."""
-    if isinstance(value, Mapping) and str(value.get("class_name")).endswith("Policy"):
-        return " ".join(map(str, value["config"].values()))  # a dtype policy has only a name
-    if isinstance(value, Mapping) and "lambda" in (
-        str(value.get("class_name")).strip("_"),
-        value.get("function_type"),
-    ):
-        # Its code holds the script's path, which may differ by host. On Keras 2 this is the whole
-        # config of a layer.
-        return {"function": "a lambda"} if "function_type" in value else "a lambda"
+    """Converts a config to plain values, without the names that Keras numbers by creation order."""
     if isinstance(value, Mapping):
+        class_name = str(value.get("class_name"))
+        if class_name.endswith("Policy"):
+            # A dtype policy has only a name.
+            return " ".join(map(str, value["config"].values()))
+        if "lambda" in (class_name.strip("_"), value.get("function_type")):
+            # A lambda's code holds the script's path, which may differ by host. On Keras 2 this is
+            # the entire config of a layer.
+            return {"function": "a lambda"} if "function_type" in value else "a lambda"
         return {str(key): _plain(inner) for key, inner in value.items() if key not in _NUMBERED}
     if isinstance(value, list | tuple):
         return [_plain(inner) for inner in value]
     return _describe(value)
 
 
-def _describe(thing: object) -> object:
-    if isinstance(thing, Mapping):
-        return {str(key): _describe(inner) for key, inner in thing.items()}
-    if isinstance(thing, list | tuple):
-        return [_describe(inner) for inner in thing]
-    if thing is None or isinstance(thing, str | int | float | bool):
-        return thing
+def _describe(value: object) -> object:
+    if isinstance(value, Mapping):
+        return {str(key): _describe(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_describe(inner) for inner in value]
+    if value is None or isinstance(value, str | int | float | bool):
+        return value
     # Keras 2's learning rates, and tables of preprocessing layers.
-    if isinstance(thing, np.generic | np.ndarray):
-        return thing.tolist()
-    if hasattr(thing, "get_config"):
-        return {"class": type(thing).__name__, **_config(thing)}
-    return getattr(thing, "__qualname__", type(thing).__name__)
+    if isinstance(value, np.generic | np.ndarray):
+        return value.tolist()
+    if hasattr(value, "get_config"):
+        return {"class": type(value).__name__, **_config(value)}
+    return getattr(value, "__qualname__", type(value).__name__)

@@ -19,7 +19,9 @@ class _StepFunctions:
         self._of_batches = of_batches
 
     def __call__(self, *args: object) -> object:
-        return (self._of_batches if passes_whole_batch(current_call()) else self._of_shards)(*args)
+        if passes_whole_batch(current_call()):
+            return self._of_batches(*args)
+        return self._of_shards(*args)
 
     def __getattr__(self, name: str) -> object:
         return getattr(object.__getattribute__(self, "_of_shards"), name)

@@ -19,7 +19,7 @@ class StepHooks:
     """A mixin for Keras's epoch iterators, which reports the progress of `fit` to the strategy."""
 
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
-        """The steps of an epoch, with hooks before the first and around each.
+        """Yields the steps of an epoch, with hooks before the first and around each.
 
         A callback that ends the epoch skips `end_steps`.
         """
@@ -27,15 +27,14 @@ class StepHooks:
         if model is None:
             yield from steps
             return
-        runner = runner_of(model.distribute_strategy)
-        monitor = (
-            model.distribute_strategy._coordinator.monitor
-            if is_ours(model.distribute_strategy)
-            else None
-        )
-        if preemption := current_handler():
+
+        strategy = model.distribute_strategy
+        runner = runner_of(strategy)
+        monitor = strategy._coordinator.monitor if is_ours(strategy) else None
+        preemption = current_handler()
+        if preemption:
             preemption.begin_epoch()
-        if is_ours(model.distribute_strategy) and not runner.sync.has_local_steps:
+        if is_ours(strategy) and not runner.sync.has_local_steps:
             runner.compare_weights(model)
         num_steps = runner.sync.begin_epoch(model)  # may differ by rank
         if num_steps is not None:
@@ -51,19 +50,19 @@ class StepHooks:
 
     @contextlib.contextmanager
     def catch_stop_iteration(self) -> Iterator[None]:
-        """Keras's context around all steps of an epoch; metrics are read after it."""
+        """Extends Keras's context around all steps of an epoch; metrics are read after it."""
         with super().catch_stop_iteration():  # type: ignore[misc]
             yield
         model = self._fitted_model()
         if model is not None:
             runner_of(model.distribute_strategy).sync.end_epoch()
-            getattr(model, "tfdist_end_epoch", lambda: None)()  # a pipeline's
+            # Pipeline models define this hook.
+            if hasattr(model, "tfdist_end_epoch"):
+                model.tfdist_end_epoch()
 
     def _fitted_model(self) -> keras.Model | None:
-        """The model that is trained; None in `evaluate` and `predict`."""
+        """Returns the model that is trained; None in `evaluate` and `predict`."""
         call = current_call()
-        return (
-            call.model
-            if call is not None and call.method == "fit" and call.epochs is self
-            else None
-        )
+        if call is not None and call.method == "fit" and call.epochs is self:
+            return call.model
+        return None

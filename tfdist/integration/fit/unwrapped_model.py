@@ -12,9 +12,7 @@ from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
 
 def check_distributed(model: keras.Model) -> None:
-    """Refuses to train a model outside of any multi-worker strategy in a process that was launched
-    as one of several.
-    """
+    """Refuses to train outside of a multi-worker strategy if several processes were launched."""
     if _is_shared(model):
         return
     launch = read_launch(os.environ)
@@ -31,8 +29,9 @@ def check_distributed(model: keras.Model) -> None:
 
 
 def _is_shared(model: keras.Model) -> bool:
-    """Whether the model is distributed, or local on purpose; on Keras 2 Horovod's optimizer
-    all-reduces by itself.
+    """Returns whether the model is distributed, or local on purpose.
+
+    On Keras 2, Horovod's optimizer all-reduces by itself.
     """
     strategy = getattr(model, "_distribute_strategy" if KERAS_3 else "_distribution_strategy", None)
     if strategy is None:

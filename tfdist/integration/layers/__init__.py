@@ -1,1 +1,5 @@
-"""Patches of layers whose result depends on the whole batch."""
+"""Patches of layers whose result depends on the global batch.
+
+`batch_shapes` pads ragged data to the longest sample of all replicas. `statistics` declares to the
+step analysis what batch normalization and activity regularizers compute.
+"""

@@ -1,5 +1,6 @@
-"""Patches of operations whose output is as wide as the longest sample of a batch, such as the one
-behind `TextVectorization`.
+"""Patches of operations whose output is as wide as the longest sample of a batch.
+
+`TextVectorization` uses one of them.
 """
 
 import functools
@@ -39,15 +40,18 @@ def patch_batch_shapes(patch: Patch) -> None:
         rank = self.shape.rank
         if not _is_in_step() or rank is None:
             return dense
-        given = (
-            tf.get_static_value(shape)
-            if tf.is_tensor(shape)
-            else [None] * rank
-            if shape is None
-            else list(shape)
-        )
+
+        if tf.is_tensor(shape):
+            requested = tf.get_static_value(shape)
+        elif shape is None:
+            requested = [None] * rank
+        else:
+            requested = list(shape)
         is_open = [
-            given is not None and axis > 0 and self.shape[axis] is None and _is_open(given[axis])
+            requested is not None
+            and axis > 0
+            and self.shape[axis] is None
+            and _is_open(requested[axis])
             for axis in range(rank)
         ]
         if any(is_open) and _can_communicate(self.row_splits):
@@ -106,15 +110,16 @@ def _is_in_step() -> bool:
 
 
 def _can_communicate(lengths: tf.Tensor) -> bool:
-    """Only for a whole batch, and where all replicas arrive: not in a branch, a loop or another
-    function.
+    """Returns whether the replicas can agree on a padded width here.
+
+    That needs a batch of samples, and a point that all replicas reach: not in a branch, a loop or
+    another function.
     """
     current = corrector()
     if current is not None and current.peek(lengths).form is not Form.SAMPLES:
         return False
-    if current_step().graph is tf.compat.v1.get_default_graph() and not (
-        current and current.replica.has_branched
-    ):
+    is_in_step_graph = current_step().graph is tf.compat.v1.get_default_graph()
+    if is_in_step_graph and not (current and current.replica.has_branched):
         return True
     if current is not None:
         step_context().warn(
@@ -129,17 +134,17 @@ def _is_open(length: object) -> bool:
 
 
 def _largest(lengths: tf.Tensor) -> tf.Tensor:
-    """The maximum of each element of a vector over all replicas, and at least 0."""
+    """Returns the elementwise maximum of a vector over all replicas, and at least 0.
+
+    This is a collective: every replica must call it.
+    """
 
     def merged(strategy: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
-        return tf.reduce_max(
-            strategy.extended.group.all_gather_samples(strategy.experimental_local_results(value)),
-            0,
-        )
+        copies = strategy.experimental_local_results(value)
+        return tf.reduce_max(strategy.extended.group.all_gather_samples(copies), 0)
 
-    largest = tf.maximum(
-        tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],)), 0
-    )
+    largest = tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],))
+    largest = tf.maximum(largest, 0)
     largest.set_shape(lengths.shape)
     label(largest, Dependence())
     return largest

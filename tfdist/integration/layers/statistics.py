@@ -21,7 +21,7 @@ from tfdist.step.replicas import corrector
     "penalty."
 )
 def patch_layer_statistics(patch: Patch) -> None:
-    """Batch normalization stays per replica unless it is `synchronized`, as in every framework."""
+    """Keeps batch normalization per replica unless it is `synchronized`, as in every framework."""
     owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
     normalize = owner.call
 
@@ -29,23 +29,26 @@ def patch_layer_statistics(patch: Patch) -> None:
     def call(
         self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
     ) -> tf.Tensor:
-        if (current := corrector()) is None or not isinstance(inputs, tf.Tensor):
+        current = corrector()
+        if current is None or not isinstance(inputs, tf.Tensor):
             return normalize(self, inputs, *args, **kwargs)
-        given = current.exact(inputs)
+        exact = current.exact(inputs)
         with using(None):
-            outputs = normalize(self, given.tensor, *args, **kwargs)
-        label(outputs, given.dependence.but(constants=None, is_constant=False, is_zero=False))
+            outputs = normalize(self, exact.tensor, *args, **kwargs)
+        label(outputs, exact.dependence.but(constants=None, is_constant=False, is_zero=False))
         return outputs
 
-    call.__signature__ = inspect.signature(normalize)  # type: ignore[attr-defined]  # Keras 2 does not follow `__wrapped__`
+    # Keras 2 does not follow `__wrapped__`.
+    call.__signature__ = inspect.signature(normalize)  # type: ignore[attr-defined]
     patch.set(owner, "call", call)
     if KERAS_3:
         _patch_activity_regularizers(patch)
 
 
 def _patch_activity_regularizers(patch: Patch) -> None:
-    """Keras 3 divides their penalty by the batch size, which is an anonymous constant where shapes
-    are static.
+    """Labels activity penalties for the step analysis.
+
+    Keras 3 divides them by the batch size, which is an anonymous constant if shapes are static.
     """
     add_loss = keras.layers.Layer.add_loss
 

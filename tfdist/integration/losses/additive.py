@@ -1,5 +1,6 @@
-"""Proves that a metric only adds sums over samples to its state, so that each replica may update it
-with its own.
+"""Proves that a metric only adds sums over samples to its state.
+
+Each replica may then update the metric with its own samples.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,8 +19,9 @@ _WRITES = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
-    """Traces `update(*samples)` for batches of any size, without running it; False if there is any
-    doubt.
+    """Returns whether `update(*samples)` only adds sums; False if there is any doubt.
+
+    It traces the update for batches of any size, without running it.
     """
 
     def traced(*tensors: tf.Tensor) -> None:
@@ -52,14 +54,19 @@ def _adds_a_sum(op: tf.Operation, analysis: Analysis, sources: Sources) -> bool:
     added = op.inputs[1]
     if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`
         total = _origin(added)
-        others = [each for each in total.inputs if not _reads(_origin(each), op.inputs[0])]
+        others = [operand for operand in total.inputs if not _reads(_origin(operand), op.inputs[0])]
         if total.type not in ("Add", "AddV2") or len(others) != 1:
             return False
         (added,) = others
-    found = analysis.resolve(added).dependence
-    found = sizes.as_number(found) if found.form is Form.SIZE else found
-    is_sum = found.form in (Form.PARTIAL, Form.SHARED) and found.scale == (1, 1) and not found.doubt
-    return found.is_zero or is_sum
+    dependence = analysis.resolve(added).dependence
+    if dependence.form is Form.SIZE:
+        dependence = sizes.as_number(dependence)
+    is_sum = (
+        dependence.form in (Form.PARTIAL, Form.SHARED)
+        and dependence.scale == (1, 1)
+        and not dependence.doubt
+    )
+    return dependence.is_zero or is_sum
 
 
 def _origin(tensor: tf.Tensor) -> tf.Operation:

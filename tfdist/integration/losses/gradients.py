@@ -25,10 +25,10 @@ Differentiate = Callable[[object, object, object], object]
 )
 def patch_gradients(patch: Patch) -> None:
     """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""
-    of_tape = tf.GradientTape.gradient
-    of_graph = tf.gradients
+    tape_gradient = tf.GradientTape.gradient
+    graph_gradients = tf.gradients
 
-    @functools.wraps(of_tape)
+    @functools.wraps(tape_gradient)
     def gradient(
         self: tf.GradientTape,
         target: object,
@@ -41,20 +41,20 @@ def patch_gradients(patch: Patch) -> None:
         is_open = self._recording or self._tape is None
         recording = contextlib.nullcontext() if is_open else self
         return _differentiate(
-            lambda *given: of_tape(self, *given, *args, **kwargs),
+            lambda *operands: tape_gradient(self, *operands, *args, **kwargs),
             target,
             sources,
             output_gradients,
             recording,
         )
 
-    @functools.wraps(of_graph)
+    @functools.wraps(graph_gradients)
     def gradients(
         ys: object, xs: object, grad_ys: object = None, *args: object, **kwargs: object
     ) -> object:
         xs = list(xs) if isinstance(xs, list | tuple) else [xs]
         return _differentiate(
-            lambda *given: of_graph(*given, *args, **kwargs),
+            lambda *operands: graph_gradients(*operands, *args, **kwargs),
             ys,
             xs,
             grad_ys,
@@ -75,8 +75,8 @@ def _differentiate(
     if not in_replica() or step_context().step is None:
         return original(target, sources, seeds)
     targets = tf.nest.flatten(target)
-    flat = [unwrap(source) for source in tf.nest.flatten(sources)]
-    is_dense = all(isinstance(each, tf.Tensor) and each.dtype.is_floating for each in targets)
+    flat_sources = [unwrap(source) for source in tf.nest.flatten(sources)]
+    is_dense = all(isinstance(loss, tf.Tensor) and loss.dtype.is_floating for loss in targets)
     current = corrector()
     if current is None or not is_dense or not targets:
         current_step().losses += targets
@@ -87,7 +87,7 @@ def _differentiate(
         if (
             may_have_samples
             and is_averaged
-            and all(isinstance(source, tf.Variable) for source in flat)
+            and all(isinstance(source, tf.Variable) for source in flat_sources)
         ):
             # TensorFlow differentiates the sum of per-sample losses, which the step's average must
             # not weight.
@@ -102,13 +102,16 @@ def _differentiate(
         with recording:
             pairs = zip(targets, tf.nest.flatten(seeds), strict=True)
             targets = [
-                each if seed is None else each * tf.stop_gradient(tf.cast(seed, each.dtype))
-                for each, seed in pairs
+                loss if seed is None else loss * tf.stop_gradient(tf.cast(seed, loss.dtype))
+                for loss, seed in pairs
             ]
-    found = current.differentiate(
-        targets, flat, recording, lambda losses, by: tf.nest.flatten(original(losses, by, None))
+    corrected = current.differentiate(
+        targets,
+        flat_sources,
+        recording,
+        lambda losses, inputs: tf.nest.flatten(original(losses, inputs, None)),
     )
-    return tf.nest.pack_sequence_as(sources, found)
+    return tf.nest.pack_sequence_as(sources, corrected)
 
 
 def _note_lookups(gradients: object) -> None:
@@ -125,8 +128,9 @@ def _note_lookups(gradients: object) -> None:
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
-    """In a step that is not analyzed, the factor that cancels the replica's share of a per-sample
-    loss; otherwise 1.
+    """Returns the factor that cancels the replica's share of a per-sample loss, or else 1.
+
+    It applies to steps that are not analyzed.
     """
     if loss.shape.rank == 0:
         return tf.ones([])
@@ -134,30 +138,33 @@ def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
     # An unknown leading dimension is the batch size.
     if loss.shape[0] is None:
         return inverse
-    return tf.where(
-        tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0]), inverse, 1.0
-    )
+    is_per_sample = tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0])
+    return tf.where(is_per_sample, inverse, 1.0)
 
 
 def patch_optimizers() -> None:
-    """Extends `patch_gradients` to the optimizer classes defined so far, which then correct
-    gradients that a step has changed.
+    """Extends `patch_gradients` to the optimizer classes defined so far.
+
+    They then correct gradients that a step has changed.
     """
-    bases = (
-        [keras.optimizers.Optimizer]
-        if KERAS_3
-        else [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
-    )
-    name, wrap = (
-        ("apply", _correcting_apply)
-        if KERAS_3
-        else ("apply_gradients", _correcting_apply_gradients)
-    )
-    classes = set(bases) | (set() if KERAS_3 else {keras.mixed_precision.LossScaleOptimizer})
-    new = list(classes)
-    while new:
-        new = [each for cls in new for each in type.__subclasses__(cls) if each not in classes]
-        classes.update(new)
+    if KERAS_3:
+        bases = [keras.optimizers.Optimizer]
+        classes = set(bases)
+        name = "apply"
+        wrap = _correcting_apply
+    else:
+        bases = [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
+        classes = {*bases, keras.mixed_precision.LossScaleOptimizer}
+        name = "apply_gradients"
+        wrap = _correcting_apply_gradients
+
+    pending = list(classes)
+    while pending:
+        for subclass in type.__subclasses__(pending.pop(0)):
+            if subclass not in classes:
+                classes.add(subclass)
+                pending.append(subclass)
+
     for cls in classes:
         method = getattr(cls, name, None)
         if (
@@ -174,7 +181,8 @@ def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
     def apply(
         self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object
     ) -> object:
-        if (current := corrector()) is None:
+        current = corrector()
+        if current is None:
             return original(self, grads, *args, **kwargs)
         grads = [current.for_optimizer(gradient, is_reduced=False) for gradient in grads]
         with using(None):
@@ -190,11 +198,11 @@ def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[...
         *args: object,
         **kwargs: object,
     ) -> object:
-        if (current := corrector()) is None:
+        current = corrector()
+        if current is None:
             return original(self, grads_and_vars, *args, **kwargs)
-        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not kwargs.get(
-            "experimental_aggregate_gradients", True
-        )
+        aggregates = kwargs.get("experimental_aggregate_gradients", True)
+        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
         pairs = [
             (current.for_optimizer(gradient, is_reduced=is_reduced), variable)
             for gradient, variable in grads_and_vars

@@ -44,8 +44,9 @@ def patch_losses(patch: Patch) -> None:
 
 
 def patch_custom_losses(model: keras.Model) -> None:
-    """Extends `patch_losses` to a model's loss classes that override `__call__`, which may do
-    anything with the batch.
+    """Extends `patch_losses` to a model's loss classes that override `__call__`.
+
+    An override may do anything with the batch, so it receives the global batch.
     """
     for loss in tf.nest.flatten(getattr(model, "loss", None)):
         owner = next((cls for cls in type(loss).__mro__ if "__call__" in vars(cls)), None)
@@ -90,9 +91,7 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
 
 
 def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """In an analyzed step, a loss is given the values of one process, and declares what it
-    returns.
-    """
+    """Wraps a loss to receive one process's values in an analyzed step, and labels its result."""
 
     @functools.wraps(distributed)
     def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
@@ -104,15 +103,19 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             return distributed(self, *args, **kwargs)
         flat = tf.nest.flatten((args, kwargs))
         values = {
-            index: current.exact(each)
-            for index, each in enumerate(flat)
-            if isinstance(each, tf.Tensor)
+            index: current.exact(argument)
+            for index, argument in enumerate(flat)
+            if isinstance(argument, tf.Tensor)
         }
-        args, kwargs = tf.nest.pack_sequence_as(
-            (args, kwargs), [values[p].tensor if p in values else e for p, e in enumerate(flat)]
-        )
+        exact = list(flat)
+        for index, value in values.items():
+            exact[index] = value.tensor
+        args, kwargs = tf.nest.pack_sequence_as((args, kwargs), exact)
+
         is_changed = any(value.tensor is not flat[index] for index, value in values.items())
-        is_composite = any(isinstance(each, tf.RaggedTensor | tf.SparseTensor) for each in flat)
+        is_composite = any(
+            isinstance(argument, tf.RaggedTensor | tf.SparseTensor) for argument in flat
+        )
         is_shared = (
             all(value.dependence.form is Form.SHARED for value in values.values())
             and not is_composite
@@ -126,33 +129,27 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             if not value.dependence.is_regular and value.dependence.axis == 0
         ]
         with using(None), _filtered(filtered[0] if filtered and _can_count(current) else None):
-            found = distributed(self, *args, **kwargs)
-        if isinstance(found, tf.Tensor):
-            label(
-                found,
-                Dependence(
-                    Form.PARTIAL,
-                    degree=int(not step_context().averages and not _is_scaled_later(self)),
-                ),
-            )
-        return found
+            result = distributed(self, *args, **kwargs)
+        if isinstance(result, tf.Tensor):
+            degree = 0 if step_context().averages or _is_scaled_later(self) else 1
+            label(result, Dependence(Form.PARTIAL, degree=degree))
+        return result
 
     return call
 
 
 def _can_count(current: Corrector) -> bool:
-    if not (can := current.replica.can_communicate()):
-        current.replica.warn(
-            "a loss receives samples selected by a mask inside a branch, loop or nested tf.function"
-        )
-    return can
+    if current.replica.can_communicate():
+        return True
+    current.replica.warn(
+        "a loss receives samples selected by a mask inside a branch, loop or nested tf.function"
+    )
+    return False
 
 
 @contextlib.contextmanager
 def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
-    """Tells a loss that a mask has filtered its samples, so that its mean is weighted by how many
-    remain.
-    """
+    """Marks a loss's samples as filtered by a mask, to weight its mean by how many remain."""
     loss_state.filtered = samples
     try:
         yield
@@ -161,7 +158,7 @@ def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
 
 
 def _is_scaled_later(loss: keras.losses.Loss) -> bool:
-    """Keras 2 divides some losses by the number of replicas after the call."""
+    """Returns whether Keras 2 divides this loss by the number of replicas after the call."""
     return not KERAS_3 and _reduction(loss) in ("auto", "sum_over_batch_size")
 
 
@@ -169,10 +166,11 @@ def _reduction(loss: keras.losses.Loss) -> str:
     return str(getattr(loss, "reduction", None)).lower()
 
 
-def _contribution(loss: keras.losses.Loss, found: tf.Tensor) -> tf.Tensor:
-    """A replica's part of a loss that all replicas have computed on the global batch."""
-    is_scaled = step_context().averages or _is_scaled_later(loss)
-    return found if is_scaled else found * tf.cast(step_context().batch_share(), found.dtype)
+def _contribution(loss: keras.losses.Loss, result: tf.Tensor) -> tf.Tensor:
+    """Returns a replica's part of a loss that all replicas have computed on the global batch."""
+    if step_context().averages or _is_scaled_later(loss):
+        return result
+    return result * tf.cast(step_context().batch_share(), result.dtype)
 
 
 def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -198,16 +196,14 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         if not why_global_batch(self, y_true, y_pred):
             filtered = getattr(loss_state, "filtered", None)
             loss_state.has_divisor = False
-            found = computed(y_true, y_pred, sample_weight)
-            if found.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
-                found = tf.reduce_sum(found)
+            result = computed(y_true, y_pred, sample_weight)
+            if result.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
+                result = tf.reduce_sum(result)
             if filtered is not None and reduction != "sum" and not loss_state.has_divisor:
-                found *= relative_weight(tf.cast(tf.shape(filtered)[0], found.dtype))
-            return (
-                tf.math.divide_no_nan(found, tf.cast(share, found.dtype))
-                if averages and reduction == "sum"
-                else found
-            )
+                result *= relative_weight(tf.cast(tf.shape(filtered)[0], result.dtype))
+            if averages and reduction == "sum":
+                result = tf.math.divide_no_nan(result, tf.cast(share, result.dtype))
+            return result
         return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, sample_weight))
 
     call.tfdist_wraps = original  # type: ignore[attr-defined]
@@ -216,8 +212,9 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 
 @contextlib.contextmanager
 def _allowing_means(loss: keras.losses.Loss, allows: bool) -> Iterator[None]:
-    """Lifts Keras 2's ban on mean reductions in a custom step, where they would otherwise count
-    once per replica.
+    """Lifts Keras 2's ban on mean reductions in a custom step.
+
+    Keras bans them because they would ordinarily count once per replica.
     """
     before = getattr(loss, "_allow_sum_over_batch_size", None)
     if before is not None:

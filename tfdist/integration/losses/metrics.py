@@ -1,11 +1,12 @@
 """Patches that make the state of metrics over all replicas equal that of one process.
 
-```
-the metric's state                                how it is updated
-sums over samples: built in, or proved additive   each replica adds its own samples, and the copies are summed
-a Mean or Sum that is given a reduced value       each replica adds its weighted part of that value
-anything else: a maximum, a tf.Variable, NumPy    the global batch is gathered, and each process updates the metric once
-```
+How a metric is updated depends on its state:
+
+- Sums over samples, built in or proved additive: each replica adds its own samples, and the copies
+  are summed.
+- A `Mean` or `Sum` that is given a reduced value: each replica adds its weighted part of the value.
+- Anything else, such as a maximum, a `tf.Variable` or NumPy state: the global batch is gathered,
+  and each process updates the metric once.
 """
 
 from __future__ import annotations
@@ -57,16 +58,18 @@ def patch_metrics(patch: Patch) -> None:
     inherited = vars(base).get("__init_subclass__")
 
     def patch_subclass(cls: type, /, **kwargs: object) -> None:
-        (inherited.__get__(None, cls) if inherited else super(base, cls).__init_subclass__)(
-            **kwargs
-        )
+        if inherited:
+            inherited.__get__(None, cls)(**kwargs)
+        else:
+            super(base, cls).__init_subclass__(**kwargs)
         _patch_class(cls)
 
     patch.set(base, "__init_subclass__", classmethod(patch_subclass))
-    classes = [base]
-    while classes := [each for cls in classes for each in type.__subclasses__(cls)]:
-        for cls in classes:
-            _patch_class(cls)
+    pending = [base]
+    while pending:
+        for subclass in type.__subclasses__(pending.pop(0)):
+            _patch_class(subclass)
+            pending.append(subclass)
 
 
 def _patch_class(cls: type) -> None:
@@ -88,15 +91,14 @@ def _flag(name: str) -> Iterator[None]:
 
 
 def following_outputs(call: Update) -> Update:
-    """Marks Keras 3's compiled loss, in which the only means that are updated are the per-output
-    losses.
-    """
+    """Marks Keras 3's compiled loss, which updates no means but the per-output losses."""
     return _flag("follows_outputs")(call)
 
 
 def _weighting_scalars(original: Update) -> Update:
-    """Wraps `Mean.update_state` to weight a scalar by the replica's share, instead of counting it
-    once per replica.
+    """Wraps `Mean.update_state` to weight a scalar by the replica's share of the batch.
+
+    Keras would count the scalar once per replica.
     """
 
     @functools.wraps(original)
@@ -163,32 +165,36 @@ def _update(
             kwargs = {}
         with using(None):
             return update(*args, **kwargs)
-    given = _Arguments(current, args, kwargs)
-    samples = given.tensors(given.samples)
-    compares = is_builtin and compares_samples(
-        metric, samples[:2][-1].shape.rank if samples else None
-    )
+    arguments = _Arguments(current, args, kwargs)
+    samples = arguments.tensors(arguments.samples)
+    compares = False
+    if is_builtin:
+        # The predictions are the second argument, or else the only one.
+        prediction_rank = samples[:2][-1].shape.rank if samples else None
+        compares = compares_samples(metric, prediction_rank)
+
     with using(None):
-        if (is_builtin and not compares and (samples or not given.is_changed)) or (
-            not samples and current is None
-        ):
-            return given.call(update, samples)
-        if _adds_sums(metric, update, given):
+        if is_builtin and not compares and (samples or not arguments.is_changed):
+            return arguments.call(update, samples)
+        if not samples and current is None:
+            return arguments.call(update, samples)
+        if _adds_sums(metric, update, arguments):
             with as_one_process():
-                return given.call(update, samples)
+                return arguments.call(update, samples)
         if not step_context().can_communicate():
             step_context().warn(
                 f"the metric {metric.name!r} is updated inside a branch, loop or nested "
                 "tf.function, by each replica"
             )
-            return given.call(update, samples)
-        _update_once(update, given)
+            return arguments.call(update, samples)
+        _update_once(update, arguments)
         return None
 
 
 def _is_builtin(metric: keras.metrics.Metric) -> bool:
-    """Whether Keras wrote all of a metric, and it was created under the strategy, so that its state
-    is summed.
+    """Returns whether a metric's state is known to be summed over replicas.
+
+    That holds if Keras wrote all of the metric, and it was created under the strategy.
     """
     function = getattr(metric, "_fn", None)
     is_plain = function is None or (
@@ -204,44 +210,49 @@ def _is_builtin(metric: keras.metrics.Metric) -> bool:
 def _parts(
     current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None
 ) -> tuple[object, object]:
-    """The value and weight that one replica contributes to a `Mean` or `Sum`."""
+    """Returns the value and weight that one replica contributes to a `Mean` or `Sum`."""
     if isinstance(values, tf.RaggedTensor | tf.SparseTensor):
         return values, sample_weight
-    tensor = tf.cast(
-        unwrap(values), metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64
-    )
+    dtype = metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64
+    tensor = tf.cast(unwrap(values), dtype)
     value = current.for_average(tensor)
     is_mean = isinstance(metric, keras.metrics.Mean)
     # A constant may have been computed from this replica's samples where Python sees their values
     # or their number.
     may_be_local = current.replica.has_static_sizes and value.dependence.is_constant
     if value.dependence.form is Form.SAMPLES or (may_be_local and tensor.shape.rank):
-        weight = (
-            current.exact(sample_weight).tensor
-            if isinstance(sample_weight, tf.Tensor)
-            else sample_weight
-        )
-        return values if value.tensor is tensor else value.tensor, weight
+        if isinstance(sample_weight, tf.Tensor):
+            sample_weight = current.exact(sample_weight).tensor
+        if value.tensor is tensor:
+            return values, sample_weight
+        return value.tensor, sample_weight
+
     if not is_mean:
         if may_be_local:
             current.replica.warn(
                 f"the metric {metric.name!r} is given a Python number, which each replica adds"
             )
             return values, sample_weight
-        return current.convert(
-            tensor, lambda value: current.as_degree(value, 1)
-        ).tensor, sample_weight
+        part = current.convert(tensor, lambda value: current.as_degree(value, 1))
+        return part.tensor, sample_weight
+
     if sample_weight is None:
-        return value.tensor, current.replica.share if tensor.shape.rank else None
+        share = current.replica.share if tensor.shape.rank else None
+        return value.tensor, share
+
     weight = tf.convert_to_tensor(unwrap(sample_weight))
-    found = current.convert(weight, lambda value: value).dependence
-    found = sizes.as_number(found) if found.form is Form.SIZE else found
-    if found.form is Form.SHARED and (found.degree == 1 or current.replica.has_static_sizes):
+    dependence = current.convert(weight, lambda value: value).dependence
+    if dependence.form is Form.SIZE:
+        dependence = sizes.as_number(dependence)
+    if dependence.form is Form.SHARED and (
+        dependence.degree == 1 or current.replica.has_static_sizes
+    ):
         return value.tensor, weight  # the number of samples
-    weight = current.convert(
-        tf.cast(weight, tensor.dtype), lambda value: current.as_degree(value, 1)
-    ).tensor
-    return value.tensor if found.form is Form.SHARED else current.exact(tensor).tensor, weight
+    weight = tf.cast(weight, tensor.dtype)
+    weight = current.convert(weight, lambda value: current.as_degree(value, 1)).tensor
+    if dependence.form is Form.SHARED:
+        return value.tensor, weight
+    return current.exact(tensor).tensor, weight
 
 
 class _Arguments:
@@ -260,26 +271,32 @@ class _Arguments:
         self.is_changed = False
         flat = tf.nest.flatten(self._structure)
         self.values = [
-            tf.constant(each) if isinstance(each, np.ndarray) and each.ndim else each
-            for each in flat
+            tf.constant(argument)
+            if isinstance(argument, np.ndarray) and argument.ndim
+            else argument
+            for argument in flat
         ]
         masks = {
-            index: getattr(each, "_keras_mask", None) for index, each in enumerate(self.values)
+            index: getattr(argument, "_keras_mask", None)
+            for index, argument in enumerate(self.values)
         }
         self._masked = [index for index, mask in masks.items() if mask is not None]
         self.values += [masks[index] for index in self._masked]
         self.samples = []
-        for index, given in enumerate(self.values):
+        for index, argument in enumerate(self.values):
             has_samples = (
-                isinstance(given, tf.Tensor | tf.RaggedTensor | tf.SparseTensor)
-                and given.shape.rank != 0
+                isinstance(argument, tf.Tensor | tf.RaggedTensor | tf.SparseTensor)
+                and argument.shape.rank != 0
             )
-            if current is not None and isinstance(given, tf.Tensor):
-                value = current.exact(given)
-                self.values[index], is_changed = value.tensor, value.tensor is not given
+            if current is not None and isinstance(argument, tf.Tensor):
+                value = current.exact(argument)
+                self.values[index] = value.tensor
+                is_changed = value.tensor is not argument
+                if is_changed:
+                    self.is_changed = True
                 may_be_local = current.replica.has_static_sizes and not is_changed
-                has_samples &= value.dependence.form is not Form.SHARED or may_be_local
-                self.is_changed |= is_changed
+                if value.dependence.form is Form.SHARED and not may_be_local:
+                    has_samples = False
             if has_samples:
                 self.samples.append(index)
 
@@ -290,10 +307,10 @@ class _Arguments:
         self, update: Update, tensors: list[tf.Tensor], indices: list[int] | None = None
     ) -> object:
         """Calls `update` with other tensors at some indices, by default at those of the samples."""
+        if indices is None:
+            indices = self.samples
         values = list(self.values)
-        for index, tensor in zip(
-            self.samples if indices is None else indices, tensors, strict=True
-        ):
+        for index, tensor in zip(indices, tensors, strict=True):
             values[index] = tensor
         count = len(values) - len(self._masked)
         for index, mask in zip(self._masked, values[count:], strict=True):
@@ -302,47 +319,48 @@ class _Arguments:
         return update(*args, **kwargs)
 
 
-def _adds_sums(metric: keras.metrics.Metric, update: Update, given: _Arguments) -> bool:
-    samples = given.tensors(given.samples)
+def _adds_sums(metric: keras.metrics.Metric, update: Update, arguments: _Arguments) -> bool:
+    samples = arguments.tensors(arguments.samples)
     if (
         tf.executing_eagerly()
         or not samples
-        or not all(isinstance(each, tf.Tensor) and each.shape.rank for each in samples)
+        or not all(isinstance(value, tf.Tensor) and value.shape.rank for value in samples)
     ):
         return False
     if metric not in _is_additive:
         with as_one_process(), current_step().having(shards=None, written={}, assigned_weights={}):
             _is_additive[metric] = is_additive(
-                lambda *tensors: given.call(update, list(tensors)), samples
+                lambda *tensors: arguments.call(update, list(tensors)), samples
             )
     return _is_additive[metric]
 
 
-def _update_once(update: Update, given: _Arguments) -> None:
-    """Updates a metric outside of the replicas, where its variables behave as those of one
-    process.
+def _update_once(update: Update, arguments: _Arguments) -> None:
+    """Updates a metric outside of the replicas, where its variables behave as in one process.
+
+    This is a collective: every replica must call it.
     """
     indices = [
         index
-        for index, each in enumerate(given.values)
-        if isinstance(each, tf.Tensor) or index in given.samples
+        for index, value in enumerate(arguments.values)
+        if isinstance(value, tf.Tensor) or index in arguments.samples
     ]
 
     def merged(strategy: tf.distribute.Strategy, *values: tf.Tensor) -> None:
-        pairs = zip(indices, map(strategy.experimental_local_results, values), strict=True)
-        gathered = [
-            strategy.extended.group.all_gather_samples(copies)
-            if index in given.samples
-            else copies[0]
-            for index, copies in pairs
-        ]
+        gathered = []
+        for index, value in zip(indices, values, strict=True):
+            copies = strategy.experimental_local_results(value)
+            if index in arguments.samples:
+                gathered.append(strategy.extended.group.all_gather_samples(copies))
+            else:
+                gathered.append(copies[0])
         with as_one_process():
-            given.call(update, gathered, indices)
+            arguments.call(update, gathered, indices)
 
-    own = [
-        step_context().drop_dummy(given.values[index])
-        if index in given.samples
-        else given.values[index]
-        for index in indices
-    ]
-    tf.distribute.get_replica_context().merge_call(merged, args=tuple(own))
+    local_values = []
+    for index in indices:
+        value = arguments.values[index]
+        if index in arguments.samples:
+            value = step_context().drop_dummy(value)
+        local_values.append(value)
+    tf.distribute.get_replica_context().merge_call(merged, args=tuple(local_values))

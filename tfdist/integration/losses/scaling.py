@@ -26,7 +26,10 @@ _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
 def relative_weight(divisor: tf.Tensor) -> tf.Tensor:
-    """The weight of a masked or weighted mean, relative to the replica's share of the batch."""
+    """Returns the weight of a masked or weighted mean, relative to the replica's batch share.
+
+    This is a collective: every replica must call it.
+    """
     loss_state.has_divisor = True
     total = tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, divisor)
     share = tf.cast(step_context().batch_share(), divisor.dtype)
@@ -38,10 +41,11 @@ def relative_weight(divisor: tf.Tensor) -> tf.Tensor:
     "masks and sample weights."
 )
 def patch_loss_reductions(patch: Patch) -> None:
-    """Weights each replica's loss by its share of the samples, of the mask or of the sample
-    weights.
-    """
-    _patch_keras_3(patch) if KERAS_3 else _patch_keras_2(patch)
+    """Weights each replica's loss by its share of the samples, the mask or the sample weights."""
+    if KERAS_3:
+        _patch_keras_3(patch)
+    else:
+        _patch_keras_2(patch)
 
 
 def _patch_keras_3(patch: Patch) -> None:
@@ -89,16 +93,19 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
 
     @functools.wraps(aggregate)
     def aggregate_samples(self: keras.Model, loss: tf.Tensor) -> tf.Tensor:
-        found = aggregate(self, loss)
+        result = aggregate(self, loss)
         shape = tf.convert_to_tensor(loss).shape
         if not shape.rank or not in_replica() or corrector() is not None:
-            return found
+            return result
         # A regularizer may return one value per weight, with the batch size as its length; it
         # depends on variables only.
-        is_per_sample = (
-            shape[1:].num_elements() == 1 if tf.executing_eagerly() else depends_on_samples(loss)
-        )
-        return found * tf.cast(factor_of_samples(loss), found.dtype) if is_per_sample else found
+        if tf.executing_eagerly():
+            is_per_sample = shape[1:].num_elements() == 1
+        else:
+            is_per_sample = depends_on_samples(loss)
+        if is_per_sample:
+            result = result * tf.cast(factor_of_samples(loss), result.dtype)
+        return result
 
     return aggregate_samples
 
@@ -111,11 +118,10 @@ class _PerReplicaLosses:
     """
 
     def __get__(self, layer: keras.layers.Layer, owner: object = None) -> object:
-        return (
-            self
-            if layer is None
-            else vars(layer).setdefault("tfdist_losses", {}).setdefault(self._replica(), [])
-        )
+        if layer is None:
+            return self
+        losses_by_replica = vars(layer).setdefault("tfdist_losses", {})
+        return losses_by_replica.setdefault(self._replica(), [])
 
     def __set__(self, layer: keras.layers.Layer, losses: Iterable[tf.Tensor]) -> None:
         vars(layer).setdefault("_losses", [])  # what the layer uses once the patch is undone
@@ -164,7 +170,8 @@ def _by_share(
         if current is None or scale is not operator.mul:
             return scale(loss, share)
         value = current.for_average(tf.convert_to_tensor(loss))
-        label(scaled := value.tensor * share, Dependence(Form.PARTIAL, degree=1))
+        scaled = value.tensor * share
+        label(scaled, Dependence(Form.PARTIAL, degree=1))
         return scaled
 
     return by_share
@@ -187,22 +194,26 @@ def patch_average_loss(patch: Patch) -> None:
         current = corrector()
         if current is not None and global_batch_size is not None:
             if not tf.is_tensor(global_batch_size):
-                # It is no local batch size.
-                label(global_batch_size := tf.constant(global_batch_size), Dependence())
-            found = original(per_example_loss, sample_weight, global_batch_size)
-            given = current.peek(tf.convert_to_tensor(per_example_loss))
-            # Such as a generator's samples, which each replica has drawn.
-            if given.is_invariant or given.doubt:
-                label(found, Dependence(Form.PARTIAL, degree=1))
-            return found
+                # The label keeps the analysis from taking it for a local batch size.
+                global_batch_size = tf.constant(global_batch_size)
+                label(global_batch_size, Dependence())
+            result = original(per_example_loss, sample_weight, global_batch_size)
+            dependence = current.peek(tf.convert_to_tensor(per_example_loss))
+            # This holds, for example, for a generator's samples, which each replica has drawn.
+            if dependence.is_invariant or dependence.doubt:
+                label(result, Dependence(Form.PARTIAL, degree=1))
+            return result
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
-        label(one := tf.constant(1), Dependence())  # not a factor of the user's
+
+        # The label keeps the analysis from taking it for a factor of the user's.
+        one = tf.constant(1)
+        label(one, Dependence())
         total = original(per_example_loss, sample_weight, one)
-        share = tf.cast(
-            one if step_context().averages or in_stage() else step_context().batch_share(),
-            total.dtype,
-        )
+        if step_context().averages or in_stage():
+            share = tf.cast(one, total.dtype)
+        else:
+            share = tf.cast(step_context().batch_share(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
         if (
             current

@@ -28,7 +28,7 @@ _check: contextvars.ContextVar[UpdateCheck | None] = contextvars.ContextVar(
 
 @contextlib.contextmanager
 def checking_updates(check: UpdateCheck) -> Iterator[None]:
-    """In here, this replica's accumulated gradients pass through `check`."""
+    """Passes this replica's accumulated gradients through `check` while the context is open."""
     token = _check.set(check)
     try:
         yield
@@ -39,8 +39,9 @@ def checking_updates(check: UpdateCheck) -> Iterator[None]:
 def accumulates_reduced(
     optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy
 ) -> bool:
-    """Whether each batch's gradients must be all-reduced before this optimizer accumulates them, as
-    in an elastic job.
+    """Returns whether each batch's gradients must be all-reduced before they are accumulated.
+
+    An elastic job, for example, requires that.
     """
     if not is_ours(strategy):
         return False
@@ -57,8 +58,9 @@ def accumulate(
     *,
     are_reduced: bool = False,
 ) -> None:
-    """Accumulates gradients in each replica's `accumulators`, or steps with their means and resets
-    them; called in each replica.
+    """Accumulates gradients, or steps with their means and resets the `accumulators`.
+
+    Every replica must call it.
 
     `next_batch` is called once, across replicas, and returns whether a step is due and of how many
     batches. If the gradients `are_reduced`, the accumulators stay replicated. `step` is told
@@ -74,8 +76,8 @@ def accumulate(
 
     def finish(values: list[Gradient], batches: tf.Tensor) -> None:
         means = [
-            (tf.convert_to_tensor(v) + s) / tf.cast(batches, s.dtype)
-            for s, v in zip(accumulators, values, strict=True)
+            (tf.convert_to_tensor(value) + total) / tf.cast(batches, total.dtype)
+            for total, value in zip(accumulators, values, strict=True)
         ]
         if check is None:
             step(means, are_reduced)
@@ -92,17 +94,17 @@ def accumulate(
             values = runner_of(distribution).context.for_accumulation(values)
         with after_batch(values):
             is_last, batches = next_batch()
-        each = distribution.extended.call_for_each_replica
+        call_replicas = distribution.extended.call_for_each_replica
 
         def take_step() -> tf.Tensor:
             # Entered once, not per replica: the last thread to leave would restore the flag that
             # another had set.
             with runner_of(distribution).context.accumulated():
-                each(finish, args=(values, batches))
+                call_replicas(finish, args=(values, batches))
             return tf.zeros([])  # both branches must return the same structure
 
         def skip_step() -> tf.Tensor:
-            each(add, args=(values,))
+            call_replicas(add, args=(values,))
             return tf.zeros([])
 
         tf.cond(is_last, take_step, skip_step)
@@ -116,7 +118,8 @@ def accumulate_in_keras(
     variables: list[keras.Variable],
     before: Callable[..., None],
 ) -> None:
-    """Keras's own accumulation, on Keras's own variables;
+    """Runs Keras's own accumulation, on Keras's own variables.
+
     `before(optimizer, means, variables, step)` must take the step.
     """
     steps = optimizer.gradient_accumulation_steps
@@ -134,14 +137,14 @@ def accumulate_in_keras(
         optimizer._accumulated_gradients[optimizer._get_variable_index(variable)].value
         for variable in variables
     ]
+    strategy = tf.distribute.get_strategy()
     accumulate(
         gradients,
         variables,
         accumulators,
         lambda: ((optimizer._iterations + 1) % steps == 0, steps),
         update,
-        are_reduced=is_given_reduced(optimizer)
-        and accumulates_reduced(optimizer, tf.distribute.get_strategy()),
+        are_reduced=is_given_reduced(optimizer) and accumulates_reduced(optimizer, strategy),
     )
     if optimizer.use_ema:
         optimizer._update_model_variables_moving_average(optimizer._trainable_variables)

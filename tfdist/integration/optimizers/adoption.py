@@ -23,13 +23,14 @@ def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
     TensorFlow refuses such an optimizer (Keras 2 only with `use_ema`), but passing it to `compile`
     in the scope shows the intent.
     """
-    for each in nested(optimizer):
-        if getattr(each, "_distribution_strategy", strategy) is not strategy:
-            _move(each, strategy)
+    for inner in nested(optimizer):
+        if getattr(inner, "_distribution_strategy", strategy) is not strategy:
+            _move(inner, strategy)
 
 
 def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
-    if optimizer.built if KERAS_3 else getattr(optimizer, "_built", False):
+    is_built = optimizer.built if KERAS_3 else getattr(optimizer, "_built", False)
+    if is_built:
         raise UnsupportedError(
             "This optimizer was built outside of the strategy's scope, so its state is not "
             "distributed. Create a new one for this strategy.",
@@ -43,16 +44,17 @@ def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
 
 
 def is_horovod_optimizer(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Whether this optimizer, or one inside it, is Horovod's `DistributedOptimizer`."""
+    """Returns whether this optimizer, or one inside it, is Horovod's `DistributedOptimizer`."""
     return any(
-        hasattr(o, "_allreduce_grads") or type(o).__module__.startswith("horovod")
-        for o in nested(optimizer)
+        hasattr(inner, "_allreduce_grads") or type(inner).__module__.startswith("horovod")
+        for inner in nested(optimizer)
     )
 
 
 def make_replica_safe(optimizer: keras.optimizers.Optimizer) -> None:
-    """Makes tensorflow-addons' MultiOptimizer thread-safe: replicas would overwrite the gradients
-    in its attributes.
+    """Makes tensorflow-addons' MultiOptimizer thread-safe.
+
+    It keeps gradients in its attributes, where replicas would overwrite each other's.
     """
     if type(optimizer).__name__ == "MultiOptimizer" and hasattr(optimizer, "optimizer_specs"):
         specs = optimizer.optimizer_specs
@@ -83,9 +85,7 @@ class _ReplicaSpec(dict[str, object]):
     "under any strategy."
 )
 def patch_nadam(patch: Patch) -> None:
-    """Gives each device's copy of a weight the same counter, and its own device's copy of the
-    schedule.
-    """
+    """Gives each copy of a weight the same counter, and its own device's copy of the schedule."""
     update = keras.optimizers.Nadam.update_step
 
     @functools.wraps(update)
@@ -94,7 +94,7 @@ def patch_nadam(patch: Patch) -> None:
     ) -> None:
         product = self._u_product
         attributes = vars(self)
-        devices = [each.device for each in getattr(product, "values", ())]
+        devices = [component.device for component in getattr(product, "values", ())]
         if not devices:
             update(self, gradient, variable)
             return
@@ -117,9 +117,7 @@ def patch_nadam(patch: Patch) -> None:
     "value)` reuses that of `value`."
 )
 def patch_out_of_place_updates(patch: Patch) -> None:
-    """Makes Keras 3's optimizers update out of place, so that a snapshot can hold the old values
-    without a copy.
-    """
+    """Makes Keras 3's optimizers update out of place, so that a snapshot needs no copy."""
     optimizer = keras.optimizers.Optimizer
     patch.set(optimizer, "assign_add", _assigning(optimizer.assign_add, operator.add))
     patch.set(optimizer, "assign_sub", _assigning(optimizer.assign_sub, operator.sub))

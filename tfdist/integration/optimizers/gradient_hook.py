@@ -49,15 +49,16 @@ def _hook(
     def add(gradients: Sequence[Gradient]) -> list[tf.Tensor]:
         # Keras 3, and optimizers that reduce by themselves, have not reduced yet: each replica adds
         # its share.
-        is_reduced = (
-            is_given_reduced(inner) if KERAS_3 else not getattr(inner, "wants_local", False)
-        )
+        if KERAS_3:
+            is_reduced = is_given_reduced(inner)
+        else:
+            is_reduced = not getattr(inner, "wants_local", False)
         share = 1.0 if is_reduced else _share()
         step = unwrap(inner.iterations)
-        dense = [tf.convert_to_tensor(each) for each in gradients]
+        dense = [tf.convert_to_tensor(gradient) for gradient in gradients]
         return [
-            each + noise(index, each, step) * tf.cast(share, each.dtype)
-            for index, each in enumerate(dense)
+            gradient + noise(index, gradient, step) * tf.cast(share, gradient.dtype)
+            for index, gradient in enumerate(dense)
         ]
 
     if KERAS_3:
@@ -79,9 +80,7 @@ def _hook(
 
 
 def _share() -> tf.Tensor | float:
-    """The factor by which a value that is equal on all replicas survives their reduction
-    unchanged.
-    """
+    """Returns the factor that lets a value, equal on all replicas, survive reduction unchanged."""
     if not in_replica():
         return 1.0 / tf.distribute.get_strategy().num_replicas_in_sync
     # Accumulated gradients are already weighted.
@@ -96,7 +95,7 @@ def unhook_gradients(optimizer: keras.optimizers.Optimizer) -> None:
 
 
 def owner_of_hook(optimizer: keras.optimizers.Optimizer) -> object:
-    """The owner of an optimizer's hook; None if it has none."""
+    """Returns the owner of an optimizer's hook; None if it has none."""
     hooks = (vars(inner).get(_step_method()) for inner in leaves(optimizer))
     return next((hook.owner for hook in hooks if hasattr(hook, "owner")), None)
 

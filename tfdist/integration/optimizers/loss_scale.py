@@ -25,8 +25,10 @@ else:
 
 
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
-    """Keras's `LossScaleOptimizer` with its variables, so that `compile` adds no second one and
-    saved files stay compatible.
+    """The base class of our loss scaling optimizers.
+
+    It extends Keras's `LossScaleOptimizer` and keeps its variables, so that `compile` adds no
+    second one and saved files stay compatible.
 
     A subclass defines `scaled_step(gradients, variables, summed=...)`, which takes or skips a step
     in each replica. It receives the replica's scaled gradients, or if `summed` the reduced ones.
@@ -67,10 +69,10 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
     def _tf_apply(
         self, grads: Sequence[Gradient], trainable_variables: Sequence[tf.Variable] | None = None
     ) -> None:
-        variables = (
-            self._trainable_variables if trainable_variables is None else trainable_variables
-        )
-        self._step(grads, variables, summed=False)
+        if trainable_variables is None:
+            self._step(grads, self._trainable_variables, summed=False)
+        else:
+            self._step(grads, trainable_variables, summed=False)
 
     if not KERAS_3:
 
@@ -80,9 +82,8 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
             gradients, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
-            summed = skip_gradients_aggregation or not kwargs.get(
-                "experimental_aggregate_gradients", True
-            )
+            aggregates = kwargs.get("experimental_aggregate_gradients", True)
+            summed = skip_gradients_aggregation or not aggregates
             self._step(gradients, variables, summed=summed)
 
     def apply_reduced(self, sums: Sequence[Gradient], variables: Sequence[tf.Variable]) -> None:
@@ -99,30 +100,31 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
 def scale_around(
     optimizer: keras.optimizers.Optimizer, others: Iterable[keras.optimizers.Optimizer]
 ) -> tf.Variable | None:
-    """The loss scale variable of the optimizer among `others` that wraps this one; None if there is
-    none.
-    """
-    scaling = (each for each in others if isinstance(each, KerasLossScaleOptimizer))
-    around = next((each for each in scaling if any(one is optimizer for one in nested(each))), None)
-    return None if around is None else _variable_of(around)
+    """Returns the loss scale of the optimizer among `others` that wraps this one, or None."""
+    for outer in others:
+        if not isinstance(outer, KerasLossScaleOptimizer):
+            continue
+        if any(inner is optimizer for inner in nested(outer)):
+            return _variable_of(outer)
+    return None
 
 
 def scale_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
-    """The loss scale variable of an optimizer, or of one inside it; None if the loss is not
-    scaled.
-    """
-    found = next(
-        (each for each in nested(optimizer) if isinstance(each, KerasLossScaleOptimizer)), None
-    )
-    return None if found is None else _variable_of(found)
+    """Returns the loss scale of an optimizer or of one inside it; None without loss scaling."""
+    for inner in nested(optimizer):
+        if isinstance(inner, KerasLossScaleOptimizer):
+            return _variable_of(inner)
+    return None
 
 
 def _variable_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    return unwrap(optimizer.dynamic_scale) if KERAS_3 else optimizer._loss_scale._current_loss_scale
+    if KERAS_3:
+        return unwrap(optimizer.dynamic_scale)
+    return optimizer._loss_scale._current_loss_scale
 
 
 def is_keras_loss_scale(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Whether an optimizer is Keras's own `LossScaleOptimizer`, and not a subclass."""
+    """Returns whether an optimizer is Keras's own `LossScaleOptimizer`, and not a subclass."""
     return type(optimizer) is KerasLossScaleOptimizer
 
 

@@ -22,7 +22,8 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     ```
     create_slots(variables)                        once, when the variables are known
-    update(gradient, variable, learning_rate)      in each step, with the reduced gradient; for each variable, on each device
+    update(gradient, variable, learning_rate)      in each step, with the reduced gradient;
+                                                   for each variable, on each device
     ```
 
     Args:
@@ -90,8 +91,9 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     @property
     def has_decoupled_decay(self) -> bool:
-        """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in, which then owns
-        `weight_decay`.
+        """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in.
+
+        The extension then owns `weight_decay`.
         """
         return hasattr(self, "_do_use_weight_decay")
 
@@ -107,12 +109,9 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         def _serialize_hyperparameter(self, hyperparameter: object) -> float | dict[str, object]:
-            value = (
-                getattr(self, f"_hyper_{hyperparameter}")
-                if isinstance(hyperparameter, str)
-                else hyperparameter
-            )
-            return super()._serialize_hyperparameter(value)
+            if isinstance(hyperparameter, str):
+                hyperparameter = getattr(self, f"_hyper_{hyperparameter}")
+            return super()._serialize_hyperparameter(hyperparameter)
 
         def minimize(
             self,
@@ -167,7 +166,7 @@ class LocalOptimizer(Optimizer):
         """Updates all variables; called once, across replicas, with each replica's gradients."""
 
     def iterations_now(self) -> tf.Tensor:
-        """The number of steps before this one."""
+        """Returns the number of steps before this one."""
         return first_copy(unwrap(self._iterations)).read_value()
 
     def aggregate_gradients(self, grads_and_vars: Pairs) -> Pairs:

@@ -23,45 +23,50 @@ from tfdist.step.runner import runner_of
 def all_reduce_gradients(
     gradients: Sequence[Gradient], variables: Sequence[tf.Variable]
 ) -> list[Gradient]:
-    """All-reduces gradients; called in each replica.
+    """All-reduces gradients.
+
+    This is a collective: every replica must call it.
 
     The variables tell a strategy that these are gradients.
     """
-    return list(
-        tf.distribute.get_replica_context().merge_call(
-            _all_reduce, args=(_pairs(gradients, variables),)
-        )
-    )
+    context = tf.distribute.get_replica_context()
+    return list(context.merge_call(_all_reduce, args=(_pairs(gradients, variables),)))
 
 
 def reduce_to_owners(
     gradients: Sequence[Gradient], variables: Sequence[tf.Variable]
 ) -> list[Gradient]:
-    """The same, with zeros for the variables that other ranks update."""
+    """Reduces gradients to their owners; returns zeros for variables that other ranks update.
+
+    This is a collective: every replica must call it.
+    """
 
     def reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
-        found = zip(exchange_to_owners(strategy, pairs), pairs, strict=True)
-        return [
-            tf.zeros_like(strategy.experimental_local_results(own)[0]) if total is None else total
-            for total, (own, _) in found
-        ]
+        totals = zip(exchange_to_owners(strategy, pairs), pairs, strict=True)
+        reduced = []
+        for total, (local, _) in totals:
+            if total is None:
+                reduced.append(tf.zeros_like(strategy.experimental_local_results(local)[0]))
+            else:
+                reduced.append(total)
+        return reduced
 
-    return list(
-        tf.distribute.get_replica_context().merge_call(reduce, args=(_pairs(gradients, variables),))
-    )
+    context = tf.distribute.get_replica_context()
+    return list(context.merge_call(reduce, args=(_pairs(gradients, variables),)))
 
 
 def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient | None]:
-    """The same across replicas, with None in place of zeros.
+    """Reduces gradients to their owners; returns None for variables that other ranks update.
+
+    This is a collective: every rank must call it, in cross-replica context.
 
     In a custom training loop every rank updates all variables.
     """
     runner = runner_of(strategy)
     if current_call() is None or not runner.updater.is_partitioned:
         return _all_reduce(strategy, pairs)
-    return runner.group.mirror(
-        runner.exchange(pairs, to_owners=True), [variable for _, variable in pairs]
-    )
+    totals = runner.exchange(pairs, to_owners=True)
+    return runner.group.mirror(totals, [variable for _, variable in pairs])
 
 
 def _all_reduce(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[Gradient]:
@@ -83,8 +88,9 @@ def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> P
     "in a replica's tf.cond."
 )
 def patch_keras_3_optimizers(patch: Patch) -> None:
-    """Reduces gradients to their variables, as Keras 2 does, clips them afterwards, and accumulates
-    (keras-team/keras#20582).
+    """Reduces gradients to their variables, as Keras 2 does, and clips them afterwards.
+
+    It also makes accumulation work under a strategy (keras-team/keras#20582).
     """
     cls = keras.optimizers.Optimizer
     original = cls._backend_apply_gradients
@@ -101,18 +107,16 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
         grads: list[Gradient],
         trainable_variables: list[keras.Variable],
     ) -> None:
-        if not is_ours(tf.distribute.get_strategy()):
+        strategy = tf.distribute.get_strategy()
+        if not is_ours(strategy):
             original(self, grads, trainable_variables)
             return
         _check_overwriting(self)
-        if self.gradient_accumulation_steps and accumulates_reduced(
-            self, tf.distribute.get_strategy()
-        ):
-            reduced = (
-                grads
-                if is_given_reduced(self)
-                else all_reduce_gradients(grads, trainable_variables)
-            )
+        if self.gradient_accumulation_steps and accumulates_reduced(self, strategy):
+            if is_given_reduced(self):
+                reduced = grads
+            else:
+                reduced = all_reduce_gradients(grads, trainable_variables)
             with given_reduced(self):
                 accumulate_in_keras(self, reduced, trainable_variables, _clip_reduced)
         elif self.gradient_accumulation_steps:
@@ -135,9 +139,7 @@ def _clip_reduced(
     variables: list[keras.Variable],
     step: Callable[[list[Gradient]], None],
 ) -> None:
-    """Runs a step that starts by clipping; if the optimizer clips, the gradients are all-reduced
-    first.
-    """
+    """Runs a step that starts by clipping; if the optimizer clips, it all-reduces first."""
     clips = any(
         getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm")
     )

@@ -1,6 +1,4 @@
-"""Routes the update of a Keras optimizer through the step runner, which applies it to this rank's
-shard.
-"""
+"""Routes an optimizer's update through the step runner, which applies it to this rank's shard."""
 
 from __future__ import annotations
 
@@ -24,7 +22,9 @@ def hook_updates(
 
     A custom training loop keeps all state on every rank.
     """
-    for inner in leaves(optimizer) if optimizer is not None else ():
+    if optimizer is None:
+        return
+    for inner in leaves(optimizer):
         name = next(name for name in _UPDATES if hasattr(inner, name))
         if name not in vars(inner):
             _hook(inner, name)
@@ -49,7 +49,7 @@ def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
     def update_then_average(
         distribution: tf.distribute.Strategy, grads_and_vars: Pairs, **kwargs: object
     ) -> object:
-        """Keras 2 averages within the update, where a rank lacks the new weights of the others."""
+        # Keras 2 averages within the update, where a rank lacks the new weights of the others.
         pairs = list(grads_and_vars)
         inner.use_ema = False
         try:
@@ -67,11 +67,10 @@ def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
             )
         return result
 
-    object.__setattr__(
-        inner,
-        name,
-        update_then_average if not KERAS_3 and getattr(inner, "use_ema", False) else update_shard,
-    )
+    if not KERAS_3 and getattr(inner, "use_ema", False):
+        object.__setattr__(inner, name, update_then_average)
+    else:
+        object.__setattr__(inner, name, update_shard)
 
 
 def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
@@ -80,10 +79,6 @@ def _reduce_to_owners(grads_and_vars: Pairs) -> Pairs:
     context = tf.distribute.get_replica_context()
     if context is None:
         return pairs
-    return list(
-        zip(
-            context.merge_call(exchange_to_owners, args=(pairs,)),
-            [variable for _, variable in pairs],
-            strict=True,
-        )
-    )
+    totals = context.merge_call(exchange_to_owners, args=(pairs,))
+    variables = [variable for _, variable in pairs]
+    return list(zip(totals, variables, strict=True))

@@ -18,7 +18,7 @@ from tfdist.step.components import Pairs
 
 
 def _of_inner(name: str) -> property:
-    """A property that forwards to the inner optimizer."""
+    """Returns a property that forwards to the inner optimizer."""
     return property(
         lambda self: getattr(self.inner_optimizer, name),
         lambda self, value: setattr(self.inner_optimizer, name, value),
@@ -31,13 +31,10 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     wants_local = False
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, name: str) -> None:
-        super().__init__(
-            **(
-                {"learning_rate": 0.0, "name": name}
-                if KERAS_3
-                else {"name": name, "jit_compile": False}
-            )
-        )
+        if KERAS_3:
+            super().__init__(learning_rate=0.0, name=name)
+        else:
+            super().__init__(name=name, jit_compile=False)
         self.inner_optimizer = optimizer
 
     def apply_local(self, gradients: Gradients, variables: Variables) -> None:
@@ -63,9 +60,10 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
 
     @tf.autograph.experimental.do_not_convert
     def apply(self, grads: Gradients, trainable_variables: Variables | None = None) -> None:
-        variables = list(
-            self._trainable_variables if trainable_variables is None else trainable_variables
-        )
+        if trainable_variables is None:
+            variables = list(self._trainable_variables)
+        else:
+            variables = list(trainable_variables)
         if not self.built:
             self.build(variables)
         self.apply_local(*_with_gradients(grads, variables))
@@ -79,12 +77,11 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
             grads, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
-            skip = kwargs.get("skip_gradients_aggregation") or not kwargs.get(
-                "experimental_aggregate_gradients", True
-            )
-            (self.apply_reduced if skip else self.apply_local)(
-                *_with_gradients(grads, list(variables))
-            )
+            aggregates = kwargs.get("experimental_aggregate_gradients", True)
+            if kwargs.get("skip_gradients_aggregation") or not aggregates:
+                self.apply_reduced(*_with_gradients(grads, list(variables)))
+            else:
+                self.apply_local(*_with_gradients(grads, list(variables)))
             return self.iterations
 
     else:
@@ -102,8 +99,8 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     @property
     def variables(self) -> list[tf.Variable]:
         inner = self.inner_optimizer.variables
-        found = [*self._variables, *(inner() if callable(inner) else inner)]
-        return found if KERAS_3 else _CallableList(found)
+        variables = [*self._variables, *(inner() if callable(inner) else inner)]
+        return variables if KERAS_3 else _CallableList(variables)
 
     learning_rate = lr = _of_inner("learning_rate")
     iterations = _of_inner("iterations")
@@ -115,10 +112,9 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     def from_config(
         cls, config: dict[str, Any], custom_objects: dict[str, object] | None = None
     ) -> Wrapper:
-        return cls(
-            deserialize(config["optimizer"], custom_objects),
-            **{k: v for k, v in config.items() if k != "optimizer"},
-        )
+        inner = deserialize(config["optimizer"], custom_objects)
+        arguments = {name: value for name, value in config.items() if name != "optimizer"}
+        return cls(inner, **arguments)
 
 
 class _CallableList(list[tf.Variable]):
