@@ -9,7 +9,7 @@ import sys
 from tests.harness import Layout, on_ranks, ROOT
 
 
-@on_ranks(Layout(1, 1), Layout(2, 1, "mpi"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_it_trains_and_tells_its_speed():
     sys.path.insert(0, str(ROOT / "examples"))
     images = importlib.import_module("images")

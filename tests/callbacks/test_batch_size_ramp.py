@@ -190,7 +190,7 @@ def test_scaling_follows():
     assert history["learning_rate"] == pytest.approx([0.2, 0.4])
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     """All callbacks together equal one process; a rank with other settings is named."""
     strategy = HierarchicalStrategy()

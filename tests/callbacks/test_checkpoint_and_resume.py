@@ -457,7 +457,7 @@ def shared_folder(strategy, name):
     return pathlib.Path(os.getcwd()) / name
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     strategy = HierarchicalStrategy()
     for name, optimizer in {

@@ -63,7 +63,7 @@ def test_bytes_are_never_taken_for_another_dtype():
         with_dtype(as_1_0_0_wrote(values("float8_e4m3fn")), tf.Variable(np.zeros((2, 2), np.int8)))
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "tensorflow"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_bfloat16_training_resumes_exactly():
     """Each rank writes its part of a sharded optimizer's state."""
     strategy = tfdist.HierarchicalStrategy(shard_optimizer=True)

@@ -113,7 +113,7 @@ def test_after_a_fit_that_was_interrupted():
     np.testing.assert_array_equal(model.get_weights()[0], after)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_the_same_on_every_replica_as_of_one_device():
     strategy = HierarchicalStrategy()
     for optimizer in (

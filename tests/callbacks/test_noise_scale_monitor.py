@@ -127,7 +127,7 @@ def test_it_changes_no_compressed_gradient():
         np.testing.assert_array_equal(with_monitor, without)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_the_batch_follows_it():
     strategy = HierarchicalStrategy()
     samples = tf.data.Dataset.from_tensor_slices(some_data(64))

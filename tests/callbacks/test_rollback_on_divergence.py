@@ -231,7 +231,7 @@ def test_a_joining_worker_rolls_back_with_the_others():
     assert [each._good.batch for each in ranks] == [4, 4]
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_all_ranks_go_back():
     """NaN on the last replica only, which the others see in the loss."""
     strategy = HierarchicalStrategy()

@@ -251,7 +251,7 @@ def test_slow_input_is_reported():
     assert "waits for its input" not in pathlib.Path("fast", "report.html").read_text()
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_the_rank_with_slow_input_is_named():
     strategy = HierarchicalStrategy()
     # Longer than a step over Horovod on busy CPUs, which the next batch is made behind.

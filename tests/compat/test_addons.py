@@ -90,7 +90,7 @@ def test_what_keras_2_cannot_do_is_refused():
         decoupled(LARS)(0.1, learning_rate=0.0).minimize(tf.constant(0.0), [], grad_loss=1.0)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_addons_and_legacy_optimizers():
     import tensorflow_addons as tfa
 

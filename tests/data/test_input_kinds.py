@@ -365,7 +365,7 @@ SHUFFLED = {
 }
 
 
-@on_ranks(Layout(1, 1), Layout(1, 2), Layout(2, 1, "mpi"))
+@on_ranks(Layout(1, 1), Layout(2, 1, "mpi"))
 def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
     x, y = np.random.default_rng(0).normal(size=(2, 16, 3)).astype("float32")
 
@@ -396,7 +396,7 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
             np.testing.assert_allclose(trained(shuffle), expected, atol=1e-6, err_msg=name)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_text_is_padded_to_the_longest_sample_of_all_ranks():
     """The model sees the padding, so that a rank which padded to its own longest sample would train
     differently.

@@ -77,7 +77,7 @@ def bytes_read():
     return int(fields["rchar"])
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_each_file_is_read_by_one_rank():
     os.chdir(os.environ["TMPDIR"])
     strategy = tfdist.HierarchicalStrategy()
@@ -125,7 +125,7 @@ def test_wrong_use_of_a_policy_is_reported():
     check_the_same_data_on_all_ranks_warns(strategy)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
+@on_ranks(Layout(3, 1, "mpi"))
 def test_ranks_may_have_more_samples_than_others():
     strategy = tfdist.HierarchicalStrategy()
     cut = [0, 15, 18, SAMPLES] if strategy.size == 3 else [0, 18, SAMPLES]

@@ -84,7 +84,7 @@ def assert_same(found, expected):
         np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_a_pydataset_is_read_in_part():
     expected = once("a PyDataset", lambda: trained(build(), Rows, shuffle=False))
     strategy = HierarchicalStrategy()

@@ -26,7 +26,7 @@ def test_only_gpus_are_copied_to():
 @pytest.mark.skipif(
     keras.__version__ < "3", reason="the train function of Keras 2 reads its batches itself"
 )
-@on_ranks(Layout(1, devices=2), Layout(2, launcher="mpi"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_training_is_the_same():
     strategy = tfdist.HierarchicalStrategy()
     with stand_ins(), mock.patch.object(iterator, "ReadAhead", wraps=iterator.ReadAhead) as begun:

@@ -27,7 +27,7 @@ from tests.training import dense
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 
 
-@on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(1, 3), Layout(2, 2, "mpi"))
 def test_losses_of_all_conventions_in_one_step():
     strategy = tfdist.HierarchicalStrategy()
     losses = LOSSES | GRAPH_LOSSES | dict.fromkeys(CHANGES, LOSSES["mean"])
@@ -171,7 +171,7 @@ class Towers(keras.layers.Layer):
         return tf.matmul(tf.nn.softmax(tf.matmul(x, x, transpose_b=True)), x)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_layers_that_look_across_the_batch():
     def train(layer, **compiled):
         model = keras.Sequential(

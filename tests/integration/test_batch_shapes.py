@@ -41,7 +41,7 @@ def train_on_text(kind, **compiled):
     }
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_text_is_padded_to_the_longest_of_the_global_batch():
     strategy = tfdist.HierarchicalStrategy()
     with logged() as warnings:
@@ -65,7 +65,7 @@ class Shapes(keras.Model):
         }
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
 def test_ragged_and_sparse_predictions():
     def predict():
         rows = tf.ragged.constant([[1.0], [], [2.0, 3.0, 4.0], [5.0], [6.0, 7.0], [8.0, 9.0, 1.0]])

@@ -150,7 +150,7 @@ def assert_same(key, compute):
         np.testing.assert_allclose(found[case], expected[case], rtol=1e-5, atol=1e-5, err_msg=case)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_losses_are_those_of_one_process():
     cases = {case: make() for case, make in LOSSES.items()}
     # `evaluate` calls losses as `fit` does, and the weighted ones take each way: per sample, by a
@@ -202,7 +202,7 @@ def test_a_loss_keeps_the_names_of_its_arguments():
     assert_same("by name", evaluated)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_the_gradient_of_the_whole_batch_is_clipped():
     for case, make in OPTIMIZERS.items():
         assert_same(

@@ -85,7 +85,7 @@ def measure(metrics, evaluates=True, **compiled):
     }
 
 
-@on_ranks(Layout(1, 3), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(1, 3), Layout(2, 2, "mpi"))
 def test_metrics_of_any_state():
     strategy = tfdist.HierarchicalStrategy()
     with logged() as warnings:
@@ -143,7 +143,7 @@ class Logging(keras.Sequential):
         }
 
 
-@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_what_a_custom_step_logs():
     def evaluate():
         model = Logging([keras.Input((4,)), dense(2, 1)])

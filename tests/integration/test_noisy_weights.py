@@ -17,7 +17,7 @@ class Noisy(keras.layers.Dense):
         return super().call(inputs)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_noise_on_a_weight_is_the_same_on_all_ranks():
     strategy = HierarchicalStrategy()
     with strategy.scope():

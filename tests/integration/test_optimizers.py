@@ -14,7 +14,7 @@ def one_layer():
     return keras.Sequential([keras.Input((6,)), dense(1, 1)])
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+@on_ranks(Layout(1, 2))
 def test_every_keras_optimizer():
     strategy = HierarchicalStrategy()
     data = some_data(rows=24)
@@ -33,7 +33,7 @@ def test_every_keras_optimizer():
         )
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_averages_constraints_and_clipping_of_values():
     strategy = HierarchicalStrategy()
     data = some_data(rows=24)

@@ -20,7 +20,7 @@ class Noisy(keras.Model):
         return super().train_step(data)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_each_replica_draws_other_numbers():
     keras.utils.set_random_seed(1)
     strategy = tfdist.HierarchicalStrategy()

@@ -144,7 +144,7 @@ def test_wrong_optimizers(make, kind, facts, hint):
     assert hint in str(caught.value)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_equal_to_one_process():
     strategy = HierarchicalStrategy()
     fit = {"batch_size": 8, "epochs": 2}

@@ -206,7 +206,7 @@ def test_the_sketch_keeps_the_norm_of_structured_gradients(shape):
         )
 
 
-@on_ranks(Layout(2, 2, "horovod"), Layout(4, 1, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks_it_equals_its_twin():
     check_twin(HierarchicalStrategy(), {"nesterov": True}, {"nesterov": False, **WITH_LARS})
 

@@ -150,7 +150,7 @@ def test_an_optimizer_that_has_trained_elsewhere_is_refused():
         model.fit(*some_data(), verbose=0)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     check_equal_to_one_process()
     check_half_precision_learns_and_is_equal_on_all_ranks()  # last, since it sets the global policy

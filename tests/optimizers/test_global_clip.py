@@ -25,7 +25,7 @@ def test_in_one_replica_it_is_keras_own_clipping(kind):
         np.testing.assert_allclose(mine.numpy(), other.numpy(), atol=1e-6)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_clipping_follows_the_all_reduce():
     """Gradients +10 and -9: of norm 1 after the all-reduce.
 

@@ -12,7 +12,6 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 
-LAYOUTS = (Layout(1, 2), Layout(2, 2, "horovod"))
 
 
 def accumulating(steps):
@@ -22,7 +21,7 @@ def accumulating(steps):
     return GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), steps)
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_equals_one_process():
     """Batches left over at the end of an epoch are carried on.
 

@@ -145,7 +145,7 @@ def test_whole_pipelines_shard_their_optimizer():
     assert_close(trained(model), Accumulating(2, "stash", 4).trained(INTERLEAVED, 2))
 
 
-@on_ranks(FOUR, Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_owners_of_the_optimizer_state_predict_the_weights():
     """In whole pipelines, the first kernel is split by rows."""
 

@@ -20,7 +20,6 @@ from tfdist.errors import InvalidArgumentError, RankMismatchError, UnsupportedEr
 from tfdist.pipeline import pipeline_model, PipelineModel
 
 L = keras.layers
-LAYOUTS = (Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
 
 
 def pipelined(build=chain, schedule="gpipe", optimizer=None):
@@ -36,7 +35,7 @@ def weights_and_logs(model, data, **arguments):
     return getattr(model, "model", model).get_weights(), history
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
 def test_gpipe_is_one_process_with_the_same_global_batch():
     data = some_data(rows=40)  # the last batch has 8 samples of 16
     strategy, model = pipelined()
@@ -58,7 +57,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
     assert set(devices) == {"CPU:0", "CPU:1"}
 
 
-@on_ranks(LAYOUTS[0])
+@on_ranks(Layout(2, 2, "mpi"))
 def test_spectrain_is_one_process_too():
     data = some_data(rows=52)  # the last batch has 4 samples of 8
     _, model = pipelined(schedule="spectrain", optimizer=keras.optimizers.Adam(0.01))
@@ -87,7 +86,7 @@ def with_statistics():
     )
 
 
-@on_ranks(LAYOUTS[0])
+@on_ranks(Layout(2, 2, "mpi"))
 def test_samples_of_uneven_shards_weigh_the_same():
     """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and
     1.
@@ -107,7 +106,7 @@ def test_samples_of_uneven_shards_weigh_the_same():
             np.testing.assert_allclose(logs[name], values, rtol=1e-4, err_msg=name)
 
 
-@on_ranks(LAYOUTS[0])
+@on_ranks(Layout(2, 2, "mpi"))
 def test_the_cut_is_that_of_the_first_rank():
     """Each rank measures other times."""
     strategy = tfdist.HierarchicalStrategy(pipelined=True)
@@ -123,7 +122,7 @@ def test_the_cut_is_that_of_the_first_rank():
     fit(model, some_data(), batch_size=8, epochs=1)
 
 
-@on_ranks(LAYOUTS[0])
+@on_ranks(Layout(2, 2, "mpi"))
 def test_statistics_are_those_of_all_ranks():
     data = some_data(rows=48)
     for schedule in ("gpipe", "spectrain"):
@@ -259,7 +258,7 @@ def test_strategies_in_one_process():
     check_one_process_needs_no_other()
 
 
-@on_ranks(LAYOUTS[0], timeout_s=90)
+@on_ranks(Layout(2, 2, "mpi"), timeout_s=90)
 def test_an_empty_shard_does_not_reach_batch_normalization():
     strategy, model = pipelined(with_statistics, "spectrain")
     with (

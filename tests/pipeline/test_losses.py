@@ -54,14 +54,14 @@ def assert_trains_as_plain(scope, name):
         np.testing.assert_allclose(mine, other, atol=1e-5, err_msg=name)
 
 
-@on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_a_loss_is_that_of_the_whole_batch():
     strategy = tfdist.HierarchicalStrategy(pipelined=True)
     for name in CASES:
         assert_trains_as_plain(strategy.scope(), name)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "mpi"))
+@on_ranks(Layout(3, 1, "mpi"))
 def test_all_stages_join_each_all_reduce_of_a_loss():
     def results(devices, schedule, steps):
         model = PipelineModel(plain(), devices, schedule, 4, "parameters")

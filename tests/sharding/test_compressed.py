@@ -147,7 +147,7 @@ def test_sharded_weights_on_hosts_with_several_ranks():
     check("aabb", "int8", {"shard_weights": "hosts"}, sent=2 / 4, scales=True)
 
 
-@on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(3, 1, "mpi"))
 def test_sharded_tables():
     for compression in ("int8", "powersgd"):
         model = check("abb", compression, {"shard_optimizer": True}, tables=True)

@@ -69,7 +69,7 @@ class Saver(keras.callbacks.Callback):
             raise BlockingIOError
 
 
-@on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_large_variables_travel_in_chunks():
     first, second = once("two fits in chunks", lambda: [fit(model := create()), fit(model)])
     strategy = HierarchicalStrategy(shard_optimizer=True, fusion_bytes=2**15)

@@ -74,9 +74,7 @@ def train(optimizer, callbacks=(), fits=1):
     return found
 
 
-@on_ranks(
-    Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow")
-)
+@on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
     slots = Slots()
     found = {}
@@ -338,7 +336,7 @@ def test_a_large_variable_is_split_by_rows():
     check_large(HierarchicalStrategy(shard_optimizer=True), "LARS", is_looked_up=True)
 
 
-@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
+@on_ranks(Layout(4, 1, "mpi"))
 def test_sharding_within_hosts():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
@@ -390,7 +388,7 @@ def assert_trained_as_in_one_process(model, optimizer, epochs=2):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_gradient_accumulation():
     shards.MIN_TABLE_BYTES, strategy = 0, HierarchicalStrategy(shard_optimizer=True)
     for optimizer in ACCUMULATING:

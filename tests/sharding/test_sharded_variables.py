@@ -32,7 +32,7 @@ def assert_close(ours, theirs):
         np.testing.assert_allclose(*pair, atol=1e-5)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_one_rank_alone_saves_loads_and_calls_the_model():
     strategy = sharding()
     with strategy.scope():

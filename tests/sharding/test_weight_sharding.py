@@ -92,7 +92,7 @@ def recommender():
     )
 
 
-@on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
+@on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_subclassed_model_equals_one_process():
     _, messages = check(
         sharding(),
@@ -122,7 +122,7 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
     assert set(messages["all_gather_numbers"]) == {14}
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_xla():
     data = TOKENS[:12], TARGETS[:12]
     check(

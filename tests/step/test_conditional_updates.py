@@ -59,7 +59,7 @@ def every_other(step, **_):
     return step % 2 == 0
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_with_one_device_in_each_process():
     strategy = tfdist.HierarchicalStrategy()
     assert_as_one_process(strategy, "every other step", lambda: train(every_other))

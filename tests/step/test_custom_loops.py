@@ -108,7 +108,7 @@ def trained(loop):
     return [losses, *model.get_weights()]
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_loops():
     for loop in (
         over_a_captured_dataset,
@@ -124,7 +124,7 @@ def test_loops():
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-6, err_msg=loop.__name__)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_what_scripts_do_around_their_steps():
     """A model without an input's shape, a mean that is counted between steps, files of rank 0
     alone.

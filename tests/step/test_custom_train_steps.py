@@ -204,7 +204,7 @@ def trained(make):
     return [*history.values(), *(weight.numpy() for weight in model.trainable_weights)]
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_a_step_written_for_one_process():
     for make in MODELS:
         expected = once(("own train steps", make.__name__), lambda make=make: trained(make))

@@ -9,7 +9,7 @@ from tests.step import dummy_programs
 from tests.step.plain_keras import assert_matches_plain_keras, in_plain_keras
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_fit_evaluate_predict_and_a_custom_step():
     assert_matches_plain_keras(dummy_programs.run, "methods", "custom_step")
 

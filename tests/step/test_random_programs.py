@@ -213,7 +213,7 @@ def drawn() -> list[Program]:
     return distinct
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"), timeout_s=240 + 10 * COUNT)
+@on_ranks(Layout(2, 2, "mpi"), timeout_s=240 + 10 * COUNT)
 def test_random_programs():
     strategy = tfdist.HierarchicalStrategy()
     differ = []

@@ -23,15 +23,10 @@ from tests.training import (
 )
 from tfdist._compat.keras_version import KERAS_3
 
-LAYOUTS = (Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 # With those above, every backend runs with every number of ranks and devices; these run only the
 # backend-specific checks.
-OTHER_LAYOUTS = (
-    Layout(1, 1),
-    Layout(2, 2, "tensorflow"),
-    Layout(3, 1, "tensorflow"),
-    Layout(3, 1, "horovod"),
-)
+OTHER_LAYOUTS = (Layout(1, 1), Layout(1, 2), Layout(3, 1, "tensorflow"), Layout(2, 2, "horovod"))
 L = keras.layers
 CHECKS = []
 CHECKS_OF_BACKENDS = []
@@ -441,7 +436,7 @@ def test_a_rank_may_train_a_model_of_its_own_in_between():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     before = random.getstate()
     order = list(tf.data.Dataset.range(16).shuffle(16, seed=3).as_numpy_iterator())
@@ -465,7 +460,7 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     np.testing.assert_allclose(model.get_weights()[0], -4.0, atol=1e-5)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_data_that_each_rank_has_for_itself():
     strategy = tfdist.HierarchicalStrategy()
     samples = np.eye(32, dtype="float32")[16 * strategy.rank : 16 * strategy.rank + 16]

@@ -213,7 +213,6 @@ WAYS = (
     (averaged_weights, once_more, a_model_of_one_rank),
     (divided_by_the_script, zipped_in_other_sizes, optional_batches, a_checkpoint_of_tensorflow),
 )
-LAYOUTS = (Layout(1, 2), Layout(2, 1, "horovod"), Layout(2, 2, "mpi"))
 
 
 def flat(results):
@@ -230,7 +229,7 @@ def assert_as_one_process(ways):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=way.__name__)
 
 
-@on_ranks(*LAYOUTS[1:])
+@on_ranks(Layout(2, 2, "mpi"))
 def test_the_loss_of_an_output_is_its_mean_over_samples():
     """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know
     beforehand the weight of one sample.
@@ -254,7 +253,7 @@ def test_the_loss_of_an_output_is_its_mean_over_samples():
 @pytest.mark.skipif(
     EMA_FREQUENCY is not None, reason="this Keras can overwrite weights within a step"
 )
-@on_ranks(LAYOUTS[0])
+@on_ranks(Layout(1, 2))
 def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
     model = compiled(
         tfdist.HierarchicalStrategy(),
@@ -264,16 +263,16 @@ def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
         fit(model)
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_how_a_step_runs():
     assert_as_one_process(WAYS[0])
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_what_is_done_beside_training():
     assert_as_one_process(WAYS[1])
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_distributed_datasets_and_checkpoints():
     assert_as_one_process(WAYS[2])

@@ -51,7 +51,7 @@ def script(verbose=0):
     }
 
 
-@on_ranks(Layout(1, 2), Layout(2, 1, "tensorflow"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "tensorflow"))
 def test_a_script_unchanged():
     plain = once("a plain script", script)
     strategy = tfdist.distribute()

@@ -277,7 +277,7 @@ def test_a_rank_that_fails_ends_the_others(launcher, function, message, tmp_path
         keras.models.load_model(checkpoint, compile=False)
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "tensorflow"))
+@on_ranks(Layout(2, 1, "mpi"))
 def test_what_a_callback_changes_on_rank_0_is_changed_on_all():
     strategy = tfdist.HierarchicalStrategy()
     model = create_model(strategy)

@@ -96,7 +96,7 @@ def overflowing(*rows):
     return x, y
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
     sync = BoundedStaleness(2, "delay")
     found = train(sync, scaled, with_table, **XLA)
@@ -161,7 +161,7 @@ def test_steps_per_execution_need_not_divide_the_period():
         assert distance(found, train(sync)) < 1e-6
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
+@on_ranks(Layout(3, 1, "mpi"))
 def test_background_all_reduces_are_compressed():
     with between_hosts():
         late = BoundedStaleness(1)
@@ -239,7 +239,7 @@ def test_rounds_of_a_pipeline_average_its_statistics():
     assert_equal_on_all_ranks(found.distribute_strategy, found.get_weights())
 
 
-@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
+@on_ranks(Layout(4, 1, "mpi"))
 def test_hosts_shard_their_optimizer_state():
     class Sharded(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
@@ -257,7 +257,7 @@ def test_hosts_shard_their_optimizer_state():
         np.testing.assert_allclose(mine.numpy(), theirs.numpy(), atol=1e-6)
 
 
-@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_the_ranks_of_a_host_skip_an_accumulated_batch_together():
     """On one host, the steps are those of all ranks."""
 

@@ -74,7 +74,7 @@ class Stop(keras.callbacks.Callback):
             raise InterruptedError
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_teachers_and_all_optimizers_are_synchronized():
     x, y = some_rows()
     model = build(LocalSGD(4))

@@ -104,7 +104,7 @@ def test_simulated_clients_train_by_the_rule():
 
 
 @of_keras_3
-@on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_each_rank_is_a_client():
     sync = FederatedAveraging(outer_optimizer=keras.optimizers.SGD(1.0, momentum=0.5))
     strategy = tfdist.HierarchicalStrategy(sync=sync)

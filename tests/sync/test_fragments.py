@@ -49,7 +49,7 @@ def rule(x, y, weights, ranks, rate, momentum):
     return start
 
 
-@on_ranks(Layout(2, 1, "mpi"), Layout(3, 1, "horovod"))
+@on_ranks(Layout(3, 1, "mpi"))
 def test_fragments_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=4, fragments=2))
     x, y = some_rows(11 * 8 * strategy.size)

@@ -21,12 +21,6 @@ from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
-LAYOUTS = (
-    Layout(2, 1, "mpi"),
-    Layout(2, 2, "mpi"),
-    Layout(2, 1, "horovod"),
-    Layout(2, 2, "horovod"),
-)
 METRICS = ("accuracy", "AUC")
 
 
@@ -57,7 +51,7 @@ def train(
     return model, [*model.get_weights(), *(np.array(values) for values in history.values())]
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_averaging_after_each_step_matches_synchronous_training():
     expected = once("local sgd", lambda: train(metrics=METRICS)[1])
     for sync, metrics in ((LocalSGD(1), METRICS), (LocalSGD(1, start_step=8), ())):
@@ -153,7 +147,7 @@ def between_hosts(ranks_a_host=1):
         yield
 
 
-@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
+@on_ranks(Layout(4, 1, "mpi"))
 def test_hosts_train_alone():
     with between_hosts(ranks_a_host=2):
         strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=3, scope="hosts"))

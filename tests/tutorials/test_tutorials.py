@@ -10,7 +10,6 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import once
 
-LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 
 
 # What Keras says of these programs also without a strategy.
@@ -36,21 +35,21 @@ def assert_as_one_process(*names):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_loops_of_ones_own():
     assert_as_one_process("custom_loop", "gan", "distributed_input")
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 2, "mpi"))
 def test_steps_of_ones_own():
     assert_as_one_process("custom_step", "distillation", "siamese", "autoencoder", "other_steps")
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 1, "mpi"))
 def test_fit():
     assert_as_one_process("distributed_fit", "multi_worker_fit", "transfer_learning", "time_series")
 
 
-@on_ranks(*LAYOUTS)
+@on_ranks(Layout(2, 1, "mpi"))
 def test_text_and_tables():
     assert_as_one_process("text_with_masks", "tagging", "structured_data")

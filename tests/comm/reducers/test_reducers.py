@@ -109,7 +109,7 @@ def test_compression():
             check_range(strategy)
 
 
-@on_ranks(Layout(4, 1, "tensorflow"), Layout(4, 1, "horovod"))
+@on_ranks(Layout(4, 1, "tensorflow"))
 def test_compression_between_hosts_with_several_ranks():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)

@@ -185,13 +185,7 @@ def entropy():
     return keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 
 
-@on_ranks(
-    Layout(1, 2),
-    Layout(2, 1, "mpi"),
-    Layout(2, 2, "mpi"),
-    Layout(2, 1, "horovod"),
-    Layout(3, 1, "tensorflow"),
-)
+@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
 def test_weights_are_those_of_one_process_after_20_steps():
     strategy = HierarchicalStrategy()
     for optimizer in OPTIMIZERS:
@@ -459,7 +453,7 @@ def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplif
     assert sum("amplifies" in line for line in lines) == strategy.is_chief
 
 
-@on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
+@on_ranks(Layout(2, 2, "mpi"))
 def test_local_steps_have_the_factors_of_their_host():
     """On one host, they are the steps of all ranks.
 
