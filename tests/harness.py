@@ -3,7 +3,7 @@ exits with an error.
 
     @on_ranks(Layout(2, devices=2, launcher="mpi"))
     def test_something():
-        strategy = tfdist.HierarchicalStrategy()      # runs in each of two processes, with two logical CPUs each
+        strategy = tfdist.HierarchicalStrategy()  # in two processes, with two logical CPUs each
         assert strategy.size == 2
 
     pytest ── launcher (mpirun, horovodrun, ours, or none) ── supervisor of rank r ── the function
@@ -29,6 +29,7 @@ import pytest
 
 from tests import rank as rank_program
 from tests.preloaded import LEGACY_KERAS, preloaded, Process, PYTHONPATH
+from tests.references import plain_server, SERVER
 
 ROOT = pathlib.Path(__file__).parent.parent
 # It needs no packages, and starts sooner without a look at them.
@@ -96,15 +97,15 @@ def run_on_ranks(
     skip_unless_installed(layout.launcher)
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-ranks-"))
     try:
-        server = (
-            preloaded(legacy_keras=True)
-            if LEGACY_KERAS.items() <= (environ or {}).items()
-            else preloaded()
-        )
+        if LEGACY_KERAS.items() <= (environ or {}).items():
+            server = preloaded(legacy_keras=True)
+            reference_server = server  # it has not imported tfdist
+        else:
+            server = preloaded()
+            reference_server = plain_server()
         rank = [*RANK_PROGRAM, server, str(folder), function.__module__, function.__name__]
-        environ = (
-            launch_environ(folder) | {"TFDIST_TEST_DEVICES": str(layout.devices)} | (environ or {})
-        )
+        settings = {"TFDIST_TEST_DEVICES": str(layout.devices), SERVER: reference_server}
+        environ = launch_environ(folder) | settings | (environ or {})
         in_time = _launch([*launch_command(layout), *rank], folder, timeout_s, environ)
         failures = _failures(folder, layout, in_time, timeout_s)
         output = _output(folder)
@@ -122,7 +123,7 @@ def skip_unless_installed(launcher: str) -> None:
 
 
 def launch_command(layout: Layout) -> list[str]:
-    """The launcher's words before the program."""
+    """Returns the launcher's command and arguments, which precede the program."""
     return {
         "none": [],
         "mpi": ["mpirun", "--oversubscribe", "-np", str(layout.processes)],
@@ -223,11 +224,8 @@ def _failures(
         elif rank not in in_time:
             lines.append(f"Rank {rank} hung: it did not end within {timeout_s:g} s.")
         elif rank in layout.lost:
-            lines += (
-                []
-                if code == -signal.SIGKILL
-                else [f"Rank {rank} should have been killed; it exited with code {code}."]
-            )
+            if code != -signal.SIGKILL:
+                lines.append(f"Rank {rank} should have been killed; it exited with code {code}.")
         elif code < 0:
             lines.append(
                 f"Rank {rank} was killed by signal {-code} ({signal.Signals(-code).name})."
@@ -250,8 +248,8 @@ def _read_exit(file: pathlib.Path) -> tuple[float, int]:
 
 def _tails(folder: pathlib.Path) -> list[str]:
     """The end of each log, but of those ranks whose traceback is in the report already."""
-    told = {file.stem for file in folder.glob("*.result") if json.loads(file.read_text())}
-    logs = [log for log in sorted(folder.glob("*.log")) if log.stem not in told]
+    reported = {file.stem for file in folder.glob("*.result") if json.loads(file.read_text())}
+    logs = [log for log in sorted(folder.glob("*.log")) if log.stem not in reported]
     return [
         f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-_LOG_TAIL:])
         for log in logs

@@ -3,9 +3,12 @@
     with Lab(hosts=2, rate_mbit=1000) as lab:
         lab.run(["mpirun", *lab.mpirun_options(processes_per_host=1), "python", "train.py"])
 
-    host 0 ── eth0 ──┐                          each host is a network namespace with a name, an address and a hosts file of
-                     ├── bridge (a namespace)   its own; both ends of each link pass at most `rate_mbit` megabits a second
+    host 0 ── eth0 ──┐
+                     ├── bridge (a namespace)
     host 1 ── eth0 ──┘
+
+Each host is a network namespace with its own name, address and hosts file. Both ends of each link
+pass at most `rate_mbit` megabits a second.
 
 Needs root and iproute2. Nothing of it is seen outside: the bridge and all addresses live in
 namespaces of this process's name.

@@ -2,7 +2,7 @@
 in three seconds.
 
     server ── one keeper a request ── the process asked for
-                notes how it ends       with the environment, folder, CPUs and log that were asked for
+                notes how it ends       with the requested environment, folder, CPUs and log
 
 `preloaded()` is the server of this test run, which ends with it. Of a process that was asked for,
 closing the connection is the end: whoever asked may be killed and leaves nothing behind.
@@ -47,7 +47,7 @@ def preloaded(legacy_keras: bool = False, without_tfdist: bool = False) -> str:
     """The socket of this process's server, which is started at the first call.
 
     With `legacy_keras` it is a second server, which has imported only TensorFlow, under
-    TF_USE_LEGACY_KERAS=1. So is the one `without_tfdist`, for references that no patch can have
+    TF_USE_LEGACY_KERAS=1. A third one, `without_tfdist`, is for references that no patch can have
     changed.
     """
     folder = tempfile.mkdtemp(prefix="tfdist-preloaded-")
@@ -57,7 +57,12 @@ def preloaded(legacy_keras: bool = False, without_tfdist: bool = False) -> str:
         | {"TF_CPP_MIN_LOG_LEVEL": "2", "PYTHONPATH": PYTHONPATH}
         | (LEGACY_KERAS if legacy_keras else {})
     )
-    modules = ("tensorflow", "pytest") if legacy_keras or without_tfdist else _MODULES
+    if legacy_keras:
+        modules = ("tensorflow", "pytest")
+    elif without_tfdist:
+        modules = [name for name in _MODULES if not name.startswith("tfdist")]
+    else:
+        modules = _MODULES
     server = subprocess.Popen(
         [sys.executable, "-W", "ignore", __file__, path, *modules],
         env=environ,
@@ -81,7 +86,7 @@ def _end(server: subprocess.Popen[bytes], folder: str) -> None:
 
 
 class Process:
-    """A process forked from the server, in which `module:function` runs with the words of
+    """A process forked from the server, in which `module:function` runs with the arguments in
     `sys.argv[1:]`.
 
     Its folder is that of its log, into which its standard output and errors go.
@@ -173,7 +178,7 @@ def _trace_something() -> None:
 
 
 def _keep(connection: socket.socket) -> None:
-    """Starts the process, tells its id, and then how it ended; ends it when nobody listens any
+    """Starts the process, reports its id, and then how it ended; ends it when nobody listens any
     more.
     """
     die_with_parent()

@@ -1,9 +1,11 @@
-"""What one process computes, computed once for all ranks and layouts of a test run.
+"""Single-process results that tests compare with, computed once for all ranks and layouts.
 
-    with a test run's folder          the first process that asks for a key computes it, the others wait and read it
-    without (a function by hand)      whoever asks computes it
+Use `plain_reference` wherever possible: tfdist patches Keras process-wide, so a faulty patch would
+break a reference in the same process just as it breaks the test. `tfdist_reference` is for results
+that need tfdist's own optimizers, callbacks or pipeline schedules.
 
-The folder is made by conftest.py, and gone when the run ends: nothing is kept from run to run.
+Results are cached in a folder that conftest.py makes for one test run. The first process that asks
+for a key computes it, and the others wait. Without that folder nothing is cached.
 """
 
 import contextlib
@@ -11,22 +13,90 @@ import hashlib
 import os
 import pathlib
 import pickle
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TypeVar
+
+import cloudpickle
+
+from tests.preloaded import preloaded, Process
 
 FOLDER = "TFDIST_TEST_REFERENCES"
+SERVER = "TFDIST_TEST_PLAIN_SERVER"
+Result = TypeVar("Result")
 
 
-def once(key: Any, compute: Callable[[], Any]) -> Any:
-    """What `compute` returns, which must depend on the key only, and be plain values and arrays."""
+def plain_reference(key: object, compute: Callable[[], Result]) -> Result:
+    """Returns the cached result of `compute` in a process that never imported tfdist.
+
+    The process has one CPU device and an empty working directory. It inherits no seed, dtype policy
+    or mock, so `compute` must set what it needs.
+
+    Args:
+        key: Identifies the result among all tests, by its `repr`.
+        compute: Is sent by cloudpickle, so it may capture arrays and functions, but no models or
+            datasets. It returns plain values and arrays.
+    """
+    if "TFDIST_TEST_FALLBACK_LOG" in os.environ:
+        return cached(("plain", key), lambda: _compute_or_fall_back(key, compute))
+    return cached(("plain", key), lambda: compute_without_tfdist(compute))
+
+
+def _compute_or_fall_back(key, compute):
+    """Logs a plain reference that fails, and computes it here. A temporary migration aid."""
+    import traceback
+
+    try:
+        return compute_without_tfdist(compute)
+    except Exception:
+        site = "".join(traceback.format_stack(limit=8)[:-4])
+        test = os.environ.get("PYTEST_CURRENT_TEST")
+        with open(os.environ["TFDIST_TEST_FALLBACK_LOG"], "a") as log:
+            log.write(f"=== {test} {key!r:.100}\n{site}{traceback.format_exc()}\n")
+    return compute()
+
+
+def tfdist_reference(key: object, compute: Callable[[], Result]) -> Result:
+    """Returns the cached result of `compute` in this process, with tfdist and its patches.
+
+    Only one rank calls `compute`, so it must not communicate. Call this outside a strategy's scope.
+    """
+    return cached(("tfdist", key), compute)
+
+
+def plain_server() -> str:
+    """Returns the socket of the server that forks plain processes; ranks use their pytest's."""
+    if SERVER in os.environ:
+        return os.environ[SERVER]
+    return preloaded(without_tfdist=True)
+
+
+def compute_without_tfdist(compute: Callable[[], Result]) -> Result:
+    """Returns the result of `compute` in a new plain process, without caching it."""
+    with tempfile.TemporaryDirectory(prefix="tfdist-plain-") as name:
+        folder = pathlib.Path(name)
+        log = folder / "log"
+        (folder / "function").write_bytes(cloudpickle.dumps(compute))
+        environ = os.environ | {"TMPDIR": name}
+        process = Process(plain_server(), "tests.plain_process:main", [], log, environ)
+        try:
+            code = process.wait()
+        finally:
+            process.kill()
+        if code:
+            raise RuntimeError(f"The plain reference exited with code {code}:\n{log.read_text()}")
+        return pickle.loads((folder / "result").read_bytes())
+
+
+def cached(key: object, compute: Callable[[], Result]) -> Result:
+    """Returns the picklable result of `compute`, which the first caller with this key runs."""
     if FOLDER not in os.environ:
         with alone():
             return compute()
     name = hashlib.sha256(repr(key).encode()).hexdigest()[:32]
-    result, claim = (
-        pathlib.Path(os.environ[FOLDER], f"{name}{ending}") for ending in ("", ".claim")
-    )
+    result = pathlib.Path(os.environ[FOLDER], name)
+    claim = result.with_suffix(".claim")
     while not result.exists():
         if not _claim(claim):
             time.sleep(0.02)

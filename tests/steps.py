@@ -7,7 +7,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
@@ -176,7 +176,7 @@ def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled
 
 def assert_as_one_process(strategy, key, compute):
     """`compute` returns arrays by name."""
-    expected = once(key, compute)
+    expected = plain_reference(key, compute)
     # Only one rank has computed the reference, so layer names would differ.
     keras.backend.clear_session()
     with strategy.scope():

@@ -38,7 +38,8 @@ assert strategy.size == 2
 with strategy.scope():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile(tfdist.optimizers.LARS(0.1), "mse")
-model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0, callbacks=[tfdist.callbacks.LearningRateWarmup(epochs=1)])
+warmup = tfdist.callbacks.LearningRateWarmup(epochs=1)
+model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0, callbacks=[warmup])
 """
 
 

@@ -2,11 +2,13 @@
 
 import hashlib
 import pickle
+import types
 
 import keras
 import numpy as np
 
-from tests.references import once
+from tests.references import plain_reference
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.comm.process_group import group_of
 from tfdist.integration.fit.settings import call_settings
 
@@ -31,9 +33,9 @@ def mlp(**kwargs):
     )
 
 
-def some_data(rows=48, features=6, seed=0):
+def some_data(samples=48, features=6, seed=0):
     rng = np.random.default_rng(seed)
-    x = rng.normal(size=(rows, features)).astype("float32")
+    x = rng.normal(size=(samples, features)).astype("float32")
     return x, (x.sum(1, keepdims=True) > 0).astype("float32")
 
 
@@ -50,21 +52,30 @@ class Trained:
         return self.weights
 
 
-def train(strategy, build, data, *, fit=None, **compile_kwargs):
-    """Trains under the strategy, and, once for all layouts, without.
+def optimizer_state(optimizer):
+    """Returns the values of an optimizer's variables."""
+    variables = optimizer.variables
+    if KERAS_3:
+        variables = [variable.value for variable in variables]
+    return [variable.numpy() for variable in variables]
 
-    Returns the model, or its `Trained`, and history of both.
+
+def train(strategy, build, data, *, fit=None, reference=plain_reference, **compile_kwargs):
+    """Trains under the strategy and in one process.
+
+    Returns two pairs: the model with its history, and the reference's `Trained` with its history.
 
     Args:
         strategy: The strategy.
         build: Creates the model.
         data: What `fit` is given.
         fit: Its arguments.
+        reference: `tfdist_reference` if the optimizer or a callback is one of tfdist.
         **compile_kwargs: A function for each argument of `compile`, which creates it.
     """
     return [
         train_ours(strategy, build, data, fit=fit, **compile_kwargs),
-        train_plain(build, data, fit=fit, **compile_kwargs),
+        train_reference(build, data, fit=fit, reference=reference, **compile_kwargs),
     ]
 
 
@@ -75,14 +86,16 @@ def train_ours(strategy, build, data, *, fit=None, **compile_kwargs):
     return model, model.fit(*data, shuffle=False, verbose=0, **(fit or {})).history
 
 
-def train_plain(build, data, *, fit=None, **compile_kwargs):
-    keras.utils.set_random_seed(1)
-    model = _compiled(build, compile_kwargs)
+def train_reference(build, data, *, fit=None, reference=plain_reference, **compile_kwargs):
+    def create():
+        keras.utils.set_random_seed(1)
+        return _compiled(build, compile_kwargs)
 
     def compute():
+        model = create()
         return Trained(model, model.fit(*data, shuffle=False, verbose=0, **(fit or {})).history)
 
-    trained = once(_key(model, data, fit, compile_kwargs), compute)
+    trained = reference(_key(create(), data, fit, compile_kwargs), compute)
     return trained, trained.history
 
 
@@ -96,21 +109,16 @@ def _key(model, data, fit, compile_kwargs):
     """The cache key of a training: layers, optimizer, loss, metrics, initial weights, data and
     arguments.
     """
-
-    class Call:
-        method = "fit"
-        arguments = {}
-
-    Call.model = model
+    call = types.SimpleNamespace(method="fit", arguments={}, model=model)
     fit = {name: _plain(value) for name, value in (fit or {}).items()}
     names = {name: make.__qualname__ for name, make in compile_kwargs.items()}
     arrays = hashlib.sha256(pickle.dumps([model.get_weights(), data])).hexdigest()
-    return call_settings(Call), sorted(fit.items()), names, arrays
+    return call_settings(call), sorted(fit.items()), names, arrays
 
 
 def _plain(value):
     if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
+        return [_plain(item) for item in value]
     if isinstance(value, np.ndarray):
         return hashlib.sha256(value.tobytes()).hexdigest()
     return [type(value).__name__, value.get_config()] if hasattr(value, "get_config") else value

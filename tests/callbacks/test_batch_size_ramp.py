@@ -5,7 +5,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import tfdist_reference
 from tests.training import (
     assert_equal_on_all_ranks,
     assert_same_training,
@@ -215,7 +215,9 @@ def test_on_ranks():
     with strategy.scope():
         ours = trained()
     assert ours.history["batch_size"] == [8, 16, 16, 24, 24]
-    assert_same_training([(each, each.history) for each in (ours, once("ramp", trained))])
+    assert_same_training(
+        [(each, each.history) for each in (ours, tfdist_reference("ramp", trained))]
+    )
     assert_equal_on_all_ranks(strategy, ours.get_weights())
     if strategy.size > 1:
         with pytest.raises(RankMismatchError, match="epochs"):

@@ -5,6 +5,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.references import tfdist_reference
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
@@ -124,7 +125,13 @@ def test_the_same_on_every_replica_as_of_one_device():
         # 43 samples: the replicas' shards differ in size.
         fit = {"batch_size": 12, "epochs": 2, "callbacks": [GradientNoise(eta=1.0)]}
         results = train(
-            strategy, mlp, some_data(rows=43), fit=fit, optimizer=optimizer, loss=lambda: "mse"
+            strategy,
+            mlp,
+            some_data(samples=43),
+            fit=fit,
+            optimizer=optimizer,
+            loss=lambda: "mse",
+            reference=tfdist_reference,
         )
         assert_same_training(results, 1e-5)
 

@@ -51,7 +51,11 @@ def fit(optimizer, callbacks, **kwargs):
     model.compile(optimizer, "mse")
     arguments = {"epochs": 5, "batch_size": 12, **kwargs}
     history = model.fit(
-        *some_data(rows=48), shuffle=False, verbose=0, callbacks=[*callbacks, shares], **arguments
+        *some_data(samples=48),
+        shuffle=False,
+        verbose=0,
+        callbacks=[*callbacks, shares],
+        **arguments,
     )
     return shares.seen, history.history
 
@@ -86,7 +90,9 @@ def test_it_ends_as_momentum_sgd():
         model.compile(optimizer, "mse")
         # The first step is half RMSprop's; what it remembers is forgotten.
         before = model.get_weights()
-        model.fit(*some_data(rows=12), batch_size=12, shuffle=False, verbose=0, callbacks=callbacks)
+        model.fit(
+            *some_data(samples=12), batch_size=12, shuffle=False, verbose=0, callbacks=callbacks
+        )
         model.set_weights(before)
         callbacks = (
             [OptimizerHandover(0, 1e-3), OptimizerRestart(epochs=[1])]

@@ -29,7 +29,7 @@ def fit(folder, strategy=None, *, optimizer=None, callbacks=(), **kwargs):
         model = mlp()
         model.compile(optimizer or keras.optimizers.SGD(0.1), "mse", metrics=["mae"])
     report = TrainingReport(folder)
-    x, y = some_data(rows=48)
+    x, y = some_data(samples=48)
     settings = {"batch_size": 12, "epochs": 3, "verbose": 0, "validation_data": (x, y), **kwargs}
     return report, model, model.fit(x, y, callbacks=[*callbacks, report], **settings).history
 
@@ -62,7 +62,7 @@ def slow_batches(seconds):
         return tf.ensure_shape(tf.numpy_function(sleep, [x], tf.float32), x.shape), y
 
     return (
-        tf.data.Dataset.from_tensor_slices(some_data(rows=192))
+        tf.data.Dataset.from_tensor_slices(some_data(samples=192))
         .batch(12, drop_remainder=True)
         .map(make)
     )
@@ -144,7 +144,7 @@ def test_prometheus_is_served_while_training(tmp_path):
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(0.1), initial_scale=8)
     model.compile(optimizer, "mse")
     model.fit(
-        *some_data(rows=48),
+        *some_data(samples=48),
         batch_size=12,
         epochs=2,
         verbose=0,
@@ -242,7 +242,7 @@ def test_slow_input_is_reported():
     gc.disable()
     report = TrainingReport("fast")
     # A call of Python takes 2 ms.
-    fast = tf.data.Dataset.from_tensor_slices(some_data(rows=192)).batch(12, drop_remainder=True)
+    fast = tf.data.Dataset.from_tensor_slices(some_data(samples=192)).batch(12, drop_remainder=True)
     fit_batches(
         HierarchicalStrategy(), fast, [SlowStep(), report], validation_data=slow_batches(0.05)
     )

@@ -19,7 +19,8 @@ launch = read_launch(os.environ)
 if launch.rank == 0:
     print("RESULT", launch.size, sys.argv[1:], flush=True)
 else:
-    print("of rank 1", "Rank 1 has waited 60 s for other ranks", sep="\\n", file=sys.stderr, flush=True)
+    lines = ["of rank 1", "Rank 1 has waited 60 s for other ranks"]
+    print(*lines, sep="\\n", file=sys.stderr, flush=True)
 """
 
 

@@ -231,7 +231,10 @@ def test_gpus_are_shared_before_tensorflow_is_initialized(backend):
         import tfdist
         from tensorflow.python.eager import context
         from tfdist.strategy import devices as own_devices
-        own_devices._claim = lambda names, *place: print(place, context.context()._context_handle is None) or []
+        def claim(names, *arguments):
+            print(arguments, context.context()._context_handle is None)
+            return []
+        own_devices._claim = claim
         print(tfdist.HierarchicalStrategy(communicator={backend!r}).devices)
     """
     done = subprocess.run(

@@ -31,11 +31,24 @@ KEYS = [
     pathlib.Path("a"),
 ]
 LEAVES = [
-    *KEYS, float("nan"), {4}, bytearray(b"a"), np.float64(0.1), np.bool_(True), np.str_(""), ml_dtypes.bfloat16(1.5),
-    np.array([b"a\0", [1], None], object), collections.Counter("aab"), collections.defaultdict(list, a=[1]),
-    collections.deque([1], 3), TrainingPosition(1, 2, 3, 4, [5]), datetime.datetime(2020, 1, 2), datetime.timedelta(1, 2, 3),
-    datetime.datetime(2020, 1, 2, fold=1), datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone(datetime.timedelta(0), "GMT")),
-]  # fmt: skip
+    *KEYS,
+    float("nan"),
+    {4},
+    bytearray(b"a"),
+    np.float64(0.1),
+    np.bool_(True),
+    np.str_(""),
+    ml_dtypes.bfloat16(1.5),
+    np.array([b"a\0", [1], None], object),
+    collections.Counter("aab"),
+    collections.defaultdict(list, a=[1]),
+    collections.deque([1], 3),
+    TrainingPosition(1, 2, 3, 4, [5]),
+    datetime.datetime(2020, 1, 2),
+    datetime.timedelta(1, 2, 3),
+    datetime.datetime(2020, 1, 2, fold=1),
+    datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone(datetime.timedelta(0), "GMT")),
+]
 
 
 def draw(rng, depth=3):

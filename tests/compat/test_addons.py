@@ -8,7 +8,7 @@ import pytest
 import tensorflow as tf
 
 from tests.harness import Layout, on_ranks
-from tests.references import alone
+from tests.references import alone, plain_reference, tfdist_reference
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
@@ -95,10 +95,13 @@ def test_addons_and_legacy_optimizers():
     import tensorflow_addons as tfa
 
     strategy = HierarchicalStrategy()
-    data = some_data(rows=36)
+    data = some_data(samples=36)
     common = {"fit": {"batch_size": 12, "epochs": 2}, "loss": lambda: "mse"}
-    for optimizer in optimizers().values():
-        assert_same_training(train(strategy, mlp, data, optimizer=optimizer, **common))
+    for name, optimizer in optimizers().items():
+        reference = tfdist_reference if name.startswith("LARS") else plain_reference
+        assert_same_training(
+            train(strategy, mlp, data, reference=reference, optimizer=optimizer, **common)
+        )
 
     def build():
         model = mlp()

@@ -18,21 +18,20 @@ import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks, run_on_ranks
 from tests.preloaded import LEGACY_KERAS
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tfdist._compat.versions import name_stack
 from tfdist.errors import InvalidArgumentError, LaunchError
-
-if (
-    name_stack({"tensorflow": tf.__version__, "keras": importlib.metadata.version("keras")})
-    != "current"
-):
-    pytest.skip(
-        "tf_keras is tested beside the supported versions of Keras 3", allow_module_level=True
-    )
 
 # In batches of 8, the last one has 3 samples: the replicas' shares differ.
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
 Y = X[:, :1] * X[:, 1:2]
+
+
+@pytest.fixture(autouse=True)
+def skip_other_stacks():
+    versions = {"tensorflow": tf.__version__, "keras": importlib.metadata.version("keras")}
+    if name_stack(versions) != "current":
+        pytest.skip("tf_keras is tested beside the supported versions of Keras 3")
 
 
 def with_custom_step(keras):
@@ -69,10 +68,11 @@ def fit(model, optimizer, *callbacks):
     return [*model.get_weights(), *history.values()]
 
 
-def assert_as_one_process(train):
-    found = train()
+def assert_as_one_process(train, reference):
+    results = train()
     tf.distribute.experimental_set_strategy(None)
-    for ours, plain in zip(found, once((__name__, train.__qualname__), train), strict=True):
+    expected = reference((__name__, train.__qualname__), train)
+    for ours, plain in zip(results, expected, strict=True):
         np.testing.assert_allclose(ours, plain, rtol=0, atol=1e-5)
 
 
@@ -119,13 +119,18 @@ def tf_keras_program():
         found += fit(
             build(tf.keras, with_custom_step(tf.keras)), tf.keras.optimizers.legacy.SGD(0.1)
         )
+        return found
+
+    def train_with_lars():
         optimizer = tfdist.optimizers.LARS(1.0)
         decay = tfdist.callbacks.CosineAnnealing(T_0=2)
         assert isinstance(optimizer, tf_keras.optimizers.Optimizer)
         assert isinstance(decay, tf_keras.callbacks.Callback)
-        return found + fit(build(tf.keras), optimizer, decay)
+        return fit(build(tf.keras), optimizer, decay)
 
-    assert_as_one_process(train)
+    assert_as_one_process(train, plain_reference)
+    tf.distribute.experimental_set_strategy(strategy)
+    assert_as_one_process(train_with_lars, tfdist_reference)
     assert_refused(strategy, keras)
 
 
@@ -142,7 +147,8 @@ def keras_3_program():
     assert_as_one_process(
         lambda: fit(
             build(keras), tfdist.optimizers.LARS(1.0), tfdist.callbacks.CosineAnnealing(T_0=2)
-        )
+        ),
+        tfdist_reference,
     )
     assert_refused(strategy, tf_keras)
 

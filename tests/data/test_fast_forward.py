@@ -12,7 +12,7 @@ import tensorflow as tf
 import tfdist
 from tests.callbacks.test_checkpoint_and_resume import Stop
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.launch import JOINING
@@ -178,7 +178,8 @@ def test_the_order_does_not_depend_on_prefetching():
 
 
 def check_join(name):
-    expected = once(f"join {name}", lambda: train(name))
+    reference = tfdist_reference if "augmented" in name else plain_reference
+    expected = reference(f"join {name}", lambda: train(name))
     strategy = tfdist.distribute()
     may_join = pathlib.Path("join")
     while JOINING in os.environ and not may_join.exists():

@@ -4,7 +4,6 @@ of known length or not.
 
 import contextlib
 import itertools
-import os
 import time
 import warnings
 
@@ -12,10 +11,11 @@ import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+from tensorflow.python.eager import context as eager_context
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import alone, once
+from tests.references import plain_reference
 from tests.training import assert_same_training, dense, init
 
 L = keras.layers
@@ -171,7 +171,7 @@ def of_one_process(num_inputs):
 def test_each_kind_of_data_gives_what_one_process_gives():
     # Keras 3.15 says so, with any strategy, at each end of data whose length it did not know.
     warnings.filterwarnings("ignore", "Your input ran out of data")
-    references = once(
+    references = plain_reference(
         "kinds of data", lambda: {num_inputs: of_one_process(num_inputs) for num_inputs in (1, 2)}
     )
     strategy = tfdist.HierarchicalStrategy()
@@ -387,11 +387,16 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
         return np.concatenate([each.ravel() for each in model.get_weights()])
 
     strategy = tfdist.HierarchicalStrategy()
+    # The order depends on the global seed too, which the strategy sets.
+    seed = eager_context.global_seed()
+
+    def train_all():
+        tf.random.set_seed(seed)
+        return {name: trained(shuffle) for name, shuffle in SHUFFLED.items()}
+
+    references = plain_reference(("seeded shuffle", seed), train_all)
     for name, shuffle in SHUFFLED.items():
-        # Once for each launch: the order depends on the global seed too, which the strategy sets.
-        expected = once(
-            ("seeded shuffle", name, os.getcwd()), lambda shuffle=shuffle: trained(shuffle)
-        )
+        expected = references[name]
         with strategy.scope():
             np.testing.assert_allclose(trained(shuffle), expected, atol=1e-6, err_msg=name)
 
@@ -401,25 +406,25 @@ def test_text_is_padded_to_the_longest_sample_of_all_ranks():
     """The model sees the padding, so that a rank which padded to its own longest sample would train
     differently.
     """
-    strategy = tfdist.HierarchicalStrategy()
-    words = (
-        tf.data.Dataset.range(20)
-        .map(lambda number: (tf.range(number % 7 + 1), tf.ones([1])))
-        .padded_batch(BATCH)
-    )
-    weights = []
-    for scope in (alone, strategy.scope):
-        with scope():
-            embedding = L.Embedding(7, 2, embeddings_initializer="ones")
-            model = keras.Sequential(
-                [
-                    keras.Input((None,)),
-                    embedding,
-                    L.GlobalAveragePooling1D(),
-                    L.Dense(1, kernel_initializer="ones"),
-                ]
-            )
-            model.compile(keras.optimizers.SGD(0.1), "mse")
-            model.fit(words, epochs=2, shuffle=False, verbose=0)
-        weights.append(np.concatenate([weight.ravel() for weight in model.get_weights()]))
-    np.testing.assert_allclose(*weights, rtol=1e-5)
+
+    def train():
+        sentences = (
+            tf.data.Dataset.range(20)
+            .map(lambda number: (tf.range(number % 7 + 1), tf.ones([1])))
+            .padded_batch(BATCH)
+        )
+        model = keras.Sequential(
+            [
+                keras.Input((None,)),
+                L.Embedding(7, 2, embeddings_initializer="ones"),
+                L.GlobalAveragePooling1D(),
+                L.Dense(1, kernel_initializer="ones"),
+            ]
+        )
+        model.compile(keras.optimizers.SGD(0.1), "mse")
+        model.fit(sentences, epochs=2, shuffle=False, verbose=0)
+        return np.concatenate([weight.ravel() for weight in model.get_weights()])
+
+    expected = plain_reference("padded text", train)
+    with tfdist.HierarchicalStrategy().scope():
+        np.testing.assert_allclose(train(), expected, rtol=1e-5)

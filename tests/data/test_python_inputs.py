@@ -12,7 +12,7 @@ import pytest
 from tests.callbacks.test_checkpoint_and_resume import crashed, run, shared_folder
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import some_data
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
@@ -86,7 +86,7 @@ def assert_same(found, expected):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_pydataset_is_read_in_part():
-    expected = once("a PyDataset", lambda: trained(build(), Rows, shuffle=False))
+    expected = plain_reference("a PyDataset", lambda: trained(build(), Rows, shuffle=False))
     strategy = HierarchicalStrategy()
     with strategy.scope():
         model = build()
@@ -169,7 +169,7 @@ def pairs(count=ROWS):
 )
 @on_ranks(Layout(2, 1, "mpi"))
 def test_grain_datasets():
-    expected = once(
+    expected = plain_reference(
         "a grain dataset", lambda: trained(build(), lambda: pairs()[0].batch(BATCH), shuffle=False)
     )
     strategy = HierarchicalStrategy()

@@ -19,7 +19,8 @@ strategy = tfdist.distribute()
 class Slow(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         sizes.append(strategy.size)
-        if strategy.is_chief and epoch >= 6 and asked.exists():  # not within the epoch: a forked worker might join it at once
+        # Not within the epoch: a forked worker might join it at once.
+        if strategy.is_chief and epoch >= 6 and asked.exists():
             asked.replace("hosts")
         time.sleep(0 if strategy.size == 2 else 0.5)
 sizes, asked = [], pathlib.Path("asked")

@@ -13,7 +13,7 @@ import tfdist
 from tests.elastic.test_fit import Death, Slow, train_long
 from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
-from tests.references import once
+from tests.references import plain_reference, plain_server, SERVER
 from tfdist.comm.backends.communicator import create_communicator
 
 if keras.__version__ < "3":
@@ -23,7 +23,7 @@ if keras.__version__ < "3":
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,), most=3))
 def test_horovod_restarts_among_the_remaining_ranks():
     pytest.importorskip("horovod")
-    expected = once("long elastic fit", train_long)
+    expected = plain_reference("long elastic fit", train_long)
     strategy = tfdist.distribute(communicator="horovod")
     found = train_long([Slow(), Death(30 if strategy.rank == 0 else 999, "callback")])
     assert strategy.size == 3
@@ -81,17 +81,19 @@ def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     with np.load(tmp_path / "found.npz") as file:
         found = [file[name] for name in file.files]
     for mine, theirs in zip(
-        found, once("short elastic fit", lambda: train_long(epochs=10)), strict=True
+        found, plain_reference("short elastic fit", lambda: train_long(epochs=10)), strict=True
     ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
 COMPRESSING_SCRIPT = """
-from tests.elastic.test_features import assert_close, distribute, once, Rows, train_on_rows
+from tests.elastic.test_features import assert_close, distribute, Rows, train_on_rows
 from tests.elastic.test_fit import Death
-expected = once("elastic rows", lambda: train_on_rows(Rows()))
+from tests.references import plain_reference
+expected = plain_reference("elastic rows", lambda: train_on_rows(Rows()))
 strategy = distribute(elastic=True, compression="fp16")
-assert_close(train_on_rows(Rows(), [Death(4 if strategy.rank == 1 else 99, "callback")]), expected, 1e-4)
+death = Death(4 if strategy.rank == 1 else 99, "callback")
+assert_close(train_on_rows(Rows(), [death]), expected, 1e-4)
 assert strategy.size == 2 and strategy.extended.group.elastic_reducer.is_connected
 open(f"done{strategy.rank}", "w").close()
 """
@@ -112,7 +114,7 @@ def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
     ]
     done = subprocess.run(
         command,
-        env=launch_environ(tmp_path),
+        env=launch_environ(tmp_path) | {SERVER: plain_server()},
         cwd=tmp_path,
         capture_output=True,
         text=True,

@@ -17,7 +17,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.cluster.launch import JOINING
 from tfdist.comm.backends import control_plane
 from tfdist.compression import PowerSGD
@@ -138,7 +138,7 @@ def train_on_dataset(decoded, callbacks=()):
 
 @on_ranks(JOB)
 def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
-    expected = once("elastic sharded input", lambda: train_on_dataset([]))
+    expected = plain_reference("elastic sharded input", lambda: train_on_dataset([]))
     runner = distribute().extended.runner
     decoded = []
     with mock.patch.object(runner, "run", wraps=runner.run) as traced:
@@ -155,7 +155,7 @@ def train_on_arrays(model, callbacks=(), jit=False):
 
 @on_ranks(JOB._replace(devices=2))
 def test_pipelines_within_processes_match_the_plain_model():
-    expected = once("elastic pipeline", lambda: train_on_arrays(create_model()))
+    expected = plain_reference("elastic pipeline", lambda: train_on_arrays(create_model()))
     distribute(pipelined=True)
     assert_close(
         train_on_arrays(PipelineModel(create_model(), 2, "gpipe"), [Churn()], jit=True), expected
@@ -198,7 +198,7 @@ def train_on_rows(rows, callbacks=(), jit=False):
 
 
 def check_partial_reads(compression, atol, jit=False, **options):
-    expected = once("elastic rows", lambda: train_on_rows(Rows()))
+    expected = plain_reference("elastic rows", lambda: train_on_rows(Rows()))
     rows = Rows()
     strategy = distribute(compression=compression, **options)
     found = train_on_rows(rows, [Churn()], jit)

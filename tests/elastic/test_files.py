@@ -16,7 +16,7 @@ import tfdist
 from tests.elastic.test_fit import some_rows
 from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.callbacks import TrainingReport
 from tfdist.cluster.launch import LEFT_OUT, TOO_FEW
 
@@ -160,9 +160,11 @@ from tfdist.callbacks import CheckpointAndResume
 strategy = tfdist.distribute()
 class Death(keras.callbacks.Callback):
     def on_train_batch_end(self, batch, logs=None):
-        if strategy.rank == 1 and self.model.optimizer.iterations.numpy() == int(os.environ.get("dies_at", 0)):
+        last_step = int(os.environ.get("dies_at", 0))
+        if strategy.rank == 1 and self.model.optimizer.iterations.numpy() == last_step:
             os.kill(os.getpid(), signal.SIGKILL)
-train_shortly([CheckpointAndResume("saved"), keras.callbacks.CSVLogger("log.csv", append=True), Death()])
+logger = keras.callbacks.CSVLogger("log.csv", append=True)
+train_shortly([CheckpointAndResume("saved"), logger, Death()])
 """
 
 
@@ -201,4 +203,6 @@ def test_too_few_ranks_stop_and_resume_later(dies_at, place, tmp_path):
         int(epoch): float(loss)
         for epoch, loss in re.findall(r"^(\d),([\d.]+)", (tmp_path / "log.csv").read_text(), re.M)
     }
-    assert found == pytest.approx(dict(enumerate(once("shortly", train_shortly))), rel=1e-5)
+    assert found == pytest.approx(
+        dict(enumerate(plain_reference("shortly", train_shortly))), rel=1e-5
+    )

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.callbacks import BatchSizeRamp, LearningRateScaling
 from tfdist.cluster.launch import JOINING
 from tfdist.comm.backends.tcp.transport import TcpTransport
@@ -122,7 +122,7 @@ def train(death=None):
 
 @on_ranks(Layout(7, 1, "tensorflow", lost=tuple(PLACES)))
 def test_the_remaining_ranks_match_one_process():
-    expected = once("elastic fit", train)
+    expected = plain_reference("elastic fit", train)
     strategy = tfdist.distribute()
     death = Death(*PLACES.get(strategy.rank, (99, "")))
     send = TcpTransport.send
@@ -206,7 +206,7 @@ def train_long(callbacks=(), epochs=24):
 
 @on_ranks(Layout(1, 1, "tensorflow", most=3))
 def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
-    expected = once("long elastic fit", train_long)
+    expected = plain_reference("long elastic fit", train_long)
     strategy = tfdist.distribute()
     own_file = pathlib.Path(f"{os.getpid()}.keras")
     own_log = own_file.with_suffix(".csv")
@@ -275,7 +275,7 @@ def train_twice(kind, callbacks=()):
 
 
 def check_later_fit(kind):
-    expected = once(f"elastic later fit {kind}", lambda: train_twice(kind))
+    expected = plain_reference(f"elastic later fit {kind}", lambda: train_twice(kind))
     strategy = tfdist.distribute()
     has_begun = pathlib.Path("has_begun")
     while JOINING in os.environ and not has_begun.exists():
@@ -381,7 +381,7 @@ def train_on_whole_batches(callbacks=()):
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_step_that_depends_on_the_number_of_ranks_is_retraced():
-    expected = once("elastic whole batches", train_on_whole_batches)
+    expected = plain_reference("elastic whole batches", train_on_whole_batches)
     strategy = tfdist.distribute()
     found = train_on_whole_batches([Death(5 if strategy.rank == 1 else 99, "callback")])
     assert strategy.extended.runner.recovery.num_retraces == 1

@@ -15,7 +15,7 @@ from tests import netlab
 from tests.gpu.launch import needs_emulator, visible_gpus
 from tests.gpu.training import assert_close, assert_equal_replicas
 from tests.harness import launch_environ, skip_unless_installed
-from tests.references import once
+from tests.references import cached
 
 TIMEOUT_S = 900
 RECIPE = [sys.executable, str(pathlib.Path(__file__).with_name("mnist_recipe.py"))]
@@ -64,7 +64,7 @@ def test_the_large_batch_recipe_on_two_hosts_equals_one_gpu(launcher, processes,
         environ = launch_environ(tmp_path) | lab.environ() | {"MOCKGPU_DEVICES": "2"}
         print(lab.run([*command, *RECIPE, str(tmp_path)], TIMEOUT_S, environ))
     ranks = [load(tmp_path / f"rank{rank}.npz") for rank in range(processes)]
-    expected = once("mnist recipe", lambda: train_on_one_gpu(tmp_path))
+    expected = cached("mnist recipe", lambda: train_on_one_gpu(tmp_path))
     print(f"test accuracy: {ranks[0]['accuracy']:.3f}; on one GPU: {expected['accuracy']:.3f}")
     path = str(ranks[0]["path"])
     assert path.startswith("2 hosts")

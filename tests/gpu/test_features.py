@@ -15,7 +15,7 @@ from tests.gpu.training import (
     train_reference,
 )
 from tests.harness import Layout
-from tests.references import once
+from tests.references import cached
 
 GRADIENT_BYTES = 4 * OUTPUTS
 """The size of the smallest dense layer's gradient, and of one row of an embedding's.
@@ -64,9 +64,9 @@ def train_alone(name):
 
 def reference_values(name, layout=None):
     if CASES[name].reference is not Reference.SAME_LAYOUT:
-        return once(name, lambda: in_plain_process(train_alone, name).values)
+        return cached(name, lambda: in_plain_process(train_alone, name).values)
     layout = layout_of(f"{layout.processes}x{layout.devices}")
-    return once(
+    return cached(
         (name, layout), lambda: on_cpus(layout, train_on_rank, name, layout, "graph")[0].values
     )
 

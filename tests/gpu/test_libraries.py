@@ -13,7 +13,7 @@ import pytest
 from tests.gpu.launch import in_plain_process, on_gpus
 from tests.harness import Layout
 from tests.preloaded import LEGACY_KERAS
-from tests.references import once
+from tests.references import cached
 
 
 def fit(model, *data, **arguments):
@@ -81,7 +81,9 @@ def plain(train):
     ids=str,
 )
 def test_tf_keras(layout, mode):
-    expected = once("tf_keras", lambda: in_plain_process(plain, train_tf_keras, legacy_keras=True))
+    expected = cached(
+        "tf_keras", lambda: in_plain_process(plain, train_tf_keras, legacy_keras=True)
+    )
     for result in on_gpus(
         layout, distributed, train_tf_keras, mode == "xla", {}, environ=LEGACY_KERAS
     ):
@@ -98,6 +100,6 @@ def test_tf_keras(layout, mode):
     ids=["xla", "shard_weights"],
 )
 def test_keras_hub(layout, jit_compile, options):
-    expected = once("gpt2", lambda: in_plain_process(plain, train_gpt2))
+    expected = cached("gpt2", lambda: in_plain_process(plain, train_gpt2))
     for result in on_gpus(layout, distributed, train_gpt2, jit_compile, options):
         np.testing.assert_allclose(result, expected, rtol=0, atol=1e-5)

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tests.hub.cases import distribute, fine_tune, for_one_process
 from tests.hub.launch import this_case
-from tests.references import once
+from tests.references import cached, plain_reference
 
 PRESET = "hf://distilbert/distilgpt2"
 TEXTS = [
@@ -30,7 +30,7 @@ def tokenize():
 
 def compare():
     features = this_case()
-    batch = once((PRESET, "batch"), tokenize)
+    batch = cached((PRESET, "batch"), tokenize)
 
     def losses(features):
         """Each epoch is one step on the same batch, so each loss shows the update before it."""
@@ -44,7 +44,7 @@ def compare():
         )[1]["loss"]
 
     plain = for_one_process(features)
-    expected = once((PRESET, plain), lambda: losses(plain))
+    expected = plain_reference((PRESET, plain), lambda: losses(plain))
     distribute(features)
     ours = losses(features)
     print(

@@ -9,7 +9,7 @@ import numpy as np
 from tests.hub import tiny
 from tests.hub.cases import distribute, fine_tune, for_one_process
 from tests.hub.launch import this_case
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.comm.process_group import group_of
 
 
@@ -42,7 +42,7 @@ def logits(model):
 def compare(build, data):
     features = this_case()
     plain = for_one_process(features)
-    expected = once((build.__name__, plain), lambda: train(build, data, plain)[1])
+    expected = plain_reference((build.__name__, plain), lambda: train(build, data, plain)[1])
     strategy = distribute(features, **({"fusion_bytes": 0} if "shard_weights" in features else {}))
     model, results = train(build, data, features)
     tolerance = 1e-2 if "bfloat16" in features else 1e-5

@@ -14,7 +14,7 @@ import tfdist
 from tests.harness import ROOT
 from tests.hub import tiny
 from tests.rank import this_rank
-from tests.references import once
+from tests.references import tfdist_reference
 
 
 def tiny_preset():
@@ -50,7 +50,7 @@ def example():
         mock.patch.object(tfdist, "distribute"),
         mock.patch.object(keras_hub.models.CausalLM, "generate"),
     ):
-        expected = once("fine_tune_gpt2", lambda: run("plain"))
+        expected = tfdist_reference("fine_tune_gpt2", lambda: run("plain"))
     np.testing.assert_allclose(run("tuned"), expected, rtol=0, atol=1e-5)
     assert np.abs(expected - weights_of(preset)).max() > 1e-3
 

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import mlp, some_data, TOLERANCE
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.data.datasets.dataset import RankDataset
@@ -25,7 +25,7 @@ def assert_as_in_one_process(name, run):
 
     found = results(tfdist.HierarchicalStrategy())
     for ours, plain in zip(
-        found, once(name, lambda: results(tf.distribute.get_strategy())), strict=True
+        found, plain_reference(name, lambda: results(tf.distribute.get_strategy())), strict=True
     ):
         np.testing.assert_allclose(ours, plain, atol=TOLERANCE)
 

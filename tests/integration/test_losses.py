@@ -11,7 +11,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 
 KERAS_3 = not keras.__version__.startswith("2.")
 SAMPLES, BATCH = 25, 8  # the last batch has 1 sample, which leaves some shards empty
@@ -143,7 +143,7 @@ def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
 
 
 def assert_same(key, compute):
-    expected = once(("losses", key), compute)
+    expected = plain_reference(("losses", key), compute)
     with tfdist.HierarchicalStrategy().scope():
         found = compute()
     for case in reversed(expected):

@@ -87,14 +87,14 @@ def measure(metrics, evaluates=True, **compiled):
 
 @on_ranks(Layout(1, 3), Layout(2, 2, "mpi"))
 def test_metrics_of_any_state():
+    def eager():
+        return measure([median, METRICS["maximum"](), METRICS["plain_count"]()], run_eagerly=True)
+
     strategy = tfdist.HierarchicalStrategy()
     with logged() as warnings:
         assert_as_one_process(
             strategy, "metrics", lambda: measure([make() for make in METRICS.values()])
         )
-        eager = lambda: measure(
-            [median, METRICS["maximum"](), METRICS["plain_count"]()], run_eagerly=True
-        )  # noqa: E731
         assert_as_one_process(strategy, "eager metrics", eager)
     assert not warnings
 

@@ -17,7 +17,7 @@ def one_layer():
 @on_ranks(Layout(1, 2))
 def test_every_keras_optimizer():
     strategy = HierarchicalStrategy()
-    data = some_data(rows=24)
+    data = some_data(samples=24)
     names = [name for name in NAMES if hasattr(keras.optimizers, name)]
     assert len(names) >= 9
     for name in names:
@@ -36,7 +36,7 @@ def test_every_keras_optimizer():
 @on_ranks(Layout(2, 2, "mpi"))
 def test_averages_constraints_and_clipping_of_values():
     strategy = HierarchicalStrategy()
-    data = some_data(rows=24)
+    data = some_data(samples=24)
 
     def constrained():
         return mlp(kernel_constraint=keras.constraints.MaxNorm(0.5))

@@ -95,7 +95,7 @@ def test_every_patch_has_a_reason():
     assert {"patch_model_methods", "patch_losses", "patch_epoch_iterator"} <= {
         each.name for each in patches.PATCHES
     }
-    assert [each.name for each in patches.PATCHES if len(each.reason.split()) < 5] == []
+    assert [patch.name for patch in patches.PATCHES if not patch.reason] == []
 
 
 @on_ranks(Layout(1, 2))

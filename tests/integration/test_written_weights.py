@@ -8,6 +8,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
@@ -56,7 +57,7 @@ def train(strategy, kind, *layers, **compiled):
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_a_gradient_step_by_hand_is_that_of_one_process():
-    expected = train(tf.distribute.get_strategy(), ByHand)
+    expected = plain_reference("step by hand", lambda: train(tf.distribute.get_strategy(), ByHand))
     for compiled in ({}, {"run_eagerly": True}):
         for found, other in zip(
             train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True

@@ -6,6 +6,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
+from tests.references import tfdist_reference
 from tests.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.learning_rate import rate_variable
@@ -151,9 +152,10 @@ def test_equal_to_one_process():
     results = train(
         strategy,
         mlp,
-        some_data(rows=43),
+        some_data(samples=43),
         fit=fit,
         optimizer=lambda: with_share(0.3),
         loss=lambda: "mse",
+        reference=tfdist_reference,
     )
     assert_same_training(results, 1e-5)

@@ -8,6 +8,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
+from tests.references import tfdist_reference
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist.errors import UnsupportedError
@@ -91,7 +92,7 @@ def test_config_round_trip(name):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_saving_and_loading_resume_exactly(name, tmp_path):
-    data = some_data(rows=40)
+    data = some_data(samples=40)
     model = mlp()
     model.compile(OPTIMIZERS[name](), "mse")
     model.fit(*data, batch_size=8, shuffle=False, verbose=0)
@@ -150,7 +151,7 @@ def test_an_optimizer_that_has_trained_elsewhere_is_refused():
         model.fit(*some_data(), verbose=0)
 
 
-@on_ranks(Layout(2, 2, "mpi"))
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_on_ranks():
     check_equal_to_one_process()
     check_half_precision_learns_and_is_equal_on_all_ranks()  # last, since it sets the global policy
@@ -166,10 +167,11 @@ def check_equal_to_one_process():
         results = train(
             strategy,
             mlp,
-            some_data(rows=40),
+            some_data(samples=40),
             fit={"batch_size": 8, "epochs": 2},
             optimizer=optimizer,
             loss=lambda: "mse",
+            reference=tfdist_reference,
         )
         assert_same_training(
             results, 2e-4 if "float16" in str(results[0][0].optimizer.get_config()) else 1e-5
@@ -179,7 +181,7 @@ def check_equal_to_one_process():
 def check_half_precision_learns_and_is_equal_on_all_ranks():
     strategy = HierarchicalStrategy(compression="fp16")
     mixed_precision.set_global_policy("mixed_float16")
-    x, y = some_data(rows=64)
+    x, y = some_data(samples=64)
     for name in IN_HALF_PRECISION:
         # Outside of the scope, where Keras 3 remembers another strategy.
         optimizer = OPTIMIZERS[name]()

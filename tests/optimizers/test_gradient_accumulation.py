@@ -5,13 +5,13 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference, tfdist_reference
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
-
 
 
 def accumulating(steps):
@@ -33,12 +33,14 @@ def test_equals_one_process():
     strategy = HierarchicalStrategy()
     adam = lambda steps: GradientAccumulation(keras.optimizers.Adam(0.01), steps)  # noqa: E731
     for make, cases in {accumulating: ((50, 2, 2), (56, 16, 2)), adam: ((53, 3, 2),)}.items():
+        is_plain = KERAS_3 and make is accumulating
         for samples, steps, epochs in cases:
             results = train(
                 strategy,
                 mlp,
                 some_data(samples),
                 fit={"batch_size": 8, "epochs": epochs},
+                reference=plain_reference if is_plain else tfdist_reference,
                 optimizer=lambda make=make, steps=steps: make(steps),
                 loss=lambda: "mse",
             )

@@ -135,7 +135,7 @@ def test_trust_ratios_are_bitwise_equal_on_all_ranks():
         with strategy.scope():
             model = mlp()
             model.compile(LARS(0.5, trust_coefficient=0.05), "mse")
-        model.fit(*some_data(rows=64), batch_size=16, epochs=10, shuffle=False, verbose=0)
+        model.fit(*some_data(samples=64), batch_size=16, epochs=10, shuffle=False, verbose=0)
         for weight in model.trainable_variables:
             copies = strategy.experimental_local_results(unwrap(weight))
             assert_equal_on_all_ranks(strategy, [copy.numpy() for copy in copies])

@@ -19,7 +19,7 @@ from tests.harness import Layout, on_ranks
 from tests.pipeline.test_microbatches import Accumulating, AccumulatingAdam, sgd
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, reset
 from tests.pipeline.test_prediction import tanh_chain
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.slots import slots_of
@@ -89,7 +89,8 @@ def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():
             else GradientAccumulation(sgd(**options), 2)
         )
 
-    expected = once(
+    reference = plain_reference if KERAS_3 else tfdist_reference
+    expected = reference(
         "accumulated and clipped", lambda: trained(compiled(tanh_chain(2), optimizer()))
     )
     assert_close(resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), optimizer)), expected)
@@ -109,7 +110,7 @@ def test_replicas_of_a_stage_shard_its_optimizer():
 
     data = some_data(35)
     state = StateSize()
-    expected = once(
+    expected = tfdist_reference(
         "tied and clipped", lambda: trained(compiled(tied(4), inner()), data=data, batch_size=5)
     )
     strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
@@ -136,7 +137,7 @@ def drained(stages, schedule, spans, data=INTERLEAVED):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_pipelines_shard_their_optimizer():
-    expected = once("two layers", lambda: trained(compiled(tanh_chain(2), sgd())))
+    expected = plain_reference("two layers", lambda: trained(compiled(tanh_chain(2), sgd())))
     state = StateSize()
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)
     assert_close(trained(staged(strategy, sgd), state), expected)
@@ -195,7 +196,7 @@ def test_dgc_within_a_stage_is_dgc_on_as_many_ranks():
     )
     with refused(IncompatibleFeaturesError, tied_over_ranks=True, dgc="DGC"):
         trained(staged(strategy, optimizer, balance=(2, 2), build=tied))
-    assert_close(found, once("DGC on two ranks", two_dgc_ranks))
+    assert_close(found, tfdist_reference("DGC on two ranks", two_dgc_ranks))
 
 
 def two_dgc_ranks():

@@ -8,7 +8,7 @@ import pytest
 import tensorflow as tf
 
 from tests.errors import refused
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import unwrap
@@ -69,11 +69,11 @@ def fine_tuned():
 
 
 def test_frozen_weights_lora_and_changed_attributes():
-    data = some_data(rows=16)
-    plain = compiled(fine_tuned())
+    data = some_data(samples=16)
+    plain = fit_plain("fine-tuned", lambda: compiled(fine_tuned()), data)
     model = compiled(PipelineModel(fine_tuned(), TWO_STAGES, "gpipe", 2, [1, 2]))
-    assert len(model.trainable_weights) == len(plain.trainable_weights)
-    np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
+    assert len(model.trainable_weights) == len(fine_tuned().trainable_weights)
+    np.testing.assert_allclose(fit(model, data)["loss"], plain.history["loss"], rtol=1e-5)
     assert_close(model.unpipelined().get_weights(), plain.get_weights())
     assert not {id(unwrap(each)) for each in model.weights} & {
         id(unwrap(each)) for each in model.unpipelined().weights
@@ -85,7 +85,7 @@ def test_frozen_weights_lora_and_changed_attributes():
 )
 def test_quantized_layers_and_seed_generators():
     plain = in_a_model(Block())
-    x = some_data(rows=4)[0]
+    x = some_data(samples=4)[0]
     plain.layers[0].first.quantize("int8")
     plain.layers[0].first.enable_lora(2)
     plain.layers[1].quantize("int8")
@@ -119,7 +119,7 @@ def test_nested_models_that_were_trained():
         def call(self, x):
             return self.inner(x)
 
-    data = some_data(rows=4)
+    data = some_data(samples=4)
     base = keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)])
     head = Head()
     for each in (base, head):

@@ -11,8 +11,8 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
-from tests.references import once
+from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit, fit_plain
+from tests.references import plain_reference, tfdist_reference
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
@@ -37,7 +37,7 @@ def weights_and_logs(model, data, **arguments):
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
 def test_gpipe_is_one_process_with_the_same_global_batch():
-    data = some_data(rows=40)  # the last batch has 8 samples of 16
+    data = some_data(samples=40)  # the last batch has 8 samples of 16
     strategy, model = pipelined()
     assert (strategy.num_replicas_in_sync, strategy.devices) == (2, ["CPU:0", "CPU:1"])
     mine = fit(model, data, batch_size=16, validation_data=data)
@@ -48,7 +48,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
             data[0], verbose=0
         )
 
-    weights, expected, predicted = once("gpipe", one_process)
+    weights, expected, predicted = plain_reference("gpipe", one_process)
     assert_close(model.model.get_weights(), weights)
     for name, values in expected.items():
         np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
@@ -59,7 +59,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_spectrain_is_one_process_too():
-    data = some_data(rows=52)  # the last batch has 4 samples of 8
+    data = some_data(samples=52)  # the last batch has 4 samples of 8
     _, model = pipelined(schedule="spectrain", optimizer=keras.optimizers.Adam(0.01))
     mine = fit(model, data, batch_size=8)
 
@@ -67,7 +67,7 @@ def test_spectrain_is_one_process_too():
         plain = PipelineModel(chain(), 2, "spectrain", balance="parameters")
         return weights_and_logs(compiled(plain, keras.optimizers.Adam(0.01)), data, batch_size=8)
 
-    weights, expected = once("schedule spectrain", one_process)
+    weights, expected = tfdist_reference("schedule spectrain", one_process)
     assert_close(model.model.get_weights(), weights)
     for name, values in expected.items():
         np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
@@ -93,10 +93,10 @@ def test_samples_of_uneven_shards_weigh_the_same():
     """
 
     def trained(model):
-        return [weights_and_logs(model, some_data(rows=rows), batch_size=4) for rows in (11, 9)]
+        return [weights_and_logs(model, some_data(samples=rows), batch_size=4) for rows in (11, 9)]
 
     found = trained(pipelined(schedule="stash")[1])
-    expected = once(
+    expected = tfdist_reference(
         "uneven shards",
         lambda: trained(compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))),
     )
@@ -124,7 +124,7 @@ def test_the_cut_is_that_of_the_first_rank():
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_statistics_are_those_of_all_ranks():
-    data = some_data(rows=48)
+    data = some_data(samples=48)
     for schedule in ("gpipe", "spectrain"):
         strategy, model = pipelined(with_statistics, schedule)
         fit(model, data, batch_size=16)
@@ -150,7 +150,7 @@ def test_the_losses_of_a_layer_are_weighted_once():
     def build():
         return keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized(), dense(1, 2)])
 
-    data = some_data(rows=7)
+    data = some_data(samples=7)
     weights, logs = weights_and_logs(plain := compiled(build()), data)
     for ranks, balance in ((True, [3]), (2, [2, 1])):
         with tfdist.HierarchicalStrategy(pipelined=ranks).scope():
@@ -178,7 +178,7 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
         )
         model.compile()
         model.distribute_reduction_method = "first"  # Keras 2 would sum the replicas' logs
-        return [model.evaluate(*some_data(rows=8), verbose=0, return_dict=True)["penalty"]]
+        return [model.evaluate(*some_data(samples=8), verbose=0, return_dict=True)["penalty"]]
 
     expected = penalty(lambda model: model)
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
@@ -191,7 +191,7 @@ def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         layers = [keras.Input((6,)), L.BatchNormalization(momentum=0.0), dense(1, 1)]
         model = compiled(PipelineModel(keras.Sequential(layers), 1, "gpipe", 1))
-    x, y = some_data(rows=9)
+    x, y = some_data(samples=9)
     samples = tf.data.Dataset.from_tensor_slices((x, y))
     fit(
         model,
@@ -244,11 +244,10 @@ def check_a_strategy_of_several_replicas_is_refused():
 
 
 def check_one_process_needs_no_other():
-    data = some_data(rows=40)
+    data = some_data(samples=40)
     _, model = pipelined()
     fit(model, data)
-    plain = compiled(chain())
-    fit(plain, data)
+    plain = fit_plain("chain", lambda: compiled(chain()), data)
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
@@ -266,5 +265,5 @@ def test_an_empty_shard_does_not_reach_batch_normalization():
         if strategy.is_chief
         else refused(InvalidArgumentError, local_batch_size=0)
     ):
-        fit(model, some_data(rows=9), batch_size=8)
+        fit(model, some_data(samples=9), batch_size=8)
     assert all(np.isfinite(first_copy(unwrap(each)).numpy()).all() for each in model.model.weights)

@@ -24,7 +24,7 @@ from tests.pipeline.test_combinations import (
 from tests.pipeline.test_microbatches import Accumulating, pipeline
 from tests.pipeline.test_pipeline_model import assert_close, compiled
 from tests.pipeline.test_prediction import tanh_chain
-from tests.references import once
+from tests.references import tfdist_reference
 from tests.training import dense, init, some_data
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation, KFAC
@@ -123,7 +123,7 @@ def test_sharded_stages_with_a_tied_layer_accumulation_and_xla():
         return LossScaleOptimizer(GradientAccumulation(kfac(), 2), 4.0, 3)
 
     given = {"data": some_data(35), "batch_size": 5}
-    expected = once(
+    expected = tfdist_reference(
         "tied K-FAC", lambda: trained(compiled(tied(4), GradientAccumulation(kfac(), 2)), **given)
     )
     strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
@@ -142,7 +142,7 @@ def test_resuming_over_ranks_of_which_the_first_has_no_factors():
     def build(layers):
         return keras.Sequential([keras.Input((6,)), keras.layers.PReLU(), dense(1, 1)])
 
-    expected = once("K-FAC after PReLU", lambda: trained(compiled(build(2), kfac())))
+    expected = tfdist_reference("K-FAC after PReLU", lambda: trained(compiled(build(2), kfac())))
     assert_close(
         resumed(staged(tfdist.HierarchicalStrategy(pipelined=2), kfac, build=build)), expected
     )
@@ -150,7 +150,7 @@ def test_resuming_over_ranks_of_which_the_first_has_no_factors():
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_sharded_pipelines_with_an_empty_shard():
-    expected = once(
+    expected = tfdist_reference(
         "K-FAC of two layers", lambda: trained(compiled(tanh_chain(2), kfac()), data=some_data(9))
     )
     strategy = tfdist.HierarchicalStrategy(pipelined=True, shard_optimizer=True)

@@ -8,8 +8,8 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_masks import padded
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
-from tests.references import once
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.references import plain_reference
 from tests.training import dense, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import first_copy, unwrap
@@ -119,12 +119,12 @@ def trained(model):
     accuracy = keras.metrics.SparseCategoricalAccuracy()
     model.compile(keras.optimizers.SGD(0.1, momentum=0.9), loss, weighted_metrics=[accuracy])
     history = fit(model, data, sample_weight=weights, batch_size=8)
-    plain = model.unpipelined() if isinstance(model, PipelineModel) else model
+    plain = model.unpipelined() if hasattr(model, "unpipelined") else model
     return [history["loss"], history[accuracy.name], *plain.get_weights()]
 
 
 def expected():
-    return once("language model", lambda: trained(language_model()))
+    return plain_reference("language model", lambda: trained(language_model()))
 
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(4, 1, "mpi"))
@@ -186,10 +186,10 @@ def twice():
 
 
 def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
-    data = some_data(rows=8)
-    plain = compiled(twice())
+    data = some_data(samples=8)
+    plain = fit_plain("called twice", lambda: compiled(twice()), data)
     model = compiled(PipelineModel(twice(), TWO_STAGES, "1f1b", 2, [1, 6]))
-    np.testing.assert_allclose(fit(model, data)["loss"], fit(plain, data)["loss"], rtol=1e-5)
+    np.testing.assert_allclose(fit(model, data)["loss"], plain.history["loss"], rtol=1e-5)
     model.save(path := str(tmp_path / "model.keras"))
     loaded = keras.models.load_model(path)
     top_level = PipelineModel(twice(), TWO_STAGES, balance=[2, 2])

@@ -7,7 +7,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
 from tests.training import dense, some_data
 from tfdist import mixed_precision
 from tfdist._compat.keras_version import KERAS_3
@@ -285,10 +285,14 @@ def test_wrappers_clipping_and_sample_weights():
     ):
         with refused(IncompatibleFeaturesError, async_pipeline="stash", global_clipping=...):
             fit(compiled(PipelineModel(small(), 2, "stash", balance=[1, 1]), clipped), data)
-    plain = compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1))
+    plain = fit_plain(
+        "clipnorm",
+        lambda: compiled(small(), keras.optimizers.SGD(0.1, clipnorm=0.1)),
+        data,
+        sample_weight=weights,
+    )
     model = compiled(PipelineModel(small(), 1, "stash"), keras.optimizers.SGD(0.1, clipnorm=0.1))
-    for each in (plain, model):
-        fit(each, data, sample_weight=weights)
+    fit(model, data, sample_weight=weights)
     assert_close(model.model.get_weights(), plain.get_weights())
 
 

@@ -12,15 +12,15 @@ from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.integration.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
 from tests.pipeline.test_pipeline_model import assert_close
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.training import dense
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 SAMPLES = 24  # each rank has whole pairs of samples
-X, ONE_HOT, CLASSES = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32"), *(LOSSES[n]()[1][:SAMPLES] for n in (
-    "per sample", "ignored labels"
-))  # fmt: skip
+X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")
+ONE_HOT = LOSSES["per sample"]()[1][:SAMPLES]
+CLASSES = LOSSES["ignored labels"]()[1][:SAMPLES]
 CASES = {
     "one number": (lambda: dice, ONE_HOT, None),
     "samples that are compared": (lambda: neighbours, ONE_HOT, None),
@@ -45,7 +45,7 @@ def trained(model, name, **kwargs):
 
 
 def assert_trains_as_plain(scope, name):
-    expected = once(f"loss in a pipeline: {name}", lambda: trained(plain(), name))
+    expected = plain_reference(f"loss in a pipeline: {name}", lambda: trained(plain(), name))
     with scope:
         model = PipelineModel(plain(), None, "gpipe", 2, "parameters")
         weights, losses = trained(model, name)
@@ -75,7 +75,7 @@ def test_all_stages_join_each_all_reduce_of_a_loss():
             found = results(None, *case)
         assert_close(
             found,
-            once(
+            tfdist_reference(
                 f"ignored labels: {ranks} stages, {case[0]}",
                 lambda case=case: results(["CPU:0"] * ranks, *case),
             ),
@@ -93,9 +93,9 @@ class Tied(keras.layers.Layer):
         return {}
 
     def call(self, x):
-        return x @ keras.ops.transpose(self.other.kernel) if hasattr(keras, "ops") else keras.backend.dot(
-            x, keras.backend.transpose(self.other.kernel)
-        )  # fmt: skip
+        if hasattr(keras, "ops"):
+            return x @ keras.ops.transpose(self.other.kernel)
+        return keras.backend.dot(x, keras.backend.transpose(self.other.kernel))
 
 
 def test_layers_that_share_weights_are_named():

@@ -8,7 +8,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import dense
 from tfdist import HierarchicalStrategy
 from tfdist.errors import UnsupportedError
@@ -75,7 +75,7 @@ def trained(model):
 
 
 def expected():
-    return once("masked classifier", lambda: trained(classifier()))
+    return plain_reference("masked classifier", lambda: trained(classifier()))
 
 
 def test_masks_cross_stages():

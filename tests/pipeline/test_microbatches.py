@@ -9,7 +9,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
+from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
 from tests.pipeline.test_prediction import Reference, tanh_chain
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
@@ -99,9 +99,11 @@ def test_a_changing_loss_scale_xla_and_uneven_microbatches():
     fit(model, data, batch_size=6)
     assert_close(model.model.get_weights(), Accumulating(3, "stash", 3).trained(data, 2))
     model = pipeline(2, "stale", 3, sgd())
-    plain = compiled(tanh_chain(2), sgd())
+    plain = fit_plain(
+        "one batch", lambda: compiled(tanh_chain(2), sgd()), some_data(7), batch_size=7
+    )
     # One batch has no delay.
-    assert_close(*(fit(each, some_data(7), batch_size=7).values() for each in (model, plain)))
+    assert_close(fit(model, some_data(7), batch_size=7).values(), plain.history.values())
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
@@ -203,7 +205,8 @@ def test_an_empty_microbatch_changes_no_statistics_or_losses():
     options = tf.data.Options()
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
     data = [tf.data.Dataset.from_tensor_slices(some_data(1)).batch(2).with_options(options)]
-    expected = fit(plain := compiled(build(0.5**2)), data, batch_size=None)["loss"]
+    plain = fit_plain("one sample", lambda: compiled(build(0.5**2)), some_data(1))
+    expected = plain.history["loss"]
     strategy = tfdist.HierarchicalStrategy(pipelined=2)
     for schedule, count in (("gpipe", 1), ("stash", 3)):
         with strategy.scope():

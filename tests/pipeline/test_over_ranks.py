@@ -12,8 +12,15 @@ import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_hybrid import with_statistics
-from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
-from tests.references import once
+from tests.pipeline.test_pipeline_model import (
+    assert_close,
+    branching,
+    chain,
+    compiled,
+    fit,
+    fit_plain,
+)
+from tests.references import plain_reference, tfdist_reference
 from tests.training import some_data
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import (
@@ -58,7 +65,7 @@ class Held(keras.callbacks.Callback):
 
 @on_ranks(Layout(2, 1, "tensorflow"), ONE_PIPELINE)
 def test_weights_are_those_of_the_plain_model():
-    data = some_data(rows=40)  # the last batch has 4 samples of 12
+    data = some_data(samples=40)  # the last batch has 4 samples of 12
     # Evaluation and prediction do not depend on the schedule.
     for build, schedule, validation in ((chain, "gpipe", None), (branching, "1f1b", data)):
 
@@ -68,7 +75,7 @@ def test_weights_are_those_of_the_plain_model():
             )
             return weights, history, [model.predict(data[0], verbose=0)] if validation else []
 
-        expected = once(
+        expected = plain_reference(
             f"over ranks: {build.__name__}",
             lambda build=build, results=results: results(compiled(build())),
         )
@@ -83,7 +90,7 @@ def test_weights_are_those_of_the_plain_model():
 
 @on_ranks(ONE_PIPELINE)
 def test_other_schedules_are_those_of_one_process():
-    data = some_data(rows=52)
+    data = some_data(samples=52)
     for schedule, ranks, optimizer in (
         ("spectrain", 4, keras.optimizers.Adam),
         ("stash", 2, momentum_sgd),
@@ -95,7 +102,7 @@ def test_other_schedules_are_those_of_one_process():
             plain = PipelineModel(chain(), ["CPU:0"] * ranks, schedule, balance="parameters")
             return weights_and_logs(compiled(plain, optimizer(0.01)), data, batch_size=8)
 
-        weights, expected = once(f"over ranks: {schedule}", one_process)
+        weights, expected = tfdist_reference(f"over ranks: {schedule}", one_process)
         assert_close(model.model.get_weights(), weights)
         for name, values in expected.items():
             np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
@@ -103,7 +110,7 @@ def test_other_schedules_are_those_of_one_process():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_and_callbacks():
-    data = some_data(rows=48)
+    data = some_data(samples=48)
     strategy, model = over(2, schedule="spectrain")
 
     class Read(keras.callbacks.Callback):
@@ -151,11 +158,11 @@ def stopped(model, data):
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_interrupted_minibatches_are_dropped_on_all_ranks():
-    data = some_data(rows=48)
+    data = some_data(samples=48)
     strategy, model = over(2, schedule="spectrain")
     with strategy.scope():
         weights, loss = stopped(model, data)
-    expected = once(
+    expected = tfdist_reference(
         "stopped",
         lambda: stopped(
             compiled(PipelineModel(chain(), ["CPU:0"] * 4, balance="parameters")), data
@@ -168,10 +175,10 @@ def test_interrupted_minibatches_are_dropped_on_all_ranks():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_inputs_and_labels_are_those_of_the_first_rank():
     """The others read something else, as where data are changed at random."""
-    data = some_data(rows=48)
+    data = some_data(samples=48)
     strategy, model = over(2, branching, "1f1b")
     fit(model, data if strategy.is_chief else [np.zeros_like(each) for each in data], batch_size=12)
-    expected = once(
+    expected = plain_reference(
         "first rank's data", lambda: weights_and_logs(compiled(branching()), data, batch_size=12)
     )
     assert_close(model.model.get_weights(), expected[0])
@@ -188,9 +195,8 @@ def looked_up():
 def test_integers_cross_stages():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
     mine = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3]))
-    plain = compiled(looked_up())
+    plain = fit_plain("looked up", lambda: compiled(looked_up()), data)
     fit(mine, data)
-    fit(plain, data)
     assert_close(mine.model.get_weights(), plain.get_weights())
 
 
@@ -198,7 +204,7 @@ def test_integers_cross_stages():
 def test_half_precision_skips_a_step_on_all_ranks_or_none():
     """The first loss scale is too high for the gradients of some stages."""
     keras.mixed_precision.set_global_policy("mixed_float16")
-    data = some_data(rows=48)
+    data = some_data(samples=48)
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(0.01), initial_scale=2.0**20)
     strategy, model = over(2, schedule="1f1b", optimizer=optimizer)
     fit(model, data, batch_size=12)
@@ -226,7 +232,7 @@ def test_what_cannot_go_over_ranks_is_refused():
         with refused(InvalidArgumentError, stages=2, layers=1):
             PipelineModel(keras.Sequential([keras.Input((4,)), L.Dense(4)]))
     with refused(InvalidArgumentError, batch_size=3, microbatches=4):
-        fit(over(2, schedule="1f1b", microbatches=4)[1], some_data(rows=8), batch_size=3)
+        fit(over(2, schedule="1f1b", microbatches=4)[1], some_data(samples=8), batch_size=3)
 
 
 @on_ranks(Layout(2, 1, "horovod"))
@@ -255,7 +261,7 @@ def assert_trains_on(batches, model, dataset):
         )
 
     warnings.filterwarnings("ignore", "Your input ran out of data")
-    weights, logs = once(f"rows {batches}", plain)
+    weights, logs = plain_reference(f"rows {batches}", plain)
     model.model.set_weights(chain().get_weights())
     found = fit(model, [dataset], batch_size=None)
     assert_close(model.model.get_weights(), weights)
@@ -314,7 +320,7 @@ def test_pipelines_without_data_change_no_trainable_weight():
 
         assert_close(
             [each.numpy() for each in model.trainable_weights],
-            once(f"one reader, {schedule}", one_process),
+            tfdist_reference(f"one reader, {schedule}", one_process),
             1e-4,
         )
         assert all(np.isfinite(each).all() for each in model.get_weights())

@@ -8,7 +8,8 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.training import dense, some_data
+from tests.references import plain_reference
+from tests.training import dense, some_data, Trained
 from tfdist._compat.optimizers.learning_rate import velocities
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import LARS
@@ -47,6 +48,16 @@ def fit(model, data, **kwargs):
     ).history
 
 
+def fit_plain(key, build, data, **kwargs):
+    """Returns the `Trained` result of `fit` in plain Keras; `build` creates the compiled model."""
+
+    def train():
+        model = build()
+        return Trained(model, fit(model, data, **kwargs))
+
+    return plain_reference(("unpipelined", key), train)
+
+
 def reset(model, weights):
     """Makes a pipeline that was trained by SGD as new, without tracing it again."""
     model.model.set_weights(weights)
@@ -66,20 +77,23 @@ def test_gpipe_is_the_plain_model():
         (chain, lambda: keras.optimizers.SGD(0.1, momentum=0.9), ((4, 2, False), (1, 3, True))),
         (branching, lambda: keras.optimizers.Adam(0.01), ((3, 4, False),)),
     ):
-        plain = compiled(build(), optimizer())
-        expected = fit(plain, data, batch_size=12, validation_data=data)
+
+        def one_process(build=build, optimizer=optimizer):
+            plain = compiled(build(), optimizer())
+            history = fit(plain, data, batch_size=12, validation_data=data)
+            return history, plain.get_weights(), plain.predict(data[0], verbose=0)
+
+        expected, weights, predictions = plain_reference(("gpipe", build.__name__), one_process)
         for devices, microbatches, recompute in cases:
             pipeline = compiled(
                 PipelineModel(build(), devices, "gpipe", microbatches, "parameters", recompute),
                 optimizer(),
             )
             mine = fit(pipeline, data, batch_size=12, validation_data=data)
-            assert_close(pipeline.model.get_weights(), plain.get_weights())
+            assert_close(pipeline.model.get_weights(), weights)
             for name, values in expected.items():
                 np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
-            np.testing.assert_allclose(
-                pipeline.predict(data[0], verbose=0), plain.predict(data[0], verbose=0), atol=1e-5
-            )
+            np.testing.assert_allclose(pipeline.predict(data[0], verbose=0), predictions, atol=1e-5)
 
 
 def delayed(build, data, stages, momentum=0.9, rate=0.1, batch=4):
@@ -137,8 +151,8 @@ def test_one_stage_is_the_plain_model():
     "gpipe" is "1f1b".
     """
     data = some_data(48)
-    plain = compiled(chain(2))
-    expected = fit(plain, data)
+    plain = fit_plain("one stage", lambda: compiled(chain(2)), data)
+    expected = plain.history
     for schedule in ("spectrain", "stash", "1f1b"):
         one = compiled(PipelineModel(chain(2), 1, schedule, 1))
         mine = fit(one, data)

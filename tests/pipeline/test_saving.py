@@ -19,7 +19,7 @@ from tfdist.pipeline import PipelineModel
 
 @on_ranks(Layout(1, 3))
 def test_a_saved_model_resumes():
-    data = some_data(rows=24)
+    data = some_data(samples=24)
     for schedule, build in (("spectrain", branching), ("gpipe", chain)):
         model = compiled(PipelineModel(build(), 3, schedule, 2, "parameters", recompute=True))
         fit(model, data)
@@ -67,7 +67,7 @@ def check_single_batches_and_interruptions():
     """One batch is an epoch. "stale" and "1f1b" begin and end their epochs by the same code as
     these schedules.
     """
-    x, y = some_data(rows=4)
+    x, y = some_data(samples=4)
     plain = compiled(chain())
     plain.train_on_batch(x, y)
     for schedule in ("spectrain", "stash", "gpipe"):
@@ -90,7 +90,7 @@ class Watch(keras.callbacks.Callback):
 
 @on_ranks(Layout(1, 3))
 def test_callbacks():
-    data = some_data(rows=24)
+    data = some_data(samples=24)
     watch = Watch()
     model = compiled(PipelineModel(chain(), 3, "spectrain", balance="parameters"))
     stop = keras.callbacks.EarlyStopping(
@@ -114,7 +114,7 @@ def check_an_interrupted_fit_leaves_nothing_in_flight(model):
             if batch == 2:
                 raise KeyboardInterrupt
 
-    data = some_data(rows=24)
+    data = some_data(samples=24)
     with pytest.raises(KeyboardInterrupt):
         fit(model, data, callbacks=[Stop()])
     before = int(model.optimizer.iterations.numpy())

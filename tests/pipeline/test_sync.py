@@ -17,7 +17,7 @@ from tests.pipeline.test_combinations import DATA, Interrupt, Once, resumed, sta
 from tests.pipeline.test_microbatches import Accumulating, sgd
 from tests.pipeline.test_pipeline_model import assert_close, compiled
 from tests.pipeline.test_prediction import tanh_chain
-from tests.references import once
+from tests.references import tfdist_reference
 from tests.step.feature_sets import before_batch, interrupt, Interrupted
 from tests.sync.test_combinations import (
     distance,
@@ -203,7 +203,7 @@ def test_the_pipelines_of_a_host_shard_and_accumulate_together():
 
     sync = LocalSGD(3, scope="hosts")
     data = tuple(each[:48] for each in overflowing(9))
-    expected = once(
+    expected = tfdist_reference(
         "one host", lambda: trained(compiled(two_layers(), optimizer()), data=data, batch_size=8)
     )
     found = train(
@@ -233,7 +233,7 @@ def test_a_late_gradient_has_the_weight_of_its_own_batch():
             model = compiled(PipelineModel(two_layers(), 2, "stash", balance=[1, 1]), sgd())
         return trained(model, data=some_data(15))
 
-    expected = once("uneven stash", lambda: weights(tf.distribute.get_strategy()))
+    expected = tfdist_reference("uneven stash", lambda: weights(tf.distribute.get_strategy()))
     for sync in (BoundedStaleness(0), LocalSGD(8, start_step=4, scope="hosts")):
         assert_close(weights(HierarchicalStrategy(sync=sync, pipelined=True)), expected)
 
@@ -279,7 +279,8 @@ def test_sharded_kfac_of_a_host_resumes():
     )
     found = resumed(staged(strategy, optimizer), staged(strategy, optimizer))
     assert_close(
-        found, once("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer())))
+        found,
+        tfdist_reference("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer()))),
     )
 
 

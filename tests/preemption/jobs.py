@@ -13,7 +13,8 @@ _HOROVODRUN = (
 )
 _TFDIST = """
 from tfdist.cli import main, run
-run.find_program = lambda name, find=run.find_program: "./horovodrun" if name == "horovodrun" else find(name)
+find = run.find_program
+run.find_program = lambda name: "./horovodrun" if name == "horovodrun" else find(name)
 main()
 """
 PREAMBLE = """
@@ -31,7 +32,10 @@ def create(*layers):
 def fit(model, *callbacks):
     model.fit(x, x[:, :1], batch_size=12, verbose=0, callbacks=list(callbacks))
 def at(step, ranks, action):
-    return LambdaCallback(on_train_batch_begin=lambda batch, logs: batch == step and rank in ranks and action())
+    def act(batch, logs):
+        if batch == step and rank in ranks:
+            action()
+    return LambdaCallback(on_train_batch_begin=act)
 """
 
 

@@ -9,7 +9,9 @@ from tests.preemption.jobs import run_job
 
 ELASTIC = ["tensorflow -np 2 --min-np 1", "mpirun -np 2 --min-np 1"]
 SIGNALLED = """
-fit(model := create(), CheckpointAndResume("saved"), at(2, {ranks}, lambda: signal.raise_signal(signal.SIGTERM)))
+model = create()
+preempt = at(2, {ranks}, lambda: signal.raise_signal(signal.SIGTERM))
+fit(model, CheckpointAndResume("saved"), preempt)
 print("finished with", strategy.size, int(model.optimizer.iterations))
 """
 HOOKED = """
@@ -21,9 +23,13 @@ def hook(values):
     return values
 @tf.custom_gradient
 def hooked(values):
-    return values, lambda slope: tf.ensure_shape(tf.numpy_function(hook, [slope], tf.float32), slope.shape)
+    def gradient(slope):
+        return tf.ensure_shape(tf.numpy_function(hook, [slope], tf.float32), slope.shape)
+    return values, gradient
 def create_hooked(*widths):
-    first = keras.layers.Dense(widths[0], kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel)))
+    first = keras.layers.Dense(
+        widths[0], kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel))
+    )
     return create(first, *map(keras.layers.Dense, widths[1:]))
 def fail():
     pathlib.Path("failed").touch()
@@ -146,11 +152,13 @@ from tfdist.pipeline import PipelineModel
 class Hooked(keras.layers.Dense):
     def call(self, inputs):
         return hooked(super().call(inputs))
-for number, widths in enumerate([(4,), (600, 600, 600), ()]):  # one small message, buckets in the background, a pipeline
+# One small message, buckets in the background, and a pipeline.
+for number, widths in enumerate([(4,), (600, 600, 600), ()]):
     tf.distribute.experimental_set_strategy(None)
     with tfdist.HierarchicalStrategy(pipelined=False if widths else 2).scope():
         model = create_hooked(*widths) if widths else create(keras.layers.Dense(4), Hooked(4))
-        model = model if widths else PipelineModel(model, schedule="gpipe", microbatches=1, balance=[1, 2])
+        if not widths:
+            model = PipelineModel(model, schedule="gpipe", microbatches=1, balance=[1, 2])
         model.compile("sgd", "mse")
     writer = keras.callbacks.Callback()
     writer.on_fit_exit = lambda: rank and wait_for(f"raised {number}")
@@ -182,7 +190,8 @@ def stop():
 actions = {1: fail, 2: stop, 3: lambda: os.kill(os.getpid(), signal.SIGKILL)}
 model, mesh = create_hooked(600, 600, 600), strategy.extended.group._backend.members.mesh
 assert mesh.patience_s == 60
-start, hurry = model.get_weights(), at(3, range(5), lambda: setattr(mesh, "patience_s", 2.5))  # after tracing
+start = model.get_weights()
+hurry = at(3, range(5), lambda: setattr(mesh, "patience_s", 2.5))  # after tracing
 def train(*callbacks):
     model.set_weights(start)
     model.fit(x, x[:, :1], batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))

@@ -16,7 +16,7 @@ from tests.comm.reducers.test_reducers import place_ranks
 from tests.errors import refused
 from tests.forked import forked
 from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.sharding.test_optimizer_sharding import (
     assert_trained_as_in_one_process,
     train_accumulating,
@@ -78,7 +78,7 @@ def test_rank_0_is_killed_and_another_reads_alone():
     with strategy.scope():
         found = train(killed_after(2 if strategy.rank == 0 else 99), reader, Shares())
     assert strategy.size == 2
-    assert_close(found, once("elastic weights", train))
+    assert_close(found, plain_reference("elastic weights", train))
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 2)))
@@ -107,7 +107,7 @@ def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
     assert strategy.size == 2
     assert_close(
         found,
-        once(
+        tfdist_reference(
             "elastic weights, rolled back",
             lambda: train(RollbackOnDivergence(every_steps=3), diverges=True),
         ),
@@ -151,7 +151,7 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     except SystemExit:
         os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
     assert strategy.size == 1
-    assert_close(found, once("elastic weights, decayed", decaying))
+    assert_close(found, tfdist_reference("elastic weights, decayed", decaying))
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
@@ -163,7 +163,7 @@ def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
         train(checkpoints, wait, killed_after(6 if strategy.rank < 2 else 99))
     with HierarchicalStrategy(communicator="local", elastic=False).scope():
         found = train(CheckpointAndResume("saved"))
-    assert_close(found, once("elastic weights", train))
+    assert_close(found, plain_reference("elastic weights", train))
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))
@@ -178,12 +178,12 @@ def test_a_rank_that_exits_serves_what_it_has_trained_outside_of_fit():
     with strategy.scope():
         model = step()
     if strategy.is_chief:
-        expected = once("elastic weights, one batch", lambda: step().get_weights())
+        expected = plain_reference("elastic weights, one batch", lambda: step().get_weights())
         assert_close(model.get_weights(), expected)
 
 
 def lose_rank_1(**options):
-    expected = once("elastic weights", train)
+    expected = plain_reference("elastic weights", train)
     strategy = sharding(elastic=True, **options)
     with strategy.scope():
         assert_close(train(killed_after(2 if strategy.rank == 1 else 99), Shares()), expected)

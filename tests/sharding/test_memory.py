@@ -11,11 +11,12 @@ import pytest
 import tensorflow as tf
 
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
+from tests.training import optimizer_state
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3, keras_module
 from tfdist._compat.optimizers.slots import slots_of
-from tfdist._compat.variables import copies, first_copy, optimizer_variables, read_copy
+from tfdist._compat.variables import copies, first_copy, read_copy
 from tfdist.comm.reducers import to_owner
 from tfdist.integration.saving import gathered_optimizer_state
 from tfdist.state import chunks
@@ -41,7 +42,7 @@ def create():
 def state_of(model):
     return [
         *model.get_weights(),
-        *(variable.numpy() for variable in optimizer_variables(model.optimizer)),
+        *optimizer_state(model.optimizer),
     ]
 
 
@@ -71,7 +72,9 @@ class Saver(keras.callbacks.Callback):
 
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_large_variables_travel_in_chunks():
-    first, second = once("two fits in chunks", lambda: [fit(model := create()), fit(model)])
+    first, second = plain_reference(
+        "two fits in chunks", lambda: [fit(model := create()), fit(model)]
+    )
     strategy = HierarchicalStrategy(shard_optimizer=True, fusion_bytes=2**15)
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(chunks, "CHUNK_BYTES", 2**15)

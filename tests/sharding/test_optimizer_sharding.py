@@ -13,8 +13,9 @@ from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run,
 from tests.comm.reducers.test_reducers import place_ranks
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.step.test_training_methods import EMA_FREQUENCY
+from tests.training import optimizer_state
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, unwrap
@@ -70,7 +71,7 @@ def train(optimizer, callbacks=(), fits=1):
         model.fit(
             x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks)
         )
-        found += [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+        found += [*model.get_weights(), *optimizer_state(model.optimizer)]
     return found
 
 
@@ -79,7 +80,8 @@ def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharde
     slots = Slots()
     found = {}
     for optimizer in OPTIMIZERS:
-        expected = once(
+        reference = tfdist_reference if optimizer in ("LARS", "clipped") else plain_reference
+        expected = reference(
             f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2)
         )
         strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -133,7 +135,8 @@ def train_positions(optimizer):
 def test_gradients_of_unknown_shape():
     # The table is split by rows for the first, and has one owner for the second.
     for optimizer in ("Adam", "LARS"):
-        expected = once(
+        reference = tfdist_reference if optimizer == "LARS" else plain_reference
+        expected = reference(
             f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer)
         )
         with HierarchicalStrategy(shard_optimizer=True).scope():
@@ -162,7 +165,7 @@ def test_train_on_batch_callbacks_and_unknown_state():
 
 
 def check_train_on_batch():
-    expected = once("sharded batches", train_on_batches)
+    expected = plain_reference("sharded batches", train_on_batches)
     with HierarchicalStrategy(shard_optimizer=True).scope():
         found = train_on_batches()
     for mine, theirs in zip(found, expected, strict=True):
@@ -311,13 +314,14 @@ def train_large(optimizer, is_looked_up, callbacks=()):
             verbose=0,
             callbacks=list(callbacks),
         )
-    return [*model.get_weights(), *(unwrap(v).numpy() for v in model.optimizer.variables)]
+    return [*model.get_weights(), *optimizer_state(model.optimizer)]
 
 
 def check_large(strategy, optimizer, *, is_looked_up):
     """Compares with one process, and returns this rank's share of the optimizer state."""
     slots = Slots()
-    expected = once(
+    reference = tfdist_reference if optimizer == "LARS" else plain_reference
+    expected = reference(
         ("large", optimizer, is_looked_up), lambda: train_large(optimizer, is_looked_up)
     )
     with strategy.scope():
@@ -380,7 +384,7 @@ def train_accumulating(optimizer, callbacks=(), epochs=2, **compiled):
 
 
 def assert_trained_as_in_one_process(model, optimizer, epochs=2):
-    expected = once(
+    expected = tfdist_reference(
         ("accumulating", optimizer, epochs),
         lambda: train_accumulating(optimizer, epochs=epochs).get_weights(),
     )

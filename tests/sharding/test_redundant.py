@@ -17,7 +17,7 @@ from tests.comm.reducers.test_reducers import place_ranks
 from tests.elastic.test_fit import Death, some_rows
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.sharding.test_optimizer_sharding import (
     assert_trained_as_in_one_process,
     train_accumulating,
@@ -178,12 +178,14 @@ def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled
 def test_compression_kfac_and_a_rollback_to_before_a_loss():
     place_ranks(pytest.MonkeyPatch(), per_host=1)
     strategy = HierarchicalStrategy(shard_optimizer=True, compression="fp16")
-    sgd = lambda: keras.optimizers.SGD(0.1, 0.9)
     alone = HierarchicalStrategy(communicator="local", elastic=False)
+
+    def sgd():
+        return keras.optimizers.SGD(0.1, 0.9)
 
     def check(name, optimizer, callbacks=(), deaths=(), **settings):
         found = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
-        expected = once(
+        expected = tfdist_reference(
             ("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings)
         )
         np.testing.assert_allclose(found, expected, atol=2e-4, err_msg=name)  # the rounding of fp16
@@ -229,7 +231,9 @@ def test_compiling_for_fewer_ranks_leaves_no_trace():
     )
     assert sizes == [2, 3, 2, 3, 2]
     for mine, theirs in zip(
-        found, once("precompiled", lambda: train(tf.distribute.get_strategy())), strict=True
+        found,
+        plain_reference("precompiled", lambda: train(tf.distribute.get_strategy())),
+        strict=True,
     ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
@@ -290,7 +294,9 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
     strategy = HierarchicalStrategy(shard_optimizer=True)
     found = train(strategy, killed_after(3 if strategy.rank == 0 else 99))
     for mine, theirs in zip(
-        found, once("interrupted", lambda: train(tf.distribute.get_strategy())), strict=True
+        found,
+        plain_reference("interrupted", lambda: train(tf.distribute.get_strategy())),
+        strict=True,
     ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 

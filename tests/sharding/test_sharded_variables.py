@@ -10,7 +10,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import alone
+from tests.references import alone, plain_reference
 from tests.sharding.test_weight_sharding import check, sharding
 from tests.training import mlp, some_data
 from tfdist._compat.variables import all_variables
@@ -123,6 +123,9 @@ def test_a_custom_training_loop():
         return model, lambda: (strategy.run(step, batch), tf.norm(model.weights[0]))
 
     model, mixed = train(sharding())
-    assert_close(model.get_weights(), train(tf.distribute.get_strategy())[0].get_weights())
+    expected = plain_reference(
+        "loop with sharded variables", lambda: train(tf.distribute.get_strategy())[0].get_weights()
+    )
+    assert_close(model.get_weights(), expected)
     with refused(UnsupportedStepError, variable=...):
         tf.function(mixed, autograph=False)()

@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tests.sharding.test_weight_sharding import sharding, TARGETS, traced_messages
 from tests.training import dense, init, mlp, some_data
 from tfdist import HierarchicalStrategy
@@ -85,7 +85,9 @@ def test_two_pipelines_train_and_validate_as_one_process():
     with sharding(pipelined=2).scope(), traced_messages() as messages:
         found = train("1f1b", validation_data=some_data(8), callbacks=[Shares()])
     assert (6, 6) in messages["reduce_scatter"]
-    assert_close(found, once("stage weights", lambda: train(validation_data=some_data(8))))
+    assert_close(
+        found, plain_reference("stage weights", lambda: train(validation_data=some_data(8)))
+    )
 
 
 @on_ranks(Layout(4, 2, "tensorflow"))
@@ -96,7 +98,9 @@ def test_asynchronous_schedules():
             found = train(schedule, epochs=1, callbacks=[Shares()])
         assert_close(
             found,
-            once(("stage weights", schedule), lambda schedule=schedule: train(schedule, epochs=1)),
+            tfdist_reference(
+                ("stage weights", schedule), lambda schedule=schedule: train(schedule, epochs=1)
+            ),
         )
 
 
@@ -125,13 +129,13 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
     }
     with sharding(pipelined=2).scope():
         found = train("gpipe", jit_compile=True, **given)
-    # Reading the whole table makes its gradient dense, as a pipeline's is.
-    with mock.patch.object(
-        keras.layers.Embedding,
-        "call",
-        lambda self, indices: tf.one_hot(indices, 32) @ (1.0 * self.embeddings),
-    ):
-        assert_close(found, once("varied stage weights", lambda: train(**given)))
+
+    def look_up(layer, indices):
+        # Reading the full table makes its gradient dense, as a pipeline's is.
+        return tf.one_hot(indices, 32) @ (1.0 * layer.embeddings)
+
+    with mock.patch.object(keras.layers.Embedding, "call", look_up):
+        assert_close(found, tfdist_reference("varied stage weights", lambda: train(**given)))
 
 
 @on_ranks(Layout(4, 1, "mpi"))

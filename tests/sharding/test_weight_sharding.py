@@ -14,6 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference, tfdist_reference
 from tests.training import assert_same_training, dense, init, mlp, some_data, train
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import read_launch
@@ -49,7 +50,16 @@ def traced_messages():
         yield found
 
 
-def check(strategy, build, optimizer, data=None, tolerance=1e-5, fit=FIT, **arguments):
+def check(
+    strategy,
+    build,
+    optimizer,
+    data=None,
+    tolerance=1e-5,
+    fit=FIT,
+    reference=plain_reference,
+    **arguments,
+):
     arguments = {name: lambda value=value: value for name, value in arguments.items()}
     with traced_messages() as messages:
         results = train(
@@ -57,6 +67,7 @@ def check(strategy, build, optimizer, data=None, tolerance=1e-5, fit=FIT, **argu
             build,
             data or some_data(17),
             fit=fit,
+            reference=reference,
             optimizer=optimizer,
             loss=lambda: "mse",
             **arguments,
@@ -112,7 +123,11 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
         )
 
     _, messages = check(
-        sharding(), build, lambda: tfdist.optimizers.LARS(1.0, weight_decay=0.01), some_data(16)
+        sharding(),
+        build,
+        lambda: tfdist.optimizers.LARS(1.0, weight_decay=0.01),
+        some_data(16),
+        reference=tfdist_reference,
     )
     forward = [(6, 7), (7, 8), (8, 9), (9, 10), (10, 11), (11, 12), (12, 1)]
     # The last two are still there.
@@ -150,6 +165,7 @@ def test_mixed_precision_skips_a_step_on_all_ranks():
             optimizer,
             (x, y),
             1e-3,
+            reference=tfdist_reference,
             jit_compile=jit_compile,
         )
         assert (6, 8) in sent["reduce_scatter"]
@@ -171,11 +187,15 @@ def test_optimizers():
         lambda: optimizers.Adafactor(0.01),
         lambda: optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5),
     ]
-    makers.append(lambda: tfdist.optimizers.GradientAccumulation(optimizers.Adam(0.01), 2))
     if KERAS_3:
         makers += [lambda: optimizers.Lamb(0.01), lambda: optimizers.Muon(0.01)]
     for make in makers:
         check(strategy, mlp, make, some_data(16), 1e-4)
+
+    def accumulating():
+        return tfdist.optimizers.GradientAccumulation(optimizers.Adam(0.01), 2)
+
+    check(strategy, mlp, accumulating, some_data(16), 1e-4, reference=tfdist_reference)
 
 
 class Recomputed(keras.layers.Dense):
@@ -229,8 +249,17 @@ def test_tables_under_shard_optimizer_with_norms_and_eagerly():
     data = (TOKENS[:16], TARGETS[:16])
     strategy = tfdist.HierarchicalStrategy(shard_optimizer=True)
     check(strategy, recommender, lambda: keras.optimizers.SGD(0.1, 0.9), data, run_eagerly=True)
-    check(strategy, recommender, lambda: tfdist.optimizers.LARS(1.0), data)
-    check(strategy, recommender, lambda: tfdist.optimizers.KFAC(0.1, damping=0.1), data, 1e-4)
+    check(
+        strategy, recommender, lambda: tfdist.optimizers.LARS(1.0), data, reference=tfdist_reference
+    )
+    check(
+        strategy,
+        recommender,
+        lambda: tfdist.optimizers.KFAC(0.1, damping=0.1),
+        data,
+        1e-4,
+        reference=tfdist_reference,
+    )
 
 
 @on_ranks(Layout(4, 1, "mpi"))

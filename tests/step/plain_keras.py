@@ -1,55 +1,16 @@
-"""Runs a function in a process that never imports tfdist."""
-
-import os
-import pickle
-import subprocess
-import sys
-import tempfile
+"""Compares named programs under a strategy with plain Keras."""
 
 import numpy as np
 
 import tfdist
-from tests.references import once
-
-_PROGRAM = """
-import pickle, runpy, sys
-path, name, result, *arguments = sys.argv[1:]
-value = runpy.run_path(path)[name](*arguments)
-assert "tfdist" not in sys.modules
-with open(result, "wb") as file:
-    pickle.dump(value, file)
-"""
-
-
-def in_plain_keras(function, *arguments):
-    """What a module-level function returns for some strings; computed once for all ranks and
-    layouts.
-    """
-    path = function.__code__.co_filename
-
-    def compute():
-        environ = {name: value for name, value in os.environ.items() if name != "TF_CONFIG"}
-        with tempfile.NamedTemporaryFile() as result:
-            command = [
-                sys.executable,
-                "-c",
-                _PROGRAM,
-                path,
-                function.__name__,
-                result.name,
-                *arguments,
-            ]
-            subprocess.run(command, check=True, env=environ)
-            return pickle.load(result)
-
-    return once((path, function.__name__, arguments), compute)
+from tests.references import plain_reference
 
 
 def assert_matches_plain_keras(run, *names, **options):
     """Compares the lists of arrays that `run` returns by name, each relative to its largest
     element.
     """
-    expected = in_plain_keras(run, *names)
+    expected = plain_reference((run.__module__, names), lambda: run(*names))
     with tfdist.HierarchicalStrategy(**options).scope():
         actual = run(*names)
     differences = {}

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, mlp, some_data, train_ours, train_plain
+from tests.training import assert_same_training, mlp, some_data, train_ours, train_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.cluster.launch import COLLECTIVES
@@ -56,7 +56,7 @@ def test_a_replica_computes_during_the_barrier():
     tf.config.threading.set_inter_op_parallelism_threads(4)
     strategy = tfdist.HierarchicalStrategy()
     options = {"optimizer": lambda: "sgd", "loss": lambda: "mse"}
-    expected = train_plain(mlp, some_data(19), fit={"batch_size": 8}, **options)
+    expected = train_reference(mlp, some_data(19), fit={"batch_size": 8}, **options)
     for jit_compile in (lambda: False, lambda: True):
         assert_same_training(
             [

@@ -8,7 +8,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 
 SAMPLES, BATCH = 26, 8  # the last batch has 2 samples
 X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")
@@ -117,7 +117,7 @@ def test_loops():
         in_python,
         by_a_function_for_each_replica,
     ):
-        expected = once(("loops", loop.__name__), lambda loop=loop: trained(loop))
+        expected = plain_reference(("loops", loop.__name__), lambda loop=loop: trained(loop))
         with tfdist.HierarchicalStrategy().scope():
             found = trained(loop)
         for mine, other in zip(found, expected, strict=True):

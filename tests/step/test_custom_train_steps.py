@@ -6,7 +6,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tfdist.optimizers import GradientAccumulation
 
 KERAS_3 = not keras.__version__.startswith("2.")
@@ -207,8 +207,10 @@ def trained(make):
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_step_written_for_one_process():
     for make in MODELS:
-        expected = once(("own train steps", make.__name__), lambda make=make: trained(make))
-        # Only one rank has computed the reference, so layer names would differ.
+        # One of the adversaries has an optimizer of tfdist.
+        reference = tfdist_reference if make is Adversaries else plain_reference
+        expected = reference(("own train steps", make.__name__), lambda make=make: trained(make))
+        # If one rank has computed the reference, layer names would differ.
         keras.backend.clear_session()
         with tfdist.HierarchicalStrategy().scope():
             found = trained(make)

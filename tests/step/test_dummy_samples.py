@@ -5,8 +5,9 @@ import numpy as np
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference
 from tests.step import dummy_programs
-from tests.step.plain_keras import assert_matches_plain_keras, in_plain_keras
+from tests.step.plain_keras import assert_matches_plain_keras
 
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
@@ -23,7 +24,7 @@ def test_per_rank_data_composite_inputs_and_eager_steps():
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pipeline_stage_gets_no_empty_microbatch():
-    expected = in_plain_keras(dummy_programs.run, "stages")["stages"]
+    expected = plain_reference("dummy stages", lambda: dummy_programs.run("stages"))["stages"]
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         keras.utils.set_random_seed(0)
         actual = dummy_programs.stages(

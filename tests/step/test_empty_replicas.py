@@ -11,7 +11,7 @@ from keras import layers
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.integration import tensorflow_settings
 
 
@@ -36,7 +36,7 @@ def train(strategy, **compiled):
 
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_convolutions_and_pooling_give_the_weights_of_one_process():
-    expected = once("empty replicas", lambda: train(tf.distribute.get_strategy()))
+    expected = plain_reference("empty replicas", lambda: train(tf.distribute.get_strategy()))
     # Only one rank has computed the reference, so layer names would differ.
     keras.backend.clear_session()
     for compiled in ({}, {"run_eagerly": True}):

@@ -19,6 +19,7 @@ import pytest
 from tests.harness import Layout, RanksFailed, run_on_ranks
 from tests.preloaded import preloaded
 from tests.rank import this_rank
+from tests.references import plain_server
 from tests.step.feature_sets import draw, FeatureSet, train
 from tfdist.errors import IncompatibleFeaturesError
 
@@ -84,7 +85,9 @@ def run(sets, folder):
             lost=(1,) if each.loses_a_rank and not each.conflicts else (),
         )
         jobs[layout, each.elastic and each].append(each)
-    preloaded()  # it would end with the thread that started it
+    # A server would end with the thread that started it.
+    preloaded()
+    plain_server()
     parts = [
         (some[start : start + 16], layout)
         for (layout, _), some in jobs.items()

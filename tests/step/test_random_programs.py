@@ -16,7 +16,7 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.integration.test_losses import dice, ignoring, KERAS_3, mean, neighbours, total
 from tests.integration.test_metrics import METRICS
-from tests.references import once
+from tests.references import plain_reference
 from tests.steps import CHANGES, LOSSES
 from tests.training import dense, init
 
@@ -218,7 +218,7 @@ def test_random_programs():
     strategy = tfdist.HierarchicalStrategy()
     differ = []
     for program in drawn():
-        expected = once(
+        expected = plain_reference(
             ("program", program),
             lambda program=program: trained(program, tf.distribute.get_strategy()),
         )

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import alone, once
+from tests.references import alone, plain_reference
 from tests.training import (
     assert_equal_on_all_ranks,
     assert_same_training,
@@ -24,8 +24,7 @@ from tests.training import (
 from tfdist._compat.keras_version import KERAS_3
 
 LAYOUTS = (Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
-# With those above, every backend runs with every number of ranks and devices; these run only the
-# backend-specific checks.
+# These run only the checks that depend on the backend.
 OTHER_LAYOUTS = (Layout(1, 1), Layout(1, 2), Layout(3, 1, "tensorflow"), Layout(2, 2, "horovod"))
 L = keras.layers
 CHECKS = []
@@ -70,7 +69,7 @@ def batches_that_replicas_do_not_divide(strategy):
     process.
     """
     # Batches of 7, and a last one of 3: less than the replicas of some layouts.
-    x, y = some_data(rows=45)
+    x, y = some_data(samples=45)
     results = train(
         strategy,
         lambda: mlp(kernel_regularizer="l2"),
@@ -134,7 +133,7 @@ def every_sample_is_trained_on_once_also_when_shuffled(strategy):
 
 @check_of_backends
 def evaluate_and_predict(strategy):
-    x, y = some_data(rows=37)
+    x, y = some_data(samples=37)
 
     def results_of(model):
         model.compile("sgd", "mse", metrics=["mae"])
@@ -152,7 +151,9 @@ def evaluate_and_predict(strategy):
 
     with strategy.scope():
         found = results_of(mlp())
-    for name, expected in once("evaluate and predict", lambda: results_of(mlp())).items():
+    for name, expected in plain_reference(
+        "evaluate and predict", lambda: results_of(mlp())
+    ).items():
         np.testing.assert_allclose(found[name], expected, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
@@ -169,7 +170,7 @@ class Record(keras.callbacks.Callback):
 
 @check
 def logs_are_global_and_callbacks_act_alike(strategy):
-    x, y = some_data(rows=40)
+    x, y = some_data(samples=40)
 
     def trained():
         model = mlp()
@@ -194,7 +195,7 @@ def logs_are_global_and_callbacks_act_alike(strategy):
 
     with strategy.scope():
         ours, our_batches = trained()
-    plain, plain_batches = once("logs and callbacks", trained)
+    plain, plain_batches = plain_reference("logs and callbacks", trained)
     assert len(ours.history["loss"]) < 9
     assert_same_training([(ours, ours.history), (plain, plain.history)])
     np.testing.assert_allclose(our_batches, plain_batches, rtol=1e-4, atol=1e-5)
@@ -259,13 +260,13 @@ def gradients_that_are_none_frozen_layers_and_mixed_dtypes(strategy):
         if KERAS_3
         else tf.name_scope("none")
     ):
-        results = train(strategy, build, some_data(rows=24), **sgd)
+        results = train(strategy, build, some_data(samples=24), **sgd)
     assert_same_training(results)
 
 
 @check
 def batch_norm_statistics_are_those_of_all_replicas(strategy):
-    x, y = some_data(rows=48)
+    x, y = some_data(samples=48)
     x[24:] += 5
 
     def build(synchronized):
@@ -294,7 +295,7 @@ def batch_norm_statistics_are_those_of_all_replicas(strategy):
 
 @check
 def custom_loops(strategy):
-    x, y = some_data(rows=40)
+    x, y = some_data(samples=40)
     with strategy.scope():
         weight = tf.Variable([[0.5]] * 6)
         steps = tf.Variable(
@@ -342,7 +343,7 @@ def weights_start_equal_and_broadcast(strategy):
     with strategy.scope():  # without a seed: each rank draws its own
         model = keras.Sequential([keras.Input((6,)), L.Dense(8), L.Dense(1)])
         model.compile(keras.optimizers.SGD(0.0, momentum=0.9), "mse")
-    x, y = some_data(rows=12)
+    x, y = some_data(samples=12)
     model.fit(x, y, batch_size=6, verbose=0)
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
@@ -392,7 +393,7 @@ def steps_are_traced_once(strategy):
     with strategy.scope():
         model = Counting()
         model.compile("sgd", "mse")
-    x, y = some_data(rows=45)
+    x, y = some_data(samples=45)
     model.fit(x, y, batch_size=8, epochs=1, verbose=0)
     before = len(traces)
     model.fit(x, y, batch_size=8, epochs=2, verbose=0)

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
@@ -221,7 +221,7 @@ def flat(results):
 
 def assert_as_one_process(ways):
     for way in ways:
-        expected = once(
+        expected = plain_reference(
             ("way", way.__name__), lambda way=way: flat(way(tf.distribute.get_strategy()))
         )
         found = flat(way(tfdist.HierarchicalStrategy()))

@@ -16,14 +16,14 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
 from tfdist.errors import LaunchError
 
 
 def script(verbose=0):
     """What a user has written for one process."""
-    x, y = some_data(rows=50)
+    x, y = some_data(samples=50)
     keras.utils.set_random_seed(1)
     model = mlp()
     model.compile(keras.optimizers.Adam(0.02), "mse", metrics=["mae"])
@@ -53,7 +53,7 @@ def script(verbose=0):
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "tensorflow"))
 def test_a_script_unchanged():
-    plain = once("a plain script", script)
+    plain = plain_reference("a plain script", script)
     strategy = tfdist.distribute()
     assert tfdist.distribute() is strategy  # a cell that is run twice
     # Scripts split their data with these generators.

@@ -15,14 +15,14 @@ import tensorflow as tf
 import tfdist
 from tests.elastic.test_fit import Death, Slow, train_long
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tfdist.cluster.launch import COLLECTIVES, JOINING, PATIENCE, read_launch
 from tfdist.strategy import assembly
 from tfdist.strategy.elastic_backend import can_use_horovod
 
 
 def train_with(vote, backend, death_step=999):
-    expected = once("long elastic fit", train_long)
+    expected = plain_reference("long elastic fit", train_long)
     with mock.patch.object(assembly, "can_use_horovod", return_value=vote):
         strategy = tfdist.distribute()
     assert f"backend {backend}" in strategy.gradient_path

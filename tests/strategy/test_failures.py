@@ -236,12 +236,14 @@ def rank_0_evaluates_alone():
         (
             "tensorflow",
             rank_1_raises,
-            r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step|Rank 1 failed",
+            r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step"
+            r"|Rank 1 failed",
         ),
         (
             "tensorflow",
             rank_1_is_killed,
-            r"(?s)Rank 1 was killed by signal 9.*Rank 0 failed.*connection to rank 1 at 127.0.0.1:\d+ is broken",
+            r"(?s)Rank 1 was killed by signal 9.*Rank 0 failed"
+            r".*connection to rank 1 at 127.0.0.1:\d+ is broken",
         ),
         *(
             (launcher, function, message)
@@ -249,7 +251,8 @@ def rank_0_evaluates_alone():
             for function, message in (
                 (
                     rank_1_raises,
-                    r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step|Rank 1 failed",
+                    r"rank 1 left \(ValueError: boom\); rank 0 was about to: fit: (train|run)_step"
+                    r"|Rank 1 failed",
                 ),
                 (rank_1_is_killed, r"Rank 1 was killed by signal 9"),
                 (rank_1_exits, r"Rank 1 exited with code 3"),

@@ -6,7 +6,7 @@ import numpy as np
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.sync.test_local_sgd import check_run_in_parts, some_rows, train
 from tfdist.errors import InvalidArgumentError
 from tfdist.sync import BoundedStaleness
@@ -14,7 +14,7 @@ from tfdist.sync import BoundedStaleness
 
 @on_ranks(Layout(2, 1, "mpi"))
 def test_without_staleness_it_is_a_step_of_all():
-    expected = once("no staleness", lambda: train(metrics=["accuracy"])[1])
+    expected = plain_reference("no staleness", lambda: train(metrics=["accuracy"])[1])
     _, found = train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(0)), metrics=["accuracy"])
     for mine, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)

@@ -15,7 +15,7 @@ import tfdist
 from tests.callbacks.snapshot import snapshot
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import once
+from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
@@ -53,7 +53,7 @@ def train(
 
 @on_ranks(Layout(2, 2, "mpi"))
 def test_averaging_after_each_step_matches_synchronous_training():
-    expected = once("local sgd", lambda: train(metrics=METRICS)[1])
+    expected = plain_reference("local sgd", lambda: train(metrics=METRICS)[1])
     for sync, metrics in ((LocalSGD(1), METRICS), (LocalSGD(1, start_step=8), ())):
         _, found = train(tfdist.HierarchicalStrategy(sync=sync), metrics=metrics)
         # The weights come first; where nothing is measured, they are all, but for the loss.

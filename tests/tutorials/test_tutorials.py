@@ -8,9 +8,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
-from tests.references import once
-
-
+from tests.references import plain_reference
 
 # What Keras says of these programs also without a strategy.
 KERAS_WARNS = ("`shuffle=True` was passed", "(?s).*does not support masking")
@@ -26,7 +24,7 @@ def run(program, strategy):
 def assert_as_one_process(*names):
     for name in names:
         program = importlib.import_module(f"tests.tutorials.{name}")
-        expected = once(
+        expected = plain_reference(
             ("tutorial", name), lambda program=program: run(program, tf.distribute.get_strategy())
         )
         found = run(program, tfdist.HierarchicalStrategy())

@@ -9,7 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tests.references import once
+from tests.references import plain_reference, tfdist_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.xla import compiler
 
@@ -115,6 +115,7 @@ PROGRAMS = {
     ),
     "large": lambda: (dense(2048), keras.optimizers.Adam(0.001, epsilon=1e-3), X),
 }
+WITH_TFDIST_OPTIMIZER = ("loss scaling", "accumulation", "scaled embedding")
 
 
 def train(name, jit_compile, *, evaluates=False, **kwargs):
@@ -146,7 +147,8 @@ def train(name, jit_compile, *, evaluates=False, **kwargs):
 
 def expected(name, **kwargs):
     """What one process gives without XLA; call it outside of the strategy's scope."""
-    return once((__name__, name, KERAS_3, kwargs), lambda: train(name, False, **kwargs))
+    reference = tfdist_reference if name in WITH_TFDIST_OPTIMIZER else plain_reference
+    return reference((__name__, name, KERAS_3, kwargs), lambda: train(name, False, **kwargs))
 
 
 def assert_compiled_and_equal(strategy, name, **kwargs):

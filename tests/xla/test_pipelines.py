@@ -16,7 +16,7 @@ from tfdist.step.analysis import notices
 
 @on_ranks(Layout(1, 2))
 def test_compiled_stages_train_as_uncompiled_ones():
-    data = some_data(rows=22)
+    data = some_data(samples=22)
     for schedule, recompute in (("gpipe", True), ("spectrain", False)):
         found = []
         for is_compiled in (True, False):
@@ -43,12 +43,12 @@ def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
     )
     with mock.patch.object(jit_compile, "has_accelerator", return_value=True):
         with mock.patch.object(notices, "notice") as notice:
-            fit(compiled(PipelineModel(calls_python, 2, balance=[1, 1])), some_data(rows=16))
+            fit(compiled(PipelineModel(calls_python, 2, balance=[1, 1])), some_data(samples=16))
         assert "PyFunc" in notice.call_args.args[-1]
         pipeline = PipelineModel(objects, 2, balance=[2, 2])
         pipeline.model.layers[-1].supports_jit = False
         with recording() as traces:
-            fit(compiled(pipeline), some_data(rows=16))
+            fit(compiled(pipeline), some_data(samples=16))
         assert not traces
         with pytest.warns(UserWarning, match="jit_compile"):
             compiled(pipeline, jit_compile=True)

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.reducers.selection import create_subgroup
 from tfdist.errors import LaunchError
 
 LAYOUTS = (
@@ -81,6 +82,35 @@ def test_host_and_tensor_methods():
     if comm.rank < comm.size - 1:
         announce_exit.start()
     announce_exit.join()
+
+
+def check_subgroup(group, ranks, rank):
+    """Checks each collective of the subgroup of `ranks`, in a graph."""
+    index = ranks.index(rank)
+    size = len(ranks)
+    assert (group.rank, group.size) == (index, size)
+    inputs = np.array([np.arange(2 * size) + 100 * member for member in ranks], "float32")
+    matrices = inputs.reshape(size, size, 2)
+
+    def run(collective, array):
+        # Some collectives write to their input, so each gets a copy.
+        name = f"{collective.__name__}_of_{size}"
+        return tf.function(lambda tensor: collective(tensor, name))(tf.constant(array.copy()))
+
+    np.testing.assert_array_equal(run(group.all_reduce, inputs[index]), inputs.sum(0))
+    np.testing.assert_array_equal(run(group.all_gather, inputs[index]), inputs.ravel())
+    np.testing.assert_array_equal(run(group.reduce_scatter, inputs[index]), matrices.sum(0)[index])
+    np.testing.assert_array_equal(run(group.all_to_all, matrices[index]), matrices[:, index])
+
+
+@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"), Layout(4, 1, "tensorflow"))
+def test_collectives_of_subgroups():
+    comm, backend = create_communicator()
+    for groups in ([(0, 1, 2, 3)], [(0, 2), (1, 3)]):
+        ranks = next(group for group in groups if comm.rank in group)
+        check_subgroup(create_subgroup(backend, groups), ranks, comm.rank)
+    # No rank exits while the other subgroup still communicates.
+    comm.all_reduce_array(np.zeros(1, np.int64))
 
 
 @on_ranks(Layout(3, 1, "mpi"))

@@ -89,7 +89,7 @@ def normalized():
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_statistics_metrics_eager_steps_and_local_steps():
     strategy = device_strategy()
-    data = some_data(rows=18)
+    data = some_data(samples=18)
     fit = {"batch_size": 8}
     for is_eager in (False, True):
         options = {
@@ -117,7 +117,7 @@ def test_statistics_metrics_eager_steps_and_local_steps():
             ):
                 model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
                 model.compile("sgd", "mse")
-            model.fit(*some_data(rows=32), batch_size=8, shuffle=False, verbose=0)
+            model.fit(*some_data(samples=32), batch_size=8, shuffle=False, verbose=0)
             found.append(model.get_weights()[0])
         np.testing.assert_allclose(*found, atol=1e-6)
 
@@ -232,7 +232,7 @@ def test_a_given_port_and_a_proxy():
 
 @on_ranks(Layout(1, 2))
 def test_a_compiled_step_skips_an_overflow_as_one_process_does():
-    x, y = some_data(rows=40)
+    x, y = some_data(samples=40)
     found = []
     x[14] = np.inf  # on the second replica
     for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):

@@ -9,10 +9,11 @@ from tests.comm.reducers.test_reducers import place_ranks
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import reference
+from tests.references import tfdist_reference
 from tests.steps import logged
 from tests.sync import test_combinations as local
 from tests.sync.test_local_sgd import between_hosts, some_rows
-from tests.training import assert_same_training, train, train_ours, train_plain
+from tests.training import assert_same_training, train, train_ours, train_reference
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies
@@ -196,6 +197,7 @@ def test_weights_are_those_of_one_process_after_20_steps():
             fit={"batch_size": 8, "epochs": 2},
             optimizer=optimizer,
             loss=entropy,
+            reference=tfdist_reference,
         )
         assert_same_training(results, 1e-4)
 
@@ -220,6 +222,7 @@ def test_inside_accumulation_and_loss_scaling():
         fit={"batch_size": 8, "epochs": 2},
         optimizer=optimizer,
         loss=entropy,
+        reference=tfdist_reference,
     )
     assert_same_training(results, 1e-4)
     # Of 20 batches, 2 are skipped.
@@ -251,7 +254,14 @@ def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
         optimizer=OPTIMIZERS[0],
         loss=entropy,
     )
-    plain = train_plain(network, DATA, fit={"batch_size": 8}, optimizer=OPTIMIZERS[0], loss=entropy)
+    plain = train_reference(
+        network,
+        DATA,
+        fit={"batch_size": 8},
+        optimizer=OPTIMIZERS[0],
+        loss=entropy,
+        reference=tfdist_reference,
+    )
     assert_same_training([ours, plain], 1e-4)
     assert 0 < held.share < 1
 
