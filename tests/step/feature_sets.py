@@ -18,6 +18,7 @@ import tensorflow as tf
 import tfdist
 from tests.comm.reducers.test_reducers import place_ranks
 from tests.rank import this_rank
+from tests.step.rounded_exchange import RoundedExchange, Rounding
 from tests.training import dense
 from tfdist import callbacks, optimizers, sync
 from tfdist.compatibility import CONFLICTS
@@ -60,6 +61,8 @@ class FeatureSet(NamedTuple):
     custom_step: bool = False
     checkpoints: str = ""
     rollback: bool = False
+    # Only in oracles: the rounding that one process imitates.
+    rounding: Rounding | None = None
 
     def __str__(self):
         return " ".join(
@@ -78,6 +81,28 @@ class FeatureSet(NamedTuple):
         return self.elastic and not self.sync and self.compression != "powersgd"
 
     @property
+    def is_plain(self):
+        """Whether this oracle needs nothing of tfdist."""
+        return (
+            self.ranks == 1
+            and self.optimizer in ("Adam", "SGD")
+            and self.accumulation != "wrapper"
+            and not self.pipeline
+        )
+
+    @property
+    def has_modeled_rounding(self):
+        """Whether each batch ends in the all-reduce that `RoundedExchange` imitates."""
+        if self.compression not in ("fp16", "bf16", "int8") or self.sync or self.pipeline:
+            return False
+        if self.accumulation and not self.elastic:
+            return False
+        if self.sharding:
+            # Sharding reorders the bucket, which changes the scales of int8.
+            return "hosts" in self.sharding and self.compression != "int8" and not self.elastic
+        return True
+
+    @property
     def oracle(self):
         """Only the features that define the result: one process, unless ranks take steps of their
         own.
@@ -86,6 +111,15 @@ class FeatureSet(NamedTuple):
         plain = FeatureSet(
             optimizer=optimizer, accumulation=self.accumulation, clips=self.clips, ema=self.ema
         )
+        if self.optimizer == "KFAC" and self.has_modeled_rounding:
+            ranks_per_host = self.ranks // 2
+            rounding = Rounding(
+                self.compression,
+                hosts=self.ranks // ranks_per_host,
+                elastic=self.elastic,
+                failing_batch=self.steps_per_execution,
+            )
+            return plain._replace(rounding=rounding)
         if self.sync or self.is_asynchronous:  # a checkpoint ends a round, and flushes a pipeline
             plain = plain._replace(checkpoints=self.checkpoints and "saved")
         if self.is_asynchronous:
@@ -237,6 +271,53 @@ class Custom(keras.Sequential):
         return {"loss": loss}
 
 
+def gradients_by_hand(x, y, weights, num_labels):
+    """Returns the share of some samples in the gradients of `model_of`'s mean squared error."""
+    first, second, second_bias, third, third_bias = weights
+    projected = x @ first
+    hidden = np.tanh(projected @ second + second_bias)
+    output_gradient = 2 * (hidden @ third + third_bias - y) / num_labels
+    hidden_gradient = (output_gradient @ third.T) * (1 - hidden**2)
+    return [
+        x.T @ (hidden_gradient @ second.T),
+        projected.T @ hidden_gradient,
+        hidden_gradient.sum(0),
+        hidden.T @ output_gradient,
+        output_gradient.sum(0),
+    ]
+
+
+class Rounded(keras.Sequential):
+    """A model that applies the gradients which several hosts would get with compression."""
+
+    def __init__(self, layers, rounding):
+        super().__init__(layers)
+        self.exchange = RoundedExchange(rounding)
+
+    def rounded_gradients(self, x, y, *weights):
+        shards = np.array_split(np.arange(len(x)), self.exchange.hosts)
+        return self.exchange.all_reduce(
+            [gradients_by_hand(x[shard], y[shard], weights, y.size) for shard in shards]
+        )
+
+    def train_step(self, data):
+        x, y = data
+        weights = self.trainable_weights
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean((self(x, training=True) - y) ** 2)
+        # K-FAC takes its factors from this backward pass; they are never compressed.
+        tape.gradient(loss, weights)
+
+        values = [tf.convert_to_tensor(weight) for weight in weights]
+        gradients = tf.numpy_function(
+            self.rounded_gradients, [x, y, *values], [tf.float32] * len(weights)
+        )
+        for gradient, weight in zip(gradients, weights, strict=True):
+            gradient.set_shape(weight.shape)
+        self.optimizer.apply_gradients(zip(gradients, weights, strict=True))
+        return {"loss": loss}
+
+
 class Interrupted(Exception):
     pass
 
@@ -298,13 +379,17 @@ def model_of(features):
     """The compiled model, and its initial weights."""
     dtype = "mixed_float16" if features.precision == "float16" else None
     layers = [
+        keras.Input((INPUTS,)),
         dense(64, 1, use_bias=False, dtype=dtype),
         dense(96, 2, activation="tanh", dtype=dtype),
         dense(2, 3),
     ]
-    model = (Custom if features.custom_step else keras.Sequential)(
-        [keras.Input((INPUTS,)), *layers]
-    )
+    if features.rounding:
+        model = Rounded(layers, features.rounding)
+    elif features.custom_step:
+        model = Custom(layers)
+    else:
+        model = keras.Sequential(layers)
     initial = model.get_weights()
     if features.pipeline:
         schedule = features.pipeline.split()[0]

@@ -6,6 +6,7 @@ compatibility table.
 
 import collections
 import faulthandler
+import functools
 import os
 import pathlib
 import pickle
@@ -19,7 +20,7 @@ import pytest
 from tests.harness import Layout, RanksFailed, run_on_ranks
 from tests.preloaded import preloaded
 from tests.rank import this_rank
-from tests.references import plain_server
+from tests.references import plain_reference, plain_server
 from tests.step.feature_sets import draw, FeatureSet, train
 from tfdist.errors import IncompatibleFeaturesError
 
@@ -39,8 +40,9 @@ def train_all():
     folder = pathlib.Path(os.environ["TFDIST_TEST_FOLDER"])
     for index, features in enumerate(pickle.loads((folder / "sets").read_bytes())):
         faulthandler.dump_traceback_later(LIMIT_S, exit=True)
+        compute = functools.partial(train, features, folder / f"checkpoints-{index}")
         try:
-            result = train(features, folder / f"checkpoints-{index}")
+            result = plain_reference(features, compute) if features.is_plain else compute()
         except IncompatibleFeaturesError as error:
             result = str(error)
         (folder / f"{index}.{this_rank()}").write_bytes(pickle.dumps(result))
