@@ -55,7 +55,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             and self._ahead is None
         ):
             self._ahead = ReadAhead(
-                self._iterator.get_next,
+                self._iterator,
                 devices,
                 has_fingerprint=self._elements == "fingerprinted shards",
             )
@@ -284,14 +284,14 @@ class ReadAhead:
     step                    | 1              | 2
     ```
 
-    For several devices, `read` returns a tuple of their shards. A fingerprint before it stays on
+    For several devices, an element is a tuple of their shards. A fingerprint before it stays on
     the host.
     """
 
     def __init__(
-        self, read: Callable[[], Any], devices: Sequence[str], *, has_fingerprint: bool
+        self, iterator: tf.data.Iterator, devices: Sequence[str], *, has_fingerprint: bool
     ) -> None:
-        self._read = read
+        self._iterator = iterator
         self._devices = devices
         self._has_fingerprint = has_fingerprint
         self._thread = ThreadPoolExecutor(1, "tfdist-read-ahead")
@@ -314,9 +314,17 @@ class ReadAhead:
         return self.pending
 
     def _batch(self) -> object:
+        # No operation of this thread may fail, as `get_next` does at the end. Eager operations
+        # share a rendezvous, so one of the main thread could get the same OutOfRangeError, and
+        # Keras would end the epoch without its last step.
+        with tf.device("CPU:0"):
+            optional = self._iterator.get_next_as_optional()
+            if not optional.has_value():
+                raise tf.errors.OutOfRangeError(None, None, "End of sequence")
+            element = optional.get_value()
         if not self._has_fingerprint:
-            return self._copy_to_devices(self._read())
-        fingerprint, batch = self._read()
+            return self._copy_to_devices(element)
+        fingerprint, batch = element
         return fingerprint, self._copy_to_devices(batch)
 
     def _copy_to_devices(self, batch: Sequence[object]) -> object:
