@@ -133,3 +133,9 @@ def test_a_tf_function_can_iterate_a_distributed_dataset_but_not_skip():
 def test_only_datasets_are_explained():
     with refused(ArgumentTypeError, dataset="ndarray"):
         HierarchicalStrategy(["CPU:0"]).explain_input(np.ones(4))
+
+
+def test_strings_are_padded_to_the_longest_sample():
+    words = tf.data.Dataset.range(4).map(lambda count: tf.fill([count], "word"))
+    source = global_input(words.padded_batch(4, padding_values="?"), size=2)
+    assert source.padding == ((b"?", (1,)),)

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 
+import numpy as np
 import tensorflow as tf
 from tensorflow.python.data.util import nest
 
@@ -98,7 +99,7 @@ class Batching:
         ]
         if not any(axes):
             return ()
-        scalars = [value.numpy().item() for value in values]
+        scalars = [np.asarray(value).item() for value in values]
         return tuple(zip(scalars, axes, strict=True))
 
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
