@@ -1,7 +1,10 @@
 """A replica without samples computes on a copy of another's, which must count for nothing."""
 
+from unittest import mock
+
 import keras
 import numpy as np
+import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
@@ -32,3 +35,31 @@ def test_a_pipeline_stage_gets_no_empty_microbatch():
         )
     for array, reference in zip(actual, expected, strict=True):
         np.testing.assert_allclose(array, reference, rtol=1e-4)
+
+
+def train_with_local_steps():
+    """Returns the weights and logs, and the size of each batch that the model was called on."""
+    sizes = []
+
+    def record_size(x):
+        tf.numpy_function(lambda array: sizes.append(len(array)), [x], [])
+        return x
+
+    keras.utils.set_random_seed(0)
+    hidden = keras.layers.Dense(2, record_size, kernel_regularizer="l2")
+    model = keras.Sequential([keras.Input((2,)), hidden, keras.layers.BatchNormalization()])
+    model.compile(keras.optimizers.SGD(0.1, 0.9), "mse", metrics=["mae"])
+    x = np.random.default_rng(0).normal(size=(13, 2)).astype("float32")
+    history = model.fit(x, x, batch_size=6, epochs=2, shuffle=False, verbose=0).history
+    return [*model.get_weights(), *history.values()], sizes
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_local_step_computes_on_an_earlier_sample_which_changes_nothing():
+    tfdist.distribute(sync=tfdist.sync.LocalSGD(2))
+    actual, sizes = train_with_local_steps()
+    assert sizes == [3, 3, 1] * 2
+    with mock.patch("tfdist.step.empty_shards.can_copy", return_value=False):
+        expected, _ = train_with_local_steps()
+    for array, reference in zip(actual, expected, strict=True):
+        np.testing.assert_allclose(array, reference, atol=1e-6, equal_nan=False)

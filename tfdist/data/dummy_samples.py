@@ -7,6 +7,7 @@ is all padding. So the dummy is a copy of another replica's sample wherever one 
 
 import base64
 import functools
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
@@ -32,6 +33,20 @@ class DummySamples:
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self._sample: list[np.ndarray] = []
+        self._model: weakref.ref[object] | None = None
+
+    def lacks_sample(self, model: object, shard: object) -> tf.Tensor:
+        """Returns whether no sample is kept that could stand in for a model's shards."""
+        model_ref = weakref.ref(model)
+        num_tensors = len(tf.nest.flatten(_batched(shard), expand_composites=True))
+
+        def check() -> np.ndarray:
+            if self._model != model_ref:  # another model's sample may be invalid for this one
+                self._model = model_ref
+                self._sample = []
+            return np.array(len(self._sample) != num_tensors)
+
+        return tf.ensure_shape(tf.numpy_function(check, [], tf.bool), [])
 
     def offer(
         self,
@@ -84,11 +99,19 @@ class DummySamples:
             self._sample = sample
         return np.array(True)
 
-    def fill(self, shard: _Batch, device: str, is_empty: tf.Tensor, offered: tf.Tensor) -> _Batch:
+    def fill(
+        self,
+        shard: _Batch,
+        device: str,
+        is_empty: tf.Tensor,
+        offered: tf.Tensor,
+        *,
+        may_invent: bool,
+    ) -> _Batch:
         """Returns the shard, or the dummy if it is empty.
 
-        If no sample was offered, a shard for which `is_numeric` holds gets one of ones, and any
-        other stays empty.
+        If no sample of its shape was offered, it gets one of ones with `may_invent`, which needs a
+        shard for which `is_numeric` holds. Otherwise it stays empty.
         """
         components = _batched(shard)
         is_static = components[0].shape[0] == 0
@@ -102,8 +125,8 @@ class DummySamples:
                     for part, append in zip(components, appends, strict=True)
                 ]
             with tf.device("CPU:0"):
-                static_size = 1 if is_static and is_numeric(shard) else None
-                dummy = functools.partial(self._dummy, on_host, offered, static_size)
+                static_size = 1 if is_static and may_invent else None
+                dummy = functools.partial(self._dummy, on_host, offered, static_size, may_invent)
                 chosen = dummy() if is_static else tf.cond(is_empty, dummy, lambda: on_host)
             with tf.device(device):
                 triples = zip(components, chosen, appends, strict=True)
@@ -115,10 +138,10 @@ class DummySamples:
         )
 
     def _dummy(
-        self, empty: list[Samples], offered: tf.Tensor, static_size: int | None
+        self, empty: list[Samples], offered: tf.Tensor, static_size: int | None, may_invent: bool
     ) -> list[Samples]:
         tensors = tf.nest.flatten(empty, expand_composites=True)
-        load = functools.partial(self._load, is_numeric(empty))
+        load = functools.partial(self._load, may_invent)
         # Not stateful, or a replica that has samples would wait for the step's barrier.
         loaded = tf.nest.flatten(
             tf.numpy_function(

@@ -32,8 +32,8 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     """Returns whether static shapes allow that this rank sends or needs a dummy sample."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
-    # No other rank can send a sample in a local step, and an invented one may be invalid.
-    if group.is_isolated:
+    # A pipeline fills its own micro-batches.
+    if group.is_isolated and hasattr(step.model, "tfdist_features"):
         return False
     call = current_call()
     if call is not None and is_per_rank(call.arguments.get("x")) and has_user_code(call.model):
@@ -44,7 +44,9 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     counts = [static_count(shard) or 0 for shard in shards]
     world = group.active_world
     may_grow = world.is_elastic and world.has_peers
-    if all(counts) and sum(counts) >= world.num_replicas and not may_grow:
+    is_full = all(counts) and sum(counts) >= world.num_replicas and not may_grow
+    # A full local step keeps a sample for later ones, in which no other rank can send any.
+    if is_full and not group.is_isolated:
         return False
     # A step that finds its samples in the global batch by the replica's id would look for the dummy
     # beyond the end.
@@ -55,21 +57,29 @@ def fill_empty_shards(
     step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples
 ) -> Batch:
     """Replaces each empty shard by a dummy sample, after the samples have been counted."""
-    if step.shards is None or step.counts is None:
+    is_local = group.is_isolated
+    if step.counts is None or (step.shards is None and not is_local):
         return batch
     shards = of_replicas(batch, group)
     devices = tf.distribute.get_strategy().extended.worker_devices
     with outside_xla(), tf.device("CPU:0"):
         are_empty = [tf.equal(count, 0) for count in step.counts]
         is_short = group.active_world.has_peers and tf.less(step.samples, group.local_shards()[1])
-        offered = dummies.offer(
-            shards[0], devices[0], to_ranks=is_short, to_devices=tf.reduce_any(are_empty)
-        )
-    for replica, shard in enumerate(step.shards):
+        is_needed = tf.reduce_any(are_empty)
+        if is_local:
+            is_needed |= dummies.lacks_sample(step.model, shards[0])
+        offered = dummies.offer(shards[0], devices[0], to_ranks=is_short, to_devices=is_needed)
+    for replica, shard in enumerate(step.shards or ()):
         if shard.has_samples is not True:
-            shard.expect_dummy(are_empty[replica], is_certain=is_numeric(shards[replica]))
+            # A local step may well have no sample to copy, and an invented one may be invalid.
+            may_invent = is_numeric(shards[replica]) and not is_local
+            shard.expect_dummy(are_empty[replica], is_certain=may_invent)
             shards[replica] = dummies.fill(
-                shards[replica], devices[replica], are_empty[replica], offered
+                shards[replica],
+                devices[replica],
+                are_empty[replica],
+                offered,
+                may_invent=may_invent,
             )
     return distribute_utils.regroup(tuple(shards))
 
