@@ -17,9 +17,7 @@ def plan_gradients(
 ) -> list[list[int]]:
     """Plans a step's buckets: small ones at both ends, at most an eighth of all bytes in each.
 
-    A backward pass produces gradients in reverse layer order. `benchmarks/backward.py` measures
-    that, and how much earlier the all-reduce would end with buckets planned from the measured
-    order.
+    A backward pass produces gradients in reverse layer order.
 
     Example:
         >>> plan_gradients([2**20] * 4, ["float32"] * 4)
