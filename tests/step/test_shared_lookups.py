@@ -2,9 +2,13 @@
 of them.
 """
 
+import tensorflow as tf
+
+import tfdist
 from tests.harness import Layout, on_ranks
 from tests.step import lookup_programs
 from tests.step.plain_keras import assert_matches_plain_keras
+from tests.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 
 
@@ -33,3 +37,18 @@ def test_a_transformer_and_wrapped_optimizers():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_table_whose_optimizer_state_is_split_by_rows():
     assert_matches_plain_keras(lookup_programs.run, "one_table", shard_optimizer=True)
+
+
+@on_ranks(Layout(1, 2))
+def test_lookups_that_cannot_be_seen_are_warned_of():
+    tfdist.distribute()
+    lookup_programs.USES["nested"] = tf.function(lookup_programs.USES["both"])
+    with logged() as warnings:
+        lookup_programs.nested()
+    assert any("several times within a nested tf.function" in line for line in warnings), warnings
+
+    tf.config.run_functions_eagerly(True)
+    tf.data.experimental.enable_debug_mode()
+    with logged() as warnings:
+        lookup_programs.custom_loop()
+    assert sum("This step runs eagerly" in line for line in warnings) == 1

@@ -12,6 +12,10 @@ from tfdist.dataflow.sources import Sources
 
 _VIEWS = ("Cast", "Identity")
 _REPEATS = ("BroadcastTo", "Fill", "Tile")
+_NESTED = (
+    "it looks up a table several times within a nested tf.function, which hides whether the "
+    "samples share a lookup"
+)
 _AMBIGUOUS = (
     "it looks up constant indices as long as the local batch, which may be one for each sample "
     "or shared by all"
@@ -45,7 +49,20 @@ class LookupFinder:
         source = self._recorder.producer(self._behind(indices, _VIEWS))
         if source is not None and source.type == "ConcatV2":
             return [lookup for part in source.inputs[:-1] for lookup in self.find(part)]
-        return [Lookup(indices, self._sharing(indices))]
+        sharing = self._sharing(indices)
+        if sharing is Sharing.PER_SAMPLE and self._is_joined_in_function(indices):
+            self._warn(_NESTED)
+        return [Lookup(indices, sharing)]
+
+    def _is_joined_in_function(self, indices: tf.Tensor) -> bool:
+        """Returns whether a nested `tf.function` has concatenated several lookups' indices."""
+        indices = self._behind(indices, _VIEWS)
+        if not tf.is_symbolic_tensor(indices):
+            return False
+        if not indices.op.type.endswith("PartitionedCall"):
+            return bool(indices.op.type == "ConcatV2")
+        function = indices.graph._get_function(indices.op.get_attr("f").name)
+        return self._is_joined_in_function(function.graph.outputs[indices.value_index])
 
     def _sharing(self, indices: tf.Tensor) -> Sharing:
         origin = self._behind(indices, (*_VIEWS, "Reshape"))

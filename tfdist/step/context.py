@@ -91,6 +91,11 @@ class StepContext:
         if self.step is not None and self.group.global_world.rank == 0:
             self._notices.warn(self.step.model, reason)
 
+    def warn_once(self, message: str) -> None:
+        """Logs a warning about the step, once for each model."""
+        if self.step is not None and self.group.global_world.rank == 0:
+            self._notices.warn_once(self.step.model, message)
+
     def warn_of_slices(self, reason: str) -> None:
         """Warns about the slices of a sparse gradient, unless the update is linear in them."""
         if self.step is not None and self.step.is_keras_step and not self.step.merges_slices:

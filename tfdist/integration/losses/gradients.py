@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.user_code import has_user_code
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
 from tfdist.dataflow.lookups import note_lookups_in_graph
@@ -17,6 +18,16 @@ from tfdist.step.replicas import corrector, current_step, in_replica, step_conte
 
 Differentiate = Callable[[object, object, object], object]
 """Takes targets, sources and output gradients, which may be nested."""
+_MAY_DRIFT = (
+    "GPUs apply sparse gradients by atomic additions, which may round differently on each, and "
+    "only `fit` compares the replicas' weights. In a custom training loop, call "
+    "strategy.broadcast(model, optimizer) once per epoch."
+)
+_UNKNOWN_LOOKUPS = (
+    "This step runs eagerly, so its embeddings are assumed to be looked up for each sample. If "
+    "the batch shares a lookup, as of a position embedding, Adam and clipping will differ from "
+    "one process. Run the step in a tf.function."
+)
 
 
 @patch(
@@ -118,13 +129,20 @@ def _note_lookups(gradients: object) -> None:
     """Tells the all-reduce which slices to add up, in a step that is not analyzed."""
     step = current_step()
     context = step_context()
-    if step.merges_slices or step.is_in_stage or tf.executing_eagerly():
+    sparse = [value for value in tf.nest.flatten(gradients) if isinstance(value, tf.IndexedSlices)]
+    if not sparse or step.merges_slices or step.is_in_stage:
         return
-    for gradient in tf.nest.flatten(gradients):
-        if isinstance(gradient, tf.IndexedSlices):
+
+    has_other_replicas = context.group.active_world.num_replicas > 1
+    if has_other_replicas and not step.is_keras_step and "GPU" in context.group.device:
+        context.warn_once(_MAY_DRIFT)
+    if not tf.executing_eagerly():
+        for gradient in sparse:
             note_lookups_in_graph(
                 gradient, step.static_counts[context.replica], context.warn_of_slices
             )
+    elif has_other_replicas and (step.model is None or has_user_code(step.model)):
+        context.warn_once(_UNKNOWN_LOOKUPS)
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:

@@ -28,6 +28,10 @@ class Notices:
                 OVERRIDE,
             )
 
+    def warn_once(self, model: object | None, message: str) -> None:
+        if self._is_new(model, message):
+            _log.warning(message)
+
     def log_loss(self, model: object, decision: str) -> None:
         if self._is_new(model, decision):
             message = (
