@@ -47,6 +47,7 @@ class Case:
         tolerance: Of the relative error of each result.
         uses_host: Whether docs/gpus.md says that tensors of this feature pass through host memory.
         compiles: Whether plain Keras can compile the model.
+        draws_noise: Whether the reference must be compiled alike, since XLA draws other numbers.
     """
 
     strategy: Callable = lambda tfdist: {}
@@ -65,13 +66,15 @@ class Case:
     tolerance: float = 1e-4
     uses_host: bool = False
     compiles: bool = True
+    draws_noise: bool = False
 
     @property
     def last_batch(self):
         """One sample, so that other replicas have none; but pipelines refuse a batch that is too
         small for their microbatches.
         """
-        if self.pipeline and self.pipeline.keys() & {"microbatches", "async_microbatches"}:
+        pipeline = self.pipeline or {}
+        if pipeline.get("microbatches", pipeline.get("async_microbatches", 1)) > 1:
             return 4
         return 1
 
@@ -204,7 +207,9 @@ CASES = {
         ],
         reference=Reference.ONE_DEVICE,
     ),
-    "monitoring": Case(callbacks=monitoring_callbacks, reference=Reference.SAME_LAYOUT),
+    "monitoring": Case(
+        callbacks=monitoring_callbacks, reference=Reference.SAME_LAYOUT, draws_noise=True
+    ),
     "kfac": Case(
         optimizer=lambda tfdist: tfdist.optimizers.KFAC(
             0.05, damping=0.3, factor_update_steps=1, inverse_update_steps=2
@@ -248,6 +253,12 @@ CASES = {
     ),
     # Sync policies
     "local_sgd": between_hosts(lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)}),
+    "local_sgd_lstm": between_hosts(
+        lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)},
+        ("2x1",),
+        first_layers=lstm,
+        compiles=False,
+    ),
     "diloco": between_hosts(lambda tfdist: {"sync": tfdist.sync.DiLoCo(2)}),
     "fragments_int8": between_hosts(
         lambda tfdist: {"sync": tfdist.sync.LocalSGD(4, fragments=2), "compression": "int8"},
@@ -266,6 +277,13 @@ CASES = {
     ),
     # Pipelines
     "gpipe": Case(options(pipelined=True), pipeline=GPIPE, layouts=("1x2", "2x2"), evaluates=True),
+    "gpipe_lstm": Case(
+        options(pipelined=True),
+        first_layers=lstm,
+        pipeline={"schedule": "gpipe", "microbatches": 1},
+        layouts=("2x2",),
+        compiles=False,
+    ),
     "spectrain": Case(
         options(pipelined=True),
         pipeline={"async_microbatches": 2},

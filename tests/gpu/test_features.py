@@ -62,12 +62,14 @@ def train_alone(name):
     return train_reference(CASES[name])
 
 
-def reference_values(name, layout=None):
+def reference_values(name, layout=None, mode="graph"):
     if CASES[name].reference is not Reference.SAME_LAYOUT:
         return cached(name, lambda: in_plain_process(train_alone, name).values)
+    if not CASES[name].draws_noise:
+        mode = "graph"
     layout = layout_of(f"{layout.processes}x{layout.devices}")
     return cached(
-        (name, layout), lambda: on_cpus(layout, train_on_rank, name, layout, "graph")[0].values
+        (name, layout, mode), lambda: on_cpus(layout, train_on_rank, name, layout, mode)[0].values
     )
 
 
@@ -88,10 +90,12 @@ def test_equals_its_cpu_reference(name, layout, mode):
     case = CASES[name]
     results = on_gpus(layout, train_on_rank, name, layout, mode)
     for result in results:
-        assert_close(result.values, reference_values(name, layout), case.tolerance)
+        assert_close(result.values, reference_values(name, layout, mode), case.tolerance)
     assert_equal_replicas([replica for result in results for replica in result.replicas])
     if control.is_active():
         for result in results:
             assert_gradients_stay_on_gpus(case, result.steps)
+            if layout.launcher == "horovod":
+                assert any(sizes(step, "nccl") for step in result.steps)
             if name == "plain":  # as in plain Keras: the loss and the metric, for the logs
                 assert max(len(sizes(step, "d2h")) for step in result.steps) == 2

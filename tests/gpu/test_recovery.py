@@ -3,15 +3,26 @@
 import dataclasses
 import os
 import signal
+import time
+from unittest import mock
 
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
-from tests.gpu.cases import CASES
-from tests.gpu.launch import on_cpus, on_gpus
+from tests.gpu.cases import Case, CASES, options
+from tests.gpu.launch import in_plain_process, on_cpus, on_gpus
 from tests.gpu.test_features import layout_of, reference_values
-from tests.gpu.training import assert_close, distribute, train
+from tests.gpu.training import (
+    assert_close,
+    BATCH,
+    create_data,
+    create_model,
+    distribute,
+    flatten,
+    train,
+)
 from tests.harness import Layout, skip_unless_installed
 from tests.rank import this_rank
 
@@ -75,8 +86,13 @@ def train_and_lose_a_rank(name, layout, communicator, mode):
     )
     tfdist = distribute(case, layout)
     killer = signal_before_step(1, 2, signal.SIGKILL)
-    values = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer]).values
-    strategy = killer.model.distribute_strategy
+    strategy = tf.distribute.get_strategy()
+    group = strategy.extended.group
+    with mock.patch.object(group, "reconfigure", wraps=group.reconfigure) as reconfigure:
+        values = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer]).values
+    if (name, mode) == ("adamw", "xla"):
+        # Before the loss, the step was precompiled for the largest and smallest shard of two ranks.
+        assert [call.args[0].size for call in reconfigure.call_args_list] == [2, 3, 2, 3, 2]
     assert strategy.size == layout.processes - 1
     assert ("Horovod's collectives (NCCL)" in strategy.gradient_path) == (communicator == "auto")
     return values
@@ -106,3 +122,32 @@ def test_an_elastic_job_survives_a_lost_rank(name, processes, devices, communica
         expected = reference_values(name)
     for values in results:
         assert_close(values, expected, CASES[name].tolerance)
+
+
+class WaitForSecondRank(keras.callbacks.Callback):
+    def on_train_batch_begin(self, batch, logs=None):
+        if self.model.distribute_strategy.size == 1:
+            time.sleep(1)
+
+
+def train_long(layout=None, communicator=None):
+    """Returns the change of the weights; a job starts with one rank, and another joins it."""
+    case = Case(options(communicator=communicator), uses_host=True)
+    callbacks = []
+    if layout is not None:
+        distribute(case, layout)
+        callbacks.append(WaitForSecondRank())
+    model, initial = create_model(case)
+    model.fit(*create_data(case), BATCH, 10, verbose=0, callbacks=callbacks, shuffle=False)
+    if layout is not None:
+        assert model.distribute_strategy.size == 2
+    return {"change of weights": flatten(model.get_weights()) - initial}
+
+
+@pytest.mark.parametrize("communicator", ["tcp", "horovod"])
+def test_a_rank_joins_an_elastic_job(communicator):
+    skip_unless_installed(communicator)
+    layout = Layout(1, 1, "tensorflow", most=2)
+    expected = in_plain_process(train_long)
+    for values in on_gpus(layout, train_long, layout, communicator):
+        assert_close(values, expected, Case.tolerance)
