@@ -4,15 +4,22 @@ PYTHON ?= python3
 TENSORFLOW ?= tensorflow-cpu
 # How many tests run at a time; one of several ranks uses several cores by itself.
 TESTS ?= 2
-# With BRIEF=1, "test", "test-oldest", "test-addons", "test-hub" and "test-gpu" run the part that .ci/run has time for: see tests/conftest.py.
+# With BRIEF=1, `test-gpu` and `test` on another STACK make the short runs of .ci/run.
 BRIEF ?=
 # Tests mostly build and optimize graphs, which takes a fifth less time with jemalloc on huge pages. ALLOCATOR= turns it off.
 ALLOCATOR ?= $(if $(shell /sbin/ldconfig -p 2> /dev/null | grep libjemalloc.so.2),LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
 # NVIDIA's libraries take gigabytes, so they are installed only on a machine with a GPU.
 CUDA = $(if $(wildcard /dev/nvidia[0-9]*),gpu,gpu-emulator)
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
+# The markers are explained in tests/levels/markers.py.
+FAST = not slow and not horovod and not system
+# `test-all` resumes the record of this name. By default, any change to the checkout starts a new one.
+RUN := $(shell { git rev-parse HEAD && git diff HEAD; } 2> /dev/null | sha256sum | cut -c1-8)
+RECORD = --record=results/tests/$(RUN)/$(@:all-%=%)
 
-STACKS = current oldest addons hub next
+ALL_PARTS = current gpu hub oldest addons
+PARTS = $(ALL_PARTS)
+STACKS = current horovod oldest addons hub next
 SOAKS = checkpoint elastic equality features
 SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm pretrained
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
@@ -25,7 +32,7 @@ choice = $(or $(filter $($(1)),$(2)),$(error Set $(1) to one of: $(2)))
 
 .DEFAULT_GOAL := help
 .PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-quick horovod clean
-.PHONY: test-quick lint-copies pictures $(STACKS:%=test-%) $(SOAKS:%=soak-%) $(SYSTEM_TESTS:%=system-%)
+.PHONY: lint-copies pictures $(ALL_PARTS:%=all-%) $(STACKS:%=test-%) $(SOAKS:%=soak-%) $(SYSTEM_TESTS:%=system-%)
 MAKEFLAGS += --no-print-directory
 
 help: ## Show this list
@@ -34,14 +41,14 @@ help: ## Show this list
 train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
-test: ## Run the tests; STACK=current (default), oldest, addons, hub or next
+test: ## Test every feature once, from wheels alone; STACK=current (default), horovod, oldest, addons, hub or next
 	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
-test-all: .venv/tested ## Run every test on the current stack
-	$(ALLOCATOR) .venv/bin/$(PYTEST)
+test-all: ## Run every test, resuming after those that passed; PARTS="current gpu hub oldest addons" selects
+	@$(MAKE) --keep-going $(addprefix all-,$(call choice,PARTS,$(ALL_PARTS))) RUN=$(RUN)
 
 test-gpu: $(if $(BRIEF),.venv-gpu/ready,.venv-gpu/tested .venv-hub/ready) ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects
-	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m "not rest")
+	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m smoke)
 	$(if $(BRIEF)$(CASES),,$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub)
 
 test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm or pretrained
@@ -50,7 +57,7 @@ test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, sce
 soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality or features
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
-lint: .venv/tested ## Check style, types and the direction of imports
+lint: .venv/dev ## Check style, types and the direction of imports
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
@@ -74,25 +81,38 @@ clean: ## Remove all environments and all results
 
 # ---- make test STACK=...
 
-# Run all tests on the current stack.
-test-current: .venv/tested
-	$(ALLOCATOR) .venv/bin/$(PYTEST) $(if $(BRIEF),-m "not rest")
+test-current: .venv/dev
+	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "$(FAST)"
 
-# Run all tests on the oldest versions that the current stack allows.
-test-oldest: .venv-oldest/$(if $(BRIEF),ready,tested)
-	.venv-oldest/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
+test-horovod: .venv/tested
+	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "horovod $(if $(BRIEF),and (smoke or not slow))"
 
-# Run the tests that touch TensorFlow or Keras on the addons stack.
-test-addons: .venv-addons/$(if $(BRIEF),ready,tested)
-	.venv-addons/bin/$(PYTEST) -m "$(if $(BRIEF),every_stack,not pure)"
+# The oldest versions that the current stack allows, and Keras 2.
+test-oldest test-addons: test-%: .venv-%/ready
+	.venv-$*/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),,or $(FAST))"
 
 # Test each feature on tiny KerasHub models.
 test-hub: .venv-hub/ready
-	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(if $(BRIEF),-m "not rest")
+	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(if $(BRIEF),-m smoke)
 
 # Run tests on the newest TensorFlow and Keras, pre-releases too, and count by file what fails.
 test-next: .venv-next/tested
-	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not pure and not rest"
+	./tools/next.sh .venv-next -n $(TESTS) --dist worksteal -m "not slow"
+
+# ---- make test-all PARTS=...
+
+all-current: .venv/tested
+	$(ALLOCATOR) .venv/bin/$(PYTEST) $(RECORD)
+
+all-gpu: .venv-gpu/tested .venv-hub/ready
+	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "not keras_hub" $(RECORD)
+	$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub $(RECORD)
+
+all-hub: .venv-hub/ready
+	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(RECORD)
+
+all-oldest all-addons: all-%: .venv-%/tested
+	.venv-$*/bin/$(PYTEST) $(RECORD)
 
 # ---- make test-system NAME=...; see tests/system/README.md
 
@@ -146,10 +166,6 @@ soak-features: .venv/tested
 
 # ---- Maintenance
 
-# Run what to run after each change: pure tests, and one of several ranks of each family.
-test-quick: .venv/tested
-	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "pure or quick"
-
 # Name six lines or more of code that stand in two files of the package; installs pylint.
 lint-copies: .venv/ready
 	.venv/bin/python -m pip install --quiet 'pylint>=3'
@@ -161,12 +177,15 @@ pictures: .venv/ready
 
 # ---- Environments
 
-# What trains, out of wheels. The tests need more, and Horovod compiled.
+# What trains, out of wheels. `dev` adds the tools of the tests, and `tested` compiles Horovod.
 .venv/ready: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv $(TENSORFLOW),cli,examples,mpi
 
-.venv/tested: .venv/ready docker/horovod_wheel.sh
+.venv/dev: .venv/ready
 	.venv/bin/python -m pip install --quiet -e '.[dev]'
+	touch $@
+
+.venv/tested: .venv/dev docker/horovod_wheel.sh
 	./tools/horovod.sh .venv
 	touch $@
 

@@ -106,6 +106,8 @@ def test_a_wrong_all_reduce_is_detected(monkeypatch):
     assert not probe(communicator)["sum_is_right"]
 
 
+@pytest.mark.horovod
+@pytest.mark.system
 def test_a_host_whose_name_has_no_address(tmp_path):
     """In a namespace with a name of its own; Gloo would end with SIGSEGV there."""
     skip_unless_installed("horovod")
@@ -165,6 +167,7 @@ def show(monkeypatch, collected, *argv):
     return CliRunner(env={"COLUMNS": "200"}).invoke(app, ["check", *argv])
 
 
+@pytest.mark.horovod
 def test_the_report_fits_on_one_screen(monkeypatch):
     result = show(monkeypatch, facts(trials=(Trial("mpirun", 1.0, full_answer()),)))
     assert result.exit_code == 1  # Horovod is installed, and was not tried

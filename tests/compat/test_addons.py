@@ -52,6 +52,7 @@ def step(optimizer, weights, gradient):
     optimizer.minimize(loss, weights, tape=tape)
 
 
+@pytest.mark.every_stack
 def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
     kernel = tf.Variable([[3.0, 4.0]], name="dense/kernel")
     bias = tf.Variable([2.0, 0.0], name="dense/bias")
@@ -68,12 +69,14 @@ def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
     np.testing.assert_allclose(bias.numpy(), [2.0, -2.0], rtol=1e-6)
 
 
+@pytest.mark.every_stack
 def test_decoupled_decay_of_dgc():
     kernel = tf.Variable([[3.0, 4.0]], name="dense/kernel")
     step(decoupled(DGC)(0.1, learning_rate=1.0, momentum=0.0), [kernel], [0.0, 2.0])
     np.testing.assert_allclose(kernel.numpy(), [[2.7, 3.6 - 2.0]], rtol=1e-6)
 
 
+@pytest.mark.every_stack
 def test_decoupled_decay_follows_a_schedule_and_is_saved():
     decay = keras.optimizers.schedules.PiecewiseConstantDecay([0], [0.5, 0.0])
     optimizer = decoupled(LARS)(decay, learning_rate=0.0)
@@ -85,11 +88,13 @@ def test_decoupled_decay_follows_a_schedule_and_is_saved():
     np.testing.assert_allclose(kernel.numpy(), [[1.0, 2.0]])
 
 
+@pytest.mark.every_stack
 def test_what_keras_2_cannot_do_is_refused():
     with pytest.raises(TypeError, match="multiply the loss"):
         decoupled(LARS)(0.1, learning_rate=0.0).minimize(tf.constant(0.0), [], grad_loss=1.0)
 
 
+@pytest.mark.every_stack
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_addons_and_legacy_optimizers():
     import tensorflow_addons as tfa
@@ -124,6 +129,7 @@ def test_addons_and_legacy_optimizers():
     assert_same_training(results)
 
 
+@pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovods_own_way_is_left_alone():
     """Its optimizer all-reduces on Keras 2, so a program that uses only our callbacks is not

@@ -58,6 +58,7 @@ def differences(name, before, now):
             yield f"{name}: {argument} is new and required"
 
 
+@pytest.mark.every_stack
 def test_differences_are_noticed():
     a = ["a", "POSITIONAL_OR_KEYWORD", None]
     b = ["b", "POSITIONAL_OR_KEYWORD", "1"]
@@ -70,6 +71,7 @@ def test_differences_are_noticed():
     ]
 
 
+@pytest.mark.every_stack
 @pytest.mark.skipif(not KERAS_3, reason="a class of Keras 2 does not tell its arguments")
 @pytest.mark.filterwarnings("ignore:.* is deprecated")
 @pytest.mark.parametrize("release", RELEASES)
@@ -92,6 +94,7 @@ def test_nothing_public_is_missing(release):
     assert found == CHANGED_DEFAULTS.get(release, [])
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize(
     ("cls", "others", "old", "new", "value"),
     [
@@ -114,6 +117,7 @@ def test_an_old_argument_sets_its_successor(cls, others, old, new, value):
         cls(**others, **{old: value, new: value})
 
 
+@pytest.mark.every_stack
 def test_a_renamed_argument_has_kept_its_position():
     handover = OptimizerHandover(3, 2, (1, 4))
     assert (handover.center_epoch, handover.period_epochs, handover.interval_epochs) == (
@@ -125,6 +129,7 @@ def test_a_renamed_argument_has_kept_its_position():
     assert PolynomialDecay(8, 1, 0.25).minimum == 0.25
 
 
+@pytest.mark.every_stack
 def test_an_old_argument_is_refused_beside_its_successor_by_position():
     with refused(ArgumentTypeError, center=4):
         OptimizerHandover(3, center=4)
@@ -140,6 +145,7 @@ OLD_NAMES = {
 }
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize("old", sorted(MOVED_MODULES.keys() - {"tfdist.collectives"}))
 def test_a_moved_module_has_the_objects_of_its_successor(old):
     name = OLD_NAMES.get(old, old.rpartition(".")[2])
@@ -152,6 +158,7 @@ def test_a_moved_module_has_the_objects_of_its_successor(old):
     assert not hasattr(module, "no_such_name")
 
 
+@pytest.mark.every_stack
 def test_the_strategy_keeps_its_import_path():
     assert (
         importlib.import_module("tfdist.strategy").HierarchicalStrategy
@@ -159,12 +166,14 @@ def test_the_strategy_keeps_its_import_path():
     )
 
 
+@pytest.mark.every_stack
 def test_a_moved_module_is_an_attribute_of_its_package(monkeypatch):
     # As if nobody had imported it.
     monkeypatch.delitem(vars(tfdist.collectives), "ring", raising=False)
     assert tfdist.collectives.ring.__name__ == "tfdist.collectives.ring"
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize("make", [hierarchical, hierarchical_master])
 def test_hosts_all_reduce_by_the_plan_that_is_given(make):
     hosts = [[0, 1], [2, 3], [4, 5], [6, 7]]
@@ -181,6 +190,7 @@ def test_hosts_all_reduce_by_the_plan_that_is_given(make):
     assert (arrays == expected).all()
 
 
+@pytest.mark.every_stack
 def test_spectrain_staleness_is_the_formula_of_the_paper():
     with pytest.warns(DeprecationWarning, match="use count_staleness"):
         from tfdist.pipeline.schedule import spectrain_staleness
@@ -206,6 +216,7 @@ def plan(folder, *options):
     return json.loads(result.stdout)
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_saved_network_is_read(release, tmp_path):
     saved = json.loads((unpack(release, tmp_path, keras_3=True) / "network.json").read_text())
@@ -213,6 +224,7 @@ def test_a_saved_network_is_read(release, tmp_path):
     assert plan(tmp_path)["network"] == saved
 
 
+@pytest.mark.every_stack
 def test_fusion_bytes_of_plan_sets_the_buckets(tmp_path):
     latency_s = json.loads((unpack("0.1.0", tmp_path, keras_3=True) / "network.json").read_text())[
         "inside"

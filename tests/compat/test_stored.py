@@ -52,6 +52,7 @@ def assert_resumes(release, name, strategy, folder):
     assert_close(cases.train(name, strategy, checkpoints / name), expected, f"{release}/{name}")
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize(("release", "name"), list(saved_models()))
 def test_a_saved_model_continues_training(release, name, tmp_path):
     model = keras.models.load_model(unpack(release, tmp_path) / f"{name}.keras")
@@ -59,6 +60,7 @@ def test_a_saved_model_continues_training(release, name, tmp_path):
     assert_close(cases.weights_of(model), json.loads((tmp_path / f"{name}.json").read_text()), name)
 
 
+@pytest.mark.every_stack
 @pytest.mark.parametrize(
     "name", [name for name, case in cases.TRAININGS.items() if case.ranks == 1]
 )
@@ -74,6 +76,7 @@ def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     assert ("tfdist 0.1.0" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
 
 
+@pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
 def test_checkpoints_of_two_ranks_resume():
     strategy = tfdist.HierarchicalStrategy()
@@ -88,6 +91,7 @@ def test_checkpoints_of_two_ranks_resume():
         )
 
 
+@pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_state_of_each_feature_resumes():
     rank = tfdist.HierarchicalStrategy().rank
@@ -105,6 +109,7 @@ def test_the_state_of_each_feature_resumes():
     ]
 
 
+@pytest.mark.every_stack
 def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
     folder = unpack("0.1.0", tmp_path) / "checkpoints" / "rmsprop_to_sgd"
     model = cases.compiled(cases.network(), cases.sgd())
@@ -117,6 +122,7 @@ def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
         )
 
 
+@pytest.mark.every_stack
 def test_every_callback_is_in_the_stored_training(tmp_path):
     public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
     assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {

@@ -84,6 +84,7 @@ def test_keras_trains_as_on_the_cpu(trained, case):
     assert any(KERNELS[case] in name for name in launched)
 
 
+@pytest.mark.smoke
 def test_operations_match_the_cpu_and_a_rounding_seed_makes_gpus_differ():
     run("operations")
 

@@ -67,6 +67,7 @@ def saved_steps(folder):
     return [position[0] * STEPS + position[1] for position in positions]
 
 
+@pytest.mark.smoke(only=["tensorflow-2x1-3-xla"])
 @pytest.mark.parametrize(
     ("layout", "step", "mode"),
     [

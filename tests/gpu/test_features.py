@@ -85,6 +85,15 @@ def assert_gradients_stay_on_gpus(case, steps):
         )
 
 
+@pytest.mark.smoke(
+    only=[
+        "plain-none-1x2-xla",
+        "lstm-none-1x2-graph",
+        "float16-tensorflow-2x1-graph",
+        "hierarchical_lars-tensorflow-2x2-xla",
+        "shard_weights-tensorflow-2x1-graph",
+    ]
+)
 @pytest.mark.parametrize(("name", "layout", "mode"), list(combinations()), ids=str)
 def test_equals_its_cpu_reference(name, layout, mode):
     case = CASES[name]

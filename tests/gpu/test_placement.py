@@ -40,6 +40,7 @@ def run_user_code():
     ]
 
 
+@pytest.mark.smoke
 def test_code_outside_of_replicas_runs_on_the_gpu_of_its_rank():
     on_gpus(TWO_PROCESSES, run_user_code)
 

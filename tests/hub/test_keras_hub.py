@@ -3,6 +3,7 @@ import pytest
 from tests.hub.launch import run_case
 
 
+@pytest.mark.smoke(only=["plain"])
 @pytest.mark.parametrize(
     "case",
     [
@@ -20,6 +21,7 @@ def test_causal_lm(case):
     run_case("features.causal_lm", case)
 
 
+@pytest.mark.smoke(only=["shard_weights"])
 @pytest.mark.parametrize("case", ["plain", "shard_weights"])
 def test_classifier(case):
     run_case("features.classifier", case)

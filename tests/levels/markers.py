@@ -13,8 +13,8 @@ import pytest
 MARKERS = {
     "slow": "left out of `make test`; written by `python -m tests.levels.selection`",
     "essential": "stays in `make test` whatever its coverage per second",
-    "horovod": "needs Horovod, which must be compiled; set for each case with `horovod` in its id",
-    "system": "needs root, a compiler or a download",
+    "horovod": "may need Horovod, which must be compiled; set by `horovod` in a name or id",
+    "system": "needs root",
     "smoke": "in CI's short run of Horovod, GPUs or KerasHub",
     "every_stack": "in CI's short runs on Keras 2 and on the oldest versions",
 }
@@ -37,7 +37,7 @@ def resolve_markers(items, *, has_all_cases):
             is_included = case in marker.kwargs.get("only", [case])
             if not is_included or case in marker.kwargs.get("except_for", ()):
                 item.own_markers.remove(marker)
-        if "horovod" in case:
+        if "horovod" in item.name:
             item.add_marker("horovod")
 
 

@@ -116,7 +116,8 @@ def main():
         eligible = collect("not horovod and not system") & seconds.keys()
         candidates = {test: max(seconds[test], 0.001) for test in eligible}
         required = cheap_tests(candidates) | (collect("essential") & eligible)
-        mark_slow(candidates, choose(candidates, branches, required, arguments.choose))
+        chosen = choose(candidates, branches, required, arguments.choose)
+        mark_slow(seconds, chosen | cheap_tests(seconds))
     report(seconds, branches, collect(FAST))
 
 

@@ -4,6 +4,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -13,6 +14,7 @@ from tests.step import dummy_programs
 from tests.step.plain_keras import assert_matches_plain_keras
 
 
+@pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_fit_evaluate_predict_and_a_custom_step():
     assert_matches_plain_keras(dummy_programs.run, "methods", "custom_step")

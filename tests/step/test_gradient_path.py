@@ -36,7 +36,7 @@ def layer_of(module):
 
 
 @on_ranks(Layout(2, launcher="mpi"))
-def test_a_gradient_passes_six_files_and_never_goes_up():
+def test_a_gradient_never_returns_to_a_higher_layer():
     tfdist.distribute()
     paths = set()
 

@@ -437,6 +437,7 @@ def test_a_rank_may_train_a_model_of_its_own_in_between():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
+@pytest.mark.every_stack(only=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     before = random.getstate()

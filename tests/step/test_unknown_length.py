@@ -76,6 +76,7 @@ class CustomStep(keras.Sequential):
         return super().train_step(data)
 
 
+@pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(1, 2))
 def test_the_end_decays_no_weights_on_any_device():
     data = tf.data.Dataset.from_tensor_slices(some_data(24)).batch(8)

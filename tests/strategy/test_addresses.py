@@ -85,6 +85,7 @@ print("sum", int(tf.nest.flatten(backend.all_reduce([tf.ones([2])], "sum"))[0][0
 """
 
 
+@pytest.mark.system
 @pytest.mark.timeout(240)
 def test_two_hosts_with_useless_names(tmp_path):
     skip_unless_installed("mpi")

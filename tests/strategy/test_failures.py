@@ -63,6 +63,7 @@ def test_undistributed_models_are_refused():
         on_purpose.fit(X, Y, verbose=0)
 
 
+@pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_settings_that_differ_are_named_on_every_rank():
     strategy = tfdist.HierarchicalStrategy()

@@ -26,6 +26,7 @@ LAYOUTS = (
 )
 
 
+@pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(*LAYOUTS)
 def test_host_and_tensor_methods():
     comm, backend = create_communicator()

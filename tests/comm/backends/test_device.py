@@ -199,6 +199,7 @@ def hang_in_horovod():
     time.sleep(100)
 
 
+@pytest.mark.horovod
 def test_a_collective_that_cannot_be_aborted_ends_the_job():
     with pytest.raises(RanksFailed, match=f"(?s)Rank 0 exited with code 1.*{TIMEOUT}"):
         run_on_ranks(hang_in_horovod, Layout(2, 1, "horovod"), 90, {TIMEOUT: "1"})

@@ -127,7 +127,7 @@ def test_factors_are_averaged_and_inverses_follow_them():
     assert_near(model.get_weights()[0], weights)
 
 
-def test_the_product_of_the_factors_is_the_fisher_matrix_where_inputs_and_gradients_are_independent():
+def test_the_factors_give_the_fisher_matrix_of_independent_inputs_and_gradients():
     """Each input with each label, and a model that does not know them yet."""
     inputs = RNG.normal(size=(6, 4))
     classes = 3
@@ -243,7 +243,7 @@ class Held(keras.callbacks.Callback):
 
 
 @on_ranks(Layout(2, 1, "mpi"))
-def test_layers_are_dealt_out_if_the_optimizer_is_sharded():
+def test_layers_are_sharded_with_the_optimizer():
     held = Held()
     strategy = HierarchicalStrategy(shard_optimizer=True)
     ours = train_ours(
