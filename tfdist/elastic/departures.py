@@ -8,13 +8,14 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tfdist.cluster.launch import FAILED_AFTER, PREEMPTED, TOO_FEW
 from tfdist.cluster.outcome import record_outcome
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.state.store import Recoverable
 
 _log = logging.getLogger(__name__)
 _SIGNAL_SKEW_S = 0.3  # a signal to the whole job reaches its ranks one after the other
@@ -38,6 +39,7 @@ class Departures:
         min_ranks: Callable[[], int | None],
         *,
         is_mpi: bool,
+        recoverables: Sequence[Recoverable] = (),
     ) -> None:
         self._members = members
         self._mesh = members.mesh
@@ -46,23 +48,30 @@ class Departures:
         self._position = position
         self._min_ranks = min_ranks
         self._is_mpi = is_mpi
-        self._has_trained = self._limits_stalls = self._has_raised = self._has_left = False
+        self._recoverables = recoverables
+        self._has_trained = False
+        self._limits_stalls = False
+        self._has_raised = False
+        self._has_left = False
         self._strategy_number = next(_strategy_numbers)
         atexit.register(self._exit)
         # A child process is not this rank.
         os.register_at_fork(after_in_child=lambda: atexit.unregister(self._exit))
 
     def begin_fit(self) -> None:
-        self._has_trained = self._has_raised = False
+        self._has_trained = False
+        self._has_raised = False
         self.record()
 
     def limit_stalls(self) -> None:
-        """From the first step of a `fit` on, evicts ranks that stall or have raised; before it, one
-        may be working alone.
+        """Starts to evict ranks that stall or have raised.
+
+        Call it at the first step of a `fit`. Before that, a rank may be working alone.
         """
         self._mesh.failed_ranks = self._failed_ranks
         if self._mesh.patience_s == math.inf:
-            self._limits_stalls, self._mesh.patience_s = True, self._coordinator.monitor.timeout_s
+            self._limits_stalls = True
+            self._mesh.patience_s = self._coordinator.monitor.timeout_s
 
     def end_fit(self, *, completed: bool) -> None:
         self._has_trained = completed
@@ -77,9 +86,7 @@ class Departures:
             self._mesh.announce({"failed": [self._strategy_number, *self._position()]})
 
     def _failed_ranks(self, age_s: float) -> list[int]:
-        """The ranks on which this `fit` raised that long ago, without the operation that this rank
-        is in.
-        """
+        """Returns the ranks whose `fit` raised `age_s` ago, short of this rank's operation."""
         fit, committed = self._position()
         before_s = time.monotonic() - age_s
         return [
@@ -92,9 +99,12 @@ class Departures:
 
     def record(self) -> None:
         """Records the outcome so far, since a rank that is killed cannot."""
-        record_outcome(
-            "saving" if self._saves() else "trained" if self._has_trained else "training"
-        )
+        if self._saves():
+            record_outcome("saving")
+        elif self._has_trained:
+            record_outcome("trained")
+        else:
+            record_outcome("training")
 
     def _saves(self) -> bool:
         # The script saves the model, which the other ranks cannot see.
@@ -137,19 +147,32 @@ class Departures:
             or self._group.size >= (self._min_ranks() or 1)
         ):
             return
-        _log.error(
-            "Training ends, since %d ranks are left, fewer than --min-np %s. %s", self._group.size, self._min_ranks(),
-            "Restart the script to resume from here." if save() else (
-                "Within a `fit`, CheckpointAndResume would save it."
-),
-        )  # fmt: skip
+        num_ranks = self._group.size
+        if save():
+            advice = "Restart the script to resume from here."
+        else:
+            advice = "Within a `fit`, CheckpointAndResume would save it."
+        message = "Training ends, since %d ranks are left, fewer than --min-np %s. %s"
+        _log.error(message, num_ranks, self._min_ranks(), advice)
         record_outcome("interrupted")
         raise SystemExit(TOO_FEW)
 
+    def _serve_state(self) -> None:
+        """Waits for the other ranks to exit, if they may still read state that this one holds."""
+        if self._coordinator.has_failed or self._mesh.is_broken:
+            return
+        if any(state.is_needed_at_exit() for state in self._recoverables):
+            self._coordinator.is_elastic = False  # `leave` then waits, as in any other job.
+            self._coordinator.leave()
+
     def _exit(self) -> None:
-        """Leaves the group at exit; or reports by the exit code a failure that the job cannot
-        recover from.
-        """
+        try:
+            self._serve_state()
+        finally:
+            self._leave_or_fail()
+
+    def _leave_or_fail(self) -> None:
+        """Leaves the group, or reports by the exit code a failure that ends the job."""
         # Within a `fit` it counts as lost.
         if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):
             if self._saves():
@@ -170,14 +193,13 @@ class Departures:
             os._exit(FAILED_AFTER if self._saves() else TOO_FEW)
 
     def _do_others_continue(self) -> bool:
-        """Whether some rank stays in the `fit` that has raised here."""
+        """Returns whether some rank stays in the `fit` that has raised here."""
         fit = [self._strategy_number, self._position()[0]]
         for _ in range(round(_FAIL_ALIKE_S / _POLL_S)):
             if self._mesh.is_evicted():  # also reads their messages
                 return True
-            if self._mesh._watched.keys() <= {
-                rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit
-            }:
+            failed = {rank for rank, (_, at) in self._mesh.failures.items() if at[:2] == fit}
+            if self._mesh._watched.keys() <= failed:
                 return False
             time.sleep(_POLL_S)
         return True

@@ -81,27 +81,26 @@ class ElasticRecovery(ScriptProgress):
         self._elastic_control = cast(ElasticControlPlane, control)
         self._reducer = cast(BackgroundReducer, exact_reducer)
         # A backend without a transport has its own all-reduce.
-        self._planner = (
-            Planner(communicator, algorithm) if communicator.backend.transport is not None else None
-        )
+        self._planner: Planner | None = None
+        if communicator.backend.transport is not None:
+            self._planner = Planner(communicator, algorithm)
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
         self._subgroups: list[ElasticSubgroup] = []
         self._repair: Callable[[], None] = lambda: None
         self._callback: JoinCallback | None = None
-        self._awaits_state = self._has_stepped = self._precompiles = False
+        self._awaits_state = False
+        self._has_stepped = False
+        self._precompiles = False
         self.num_retraces = 0
-        self._retrier = self._elastic_control.retrier = Retrier(
-            communicator.control, self.members, self
-        )
+        self._retrier = Retrier(communicator.control, self.members, self)
+        self._elastic_control.retrier = self._retrier
+
         coordinator.has_join_request = self._published.answer
         if self.is_joining:
             runner.group.first_random_stream = secrets.randbits(20)  # the other ranks keep theirs
         if self.is_joining and self._planner is not None:
-            self._reducer.reconfigure(
-                self._planner.all_reduce_for(
-                    Topology(("alone",), (self._group.active_world.num_local,))
-                )
-            )
+            alone = Topology(("alone",), (self._group.active_world.num_local,))
+            self._reducer.reconfigure(self._planner.all_reduce_for(alone))
         patch_out_of_place_updates()
         is_mpi = communicator.backend.name == "mpi"
         self._departures = Departures(
@@ -111,23 +110,26 @@ class ElasticRecovery(ScriptProgress):
             lambda: (self._num_fits, self.num_committed),
             min_ranks,
             is_mpi=is_mpi,
+            recoverables=runner.state.recoverables,
         )
         self._residuals = Residuals(runner, self.members, self._control)
 
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
         variables = functools.partial(training_variables_of, model)
-        step = self._runner.weights.replayable(step, model if trains else None)
+        for state in self._state.recoverables:
+            step = state.replayable(step, model if trains else None)
         if not trains:
             return self._retrier.run(Transaction(step, self._state, variables, allows_join=False))
         self._residuals.track(model)
         if not self._has_stepped:
-            self._has_stepped = self._precompiles = True
+            self._has_stepped = True
+            self._precompiles = True
             self._departures.limit_stalls()
             self._runner.updater.release(model.optimizer)
         pending = self._runner.sync.pending_steps
         if pending is None:
-            self._runner.updater.before_step()
+            self._before_step()
             step = functools.partial(self._train_step, step, model)
             return self._retrier.run(
                 Transaction(
@@ -139,8 +141,16 @@ class ElasticRecovery(ScriptProgress):
         if not pending:  # workers can join only while all ranks have the same weights
             self._retrier.admit()
             self.repair()
-        self._runner.updater.before_step()
+        self._before_step()
         return step()
+
+    def _before_step(self) -> None:
+        for state in self._state.recoverables:
+            state.before_step()
+
+    def _hand_over(self, is_leaving: bool) -> None:
+        for state in self._state.recoverables:
+            state.hand_over(is_leaving=is_leaving)
 
     def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup:
         subgroup = ElasticSubgroup(self.members.mesh, self._group, by_host=by_host)
@@ -152,12 +162,10 @@ class ElasticRecovery(ScriptProgress):
 
     def needs_repair(self, *, or_will: bool = False) -> bool:
         def vote() -> bool:
-            broken = self._coordinator.barrier(
-                "check for lost ranks", any(each.is_broken for each in self._subgroups)
-            )
-            return broken > 0 or (
-                or_will and (self.has_join_requests() or self._coordinator.is_any_preempted)
-            )
+            is_broken = any(subgroup.is_broken for subgroup in self._subgroups)
+            if self._coordinator.barrier("check for lost ranks", is_broken):
+                return True
+            return or_will and (self.has_join_requests() or self._coordinator.is_any_preempted)
 
         return bool(self._subgroups) and self._retrier.run(Operation(vote))
 
@@ -165,7 +173,7 @@ class ElasticRecovery(ScriptProgress):
         def reconnect() -> None:
             self._end_if_too_few()
             self._repair()
-            self._runner.updater.rebalance(is_leaving=False)
+            self._hand_over(is_leaving=False)
             for subgroup in self._subgroups:
                 subgroup.connect()
 
@@ -173,11 +181,12 @@ class ElasticRecovery(ScriptProgress):
             self.commit(reconnect, list)
 
     def _train_step(self, step: Callable[[], object], model: keras.Model) -> object:
-        """Starts with what `reconfigure` cannot do, since the shards of a rank that is behind are
-        of another step then.
-        """
+        """Runs one attempt of a training step."""
+        # `reconfigure` is too early for these: a rank that is behind has another step's shards.
         self._end_if_too_few()
-        self._runner.updater.rebalance()
+        for state in self._state.recoverables:
+            state.rebalance()
+
         result = step()
         if self._precompiles:  # afterwards, since a first step may create variables
             self._precompiles = False
@@ -221,7 +230,8 @@ class ElasticRecovery(ScriptProgress):
 
     def join(self) -> None:
         """Joins the running job."""
-        self._awaits_state, self._elastic_control.plain = True, self._control
+        self._awaits_state = True
+        self._elastic_control.plain = self._control
         self._retrier.join()
         self._awaits_state = False
         if os.environ.get(JOINED):
@@ -278,7 +288,8 @@ class ElasticRecovery(ScriptProgress):
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
-        self.num_retraces += self._residuals.reconfigure() or self._group.has_constants
+        if self._residuals.reconfigure() or self._group.has_constants:
+            self.num_retraces += 1
         self._group.has_constants = False
         if self._planner is not None:
             # Joining workers have not measured the network.
@@ -291,10 +302,8 @@ class ElasticRecovery(ScriptProgress):
         self._departures.record()
         # Also after the `fit`: the lost rank may have been writing its last checkpoint.
         self._on_reconfigure(control)
-        if (
-            self._retrier.is_aligned
-            or not {Feature.SHARDING, Feature.WEIGHT_SHARDING} & self._runner.features.keys()
-        ):
+        # A checkpoint needs all shards to be of the same step.
+        if self._retrier.is_aligned or not self._state.recoverables:
             self._end_if_too_few()
 
     def _end_if_too_few(self) -> None:
@@ -303,9 +312,7 @@ class ElasticRecovery(ScriptProgress):
         )
 
     def remove_preempted(self) -> bool:
-        return self._departures.remove_preempted(
-            lambda leaves: self._runner.updater.rebalance(is_leaving=leaves)
-        )
+        return self._departures.remove_preempted(self._hand_over)
 
     def leave(self) -> None:
         self.members.mesh.leave_group()
@@ -316,15 +323,16 @@ class ElasticRecovery(ScriptProgress):
         self._precompiles = True
         if callback is None:
             raise UsageError("Workers can join only during `fit`.")
-        try:
-            message = (
-                dumps((self._num_fits, self._prepared, callback.job_state()), TENSOR_CODECS)
-                if control.rank == 0
-                else b""
-            )
-        except UnsupportedError as error:
-            message = dumps(str(error))
-        if isinstance(received := loads(control.broadcast_bytes(message), TENSOR_CODECS), str):
+
+        message = b""
+        if control.rank == 0:
+            try:
+                progress = self._num_fits, self._prepared, callback.job_state()
+                message = dumps(progress, TENSOR_CODECS)
+            except UnsupportedError as error:
+                message = dumps(str(error))
+        received = loads(control.broadcast_bytes(message), TENSOR_CODECS)
+        if isinstance(received, str):
             self._refuse_workers(received)
             return
         num_fits, self._prepared_by_others, state = cast(
@@ -333,7 +341,9 @@ class ElasticRecovery(ScriptProgress):
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
-        self._runner.weights.admit(callback.model)
+
+        for recoverable in self._state.recoverables:
+            recoverable.admit(callback.model)
         self._residuals.admit(callback.model, is_joining=self._awaits_state)
         with self._runner.sync.sharing_state():
             variables = callback.variables()
@@ -356,6 +366,6 @@ class ElasticRecovery(ScriptProgress):
 
 
 def min_ranks() -> int | None:
-    """The value of `tfdist run --min-np`; None if it was not given."""
+    """Returns the value of `tfdist run --min-np`; None without that option."""
     text = os.environ.get(MIN_RANKS)
     return int(text) if text else None

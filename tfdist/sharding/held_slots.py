@@ -1,8 +1,8 @@
-"""Which optimizer state a rank of an elastic job holds."""
+"""Optimizer slots that only some ranks hold, and that are empty on the others."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import numpy as np
@@ -34,7 +34,7 @@ class Redundant(Owned):
 
     @property
     def is_whole(self) -> bool:  # type: ignore[override]
-        return is_filled(self._copy)
+        return _has_values(self._copy)
 
     def local_range(self, variable: tf.Variable) -> range:
         # `model.save` has filled it with another host's values.
@@ -47,25 +47,35 @@ class Redundant(Owned):
 
 
 def role_of(shard: Slots) -> tf.Variable:
-    """Whether this rank holds a shard, and whether it sends the new weight."""
+    """Returns a variable of two flags: this rank holds the shard, and it sends the new weight."""
     if "tfdist_role" not in vars(shard[0]):
         shard[0].tfdist_role = host_variable(UNSHARDED, tf.int64)
     return shard[0].tfdist_role
 
 
+def set_holders(shard: Slots, holders: Sequence[int], rank: int) -> None:
+    """Sets this rank's role, and frees the slots unless it is a holder. The first holder sends."""
+    role_of(shard).assign([int(rank in holders), int(rank == holders[0])])
+    if rank not in holders:
+        free(shard)
+
+
 def free(shard: Slots) -> None:
     """Empties the slots, in a graph or eagerly."""
-    for copy in (copy for slot in shard for copy in copies(slot)):
-        with tf.device(copy.device):
-            empty = tf.raw_ops.PlaceholderWithDefault(
-                input=tf.zeros([0, *copy.shape[1:]], copy.dtype), shape=None
-            )
-            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=empty)
+    for slot in shard:
+        for copy in copies(slot):
+            with tf.device(copy.device):
+                zeros = tf.zeros([0, *copy.shape[1:]], copy.dtype)
+                # Hides the shape, which TensorFlow would compare with the variable's.
+                empty = tf.raw_ops.PlaceholderWithDefault(input=zeros, shape=None)
+                tf.raw_ops.AssignVariableOp(resource=copy.handle, value=empty)
 
 
-def is_filled(copy: tf.Variable) -> bool:
-    """Whether a copy has its values, and was not freed."""
-    return bool(
-        copy.shape
-        == tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64).numpy().tolist()
-    )
+def is_filled(shard: Slots) -> bool:
+    """Returns whether this rank has the values of all the slots."""
+    return all(_has_values(first_copy(slot)) for slot in shard)
+
+
+def _has_values(copy: tf.Variable) -> bool:
+    shape = tf.raw_ops.VariableShape(input=copy.handle, out_type=tf.int64)
+    return bool(copy.shape == shape.numpy().tolist())

@@ -44,28 +44,60 @@ class Stateful(Protocol):
     has_local_state: bool
 
     def state_dict(self, model: keras.Model) -> Mapping[str, np.ndarray | Shard]:
-        """Its state, under keys that no other provider uses and that never change; an array must be
-        the same on all ranks.
+        """Returns its state, under keys that no other provider uses and that never change.
+
+        An array must be the same on all ranks.
         """
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
-        """Continues from the state of all providers, which any number of ranks may have saved, with
-        or without this feature.
+        """Continues from the state of all providers.
+
+        Any number of ranks may have saved it, with or without this feature.
         """
 
 
-class StateStore:
-    """Knows every variable that was created in a strategy's scope, and the features that have state
-    of their own.
+class Recoverable:
+    """State that only some ranks hold, and that must move when ranks change.
 
-    ```
-    state_dict, load_state_dict     checkpoints     this rank's shards, by their placement, for any number of ranks
-    snapshot, restore               retry, rollback this rank's values, without a copy
-    send, receive                   join, catch up  replicated variables, from one rank to the others
-    ```
+    Recovery calls the hooks of all registered state, whichever feature owns it. A training step
+    calls the first three in order. All but `is_needed_at_exit` may be collectives: every rank must
+    call them.
+    """
+
+    def replayable(
+        self, step: Callable[[], object], trained: keras.Model | None
+    ) -> Callable[[], object]:
+        """Wraps a step in all that must be repeated with it. `trained` is the model of `fit`."""
+        return step
+
+    def before_step(self) -> None:
+        """Frees what the snapshot of a training step should not hold."""
+
+    def rebalance(self) -> None:
+        """Moves state to its new holders if ranks have changed, as part of a training step."""
+
+    def hand_over(self, *, is_leaving: bool) -> None:
+        """Moves state to the ranks that stay, between two steps."""
+
+    def admit(self, model: keras.Model) -> None:
+        """Gives joining workers the state that they need before their first step."""
+
+    def is_needed_at_exit(self) -> bool:
+        """Returns whether other ranks may read this rank's state after its script has ended."""
+        return False
+
+
+class StateStore:
+    """The variables created in a strategy's scope, and the features with state of their own.
+
+    - `state_dict` and `load_state_dict` serve checkpoints: this rank's shards, by their placement,
+      for any number of ranks.
+    - `snapshot` and `restore` serve retries and rollbacks: this rank's values, without a copy.
+    - `send` and `receive` serve ranks that join or catch up: the replicated variables.
 
     Attributes:
         num_restores: How many snapshots were restored.
+        recoverables: The registered state that must move when ranks change.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
@@ -75,26 +107,30 @@ class StateStore:
             weakref.WeakValueDictionary()
         )
         self._providers: dict[str, Stateful] = {}
+        self.recoverables: list[Recoverable] = []
 
     def register(self, key: str, provider: Stateful) -> None:
         """Adds a feature's state to every checkpoint."""
         self._providers[key] = provider
+
+    def register_recoverable(self, state: Recoverable) -> None:
+        """Has recovery move a feature's state when ranks change."""
+        self.recoverables.append(state)
 
     def track(self, variable: tf.Variable) -> None:
         """Remembers a variable for as long as it lives."""
         self._variables[id(variable)] = variable
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
-        """The variables of a model and its optimizers, each provider's state, and the random
-        generators; all ranks must call it.
+        """Returns the state of a model, its optimizers, all providers and the random generators.
+
+        This is a collective: every rank must call it.
         """
         state = save_variables(model, self._group)
         for key in sorted(self._providers):
             provided = self._providers[key].state_dict(model)
-            state |= {
-                name: each if isinstance(each, Shard) else Shard.whole(np.asarray(each))
-                for name, each in provided.items()
-            }
+            for name, value in provided.items():
+                state[name] = value if isinstance(value, Shard) else Shard.whole(np.asarray(value))
         return state | {"random": Shard.whole(self._group.all_gather_stacked(random_state()))}
 
     def load_state_dict(self, model: keras.Model, checkpoint: Checkpoint) -> StateDict:
@@ -104,9 +140,9 @@ class StateStore:
         """
         group = self._group
         state = {}
-        is_local = any(each.has_local_state for each in self._providers.values())
+        is_local = any(provider.has_local_state for provider in self._providers.values())
         has_local_steps = any(
-            getattr(each, "has_local_steps", False) for each in self._providers.values()
+            getattr(provider, "has_local_steps", False) for provider in self._providers.values()
         )
         shards = "shards" in self._providers
         load_variables(
@@ -136,43 +172,46 @@ class StateStore:
         set_random_state(state["random"][self._group.rank % len(state["random"])])
 
     def snapshot(self, variables: Iterable[tf.Variable] | None = None) -> Snapshot:
-        """The values of some variables, or of all; TensorFlow copies a buffer only if it is written
-        to while it is held.
+        """Returns the values of some variables, or of all.
+
+        TensorFlow copies a buffer only if it is written to while the snapshot holds it.
         """
-        found: Snapshot = []
-        for variable in self._variables.values() if variables is None else variables:
-            if restore := (placement := placement_of(variable)).snapshot():
-                found.append(restore)
+        snapshot: Snapshot = []
+        if variables is None:
+            variables = self._variables.values()
+        for variable in variables:
+            placement = placement_of(variable)
+            restore = placement.snapshot()
+            if restore is not None:
+                snapshot.append(restore)
             else:
-                found += [
+                snapshot += [
                     (copy, read_copy(copy))
                     for copy in placement.buffers(variable)
                     if _is_initialized(copy)
                 ]
-        return found
+        return snapshot
 
     def snapshot_shards(self) -> Snapshot:
-        """The values of the variables that only some ranks hold."""
-        placed = [(variable, placement_of(variable)) for variable in self._variables.values()]
-        return self.snapshot(
-            [
-                variable
-                for variable, placement in placed
-                if isinstance(placement, Owned) or placement.is_sharded
-            ]
-        )
+        """Returns the values of the variables that only some ranks hold."""
+        sharded = []
+        for variable in self._variables.values():
+            placement = placement_of(variable)
+            if isinstance(placement, Owned) or placement.is_sharded:
+                sharded.append(variable)
+        return self.snapshot(sharded)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Writes those values back; a shard may have had another shape."""
+        """Writes the values of a snapshot back; a shard may have had another shape."""
         self.num_restores += 1
-        for each in snapshot:
-            if isinstance(each, tuple):
-                tf.raw_ops.AssignVariableOp(resource=each[0].handle, value=each[1])
+        for entry in snapshot:
+            if isinstance(entry, tuple):
+                tf.raw_ops.AssignVariableOp(resource=entry[0].handle, value=entry[1])
             else:
-                each()
+                entry()
 
     def values_of(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
-        """What `send` needs of some variables, as they are now."""
+        """Returns the current values of the replicated variables, for `send`."""
         return [read_copy(all_copies(variable)[-1]) for variable in replicated(variables)]
 
     def send(
@@ -182,8 +221,9 @@ class StateStore:
         control: ControlPlane,
         root: int,
     ) -> None:
-        """Broadcasts the values that variables have, or had; ranks that need none of them call this
-        too.
+        """Broadcasts the values that variables have, or had.
+
+        This is a collective: every rank must call either it or `receive`.
         """
         control.broadcast_bytes(_describe(variables), root)
         for value in values:
@@ -199,20 +239,14 @@ class StateStore:
                 root=root,
             )
         for variable in replicated(variables):
-            assign(
-                variable,
-                control.broadcast_array(
-                    np.zeros(variable.shape, variable.dtype.as_numpy_dtype), root
-                ),
-            )
+            buffer = np.zeros(variable.shape, variable.dtype.as_numpy_dtype)
+            assign(variable, control.broadcast_array(buffer, root))
         for variable in variables:
             if placement_of(variable) is ACCUMULATED:  # the received weights may include them
                 assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def redistribute_metrics(self) -> None:
-        """Divides each metric's total among the replicas again: a lost rank has taken its part
-        along.
-        """
+        """Divides each metric's total among the replicas again, as a lost rank took its part."""
         for variable in self._variables.values():
             total = total_of(variable)
             if total is not None:
@@ -229,7 +263,7 @@ def assign(variable: tf.Variable, value: tf.Tensor | np.ndarray) -> None:
 
 
 def replicated(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
-    """Those that are the same on all ranks, and can be sent."""
+    """Returns the variables that are the same on all ranks, and can be sent."""
     return [
         variable
         for variable in variables
@@ -244,7 +278,7 @@ def _describe(variables: Sequence[tf.Variable]) -> bytes:
 
 
 def _is_initialized(copy: tf.Variable) -> bool:
-    """Asked once: for hundreds of variables the answers would take longer than the values."""
+    # The answer is cached: for hundreds of variables, asking takes longer than reading them.
     if not hasattr(copy, "tfdist_initialized") and copy.is_initialized():
         copy.tfdist_initialized = True
     return hasattr(copy, "tfdist_initialized")

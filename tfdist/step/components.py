@@ -296,14 +296,6 @@ class Updater(Component):
         self.publish([variable for _, variable in pairs])
         return result
 
-    def before_step(self) -> None:
-        """Before the snapshot of an elastic job's training step."""
-
-    def rebalance(self, *, is_leaving: bool | None = None) -> None:
-        """Moves state to its new holders if ranks have changed, or if each says whether it is
-        leaving; all ranks must call it.
-        """
-
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         """What this rank updates."""
         return pairs

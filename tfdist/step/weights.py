@@ -19,7 +19,7 @@ _Result = TypeVar("_Result")
 
 
 class Weights(Component):
-    """Supplies the weights to all phases. By default each replica holds them whole."""
+    """Supplies the weights to all phases. By default each replica holds them unsharded."""
 
     def begin_step(self) -> bool:
         """Returns whether the step must go through `partition`."""
@@ -32,37 +32,26 @@ class Weights(Component):
     def reduce_scatter(
         self, gradient: Gradient, state: ReducerState | None = None
     ) -> tf.Tensor | None:
-        """The reduced gradient of a sharded variable; None if it must be all-reduced."""
+        """Returns the reduced gradient of a sharded variable; None if it must be all-reduced."""
         return None
 
     def reshard(self, variables: Sequence[tf.Variable]) -> None:
-        """Makes rank 0's values of sharded variables those of the job, and frees whole copies.
+        """Makes rank 0's values of sharded variables those of the job, and frees full copies.
 
-        All ranks must call it.
+        This is a collective: every rank must call it.
         """
-
-    def replayable(
-        self, step: Callable[[], object], trained: keras.Model | None
-    ) -> Callable[[], object]:
-        """An elastic job's next step, with all that must be repeated with it; called on all ranks
-        before its snapshot.
-        """
-        return step
-
-    def admit(self, model: keras.Model) -> None:
-        """Gives joining workers the variables that are not replicated; all ranks must call it."""
 
     def on_pipeline_created(self, source: keras.Model, copied: keras.Model) -> None:
-        """After a model was copied, and the variables of the copy were assigned to stages."""
+        """Runs after a model was copied, and the variables of the copy were assigned to stages."""
 
     def in_stages(self, model: keras.Model, jit: Jit) -> contextlib.AbstractContextManager[None]:
-        """A context for tracing the training steps of a pipeline."""
+        """Returns a context for tracing the training steps of a pipeline."""
         return contextlib.nullcontext()
 
     def stash(self, variable: tf.Variable, value: tf.Tensor) -> tf.Tensor:
-        """What this rank keeps of a variable's value for a later step."""
+        """Returns what this rank keeps of a variable's value for a later step."""
         return value
 
     def unstash(self, variable: tf.Variable, stashed: tf.Tensor) -> tf.Tensor:
-        """That value again."""
+        """Returns the full value of which `stash` has kept a part."""
         return stashed

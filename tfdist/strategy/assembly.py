@@ -30,9 +30,9 @@ from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stage_replicas import StageReplicas
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.sharding.redundant import RedundantSharding
-from tfdist.sharding.weights.elastic import ElasticWeightSharding
+from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.stages import StageWeightSharding
-from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
+from tfdist.sharding.weights.weight_sharding import KeepingUpdater, TableSharding, WeightSharding
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
@@ -96,7 +96,7 @@ class Options:
             )
 
     def features(self, backend: Backend) -> Features:
-        """What they are in the table of `tfdist.compatibility`."""
+        """Returns the options as features in the table of `tfdist.compatibility`."""
         return {
             **(self.sync.features if self.sync else {}),
             Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
@@ -158,11 +158,9 @@ def assemble(options: Options) -> Assembly:
 
     topology = devices.topology
     sync = options.sync
-    groups = (
-        []
-        if backend.is_elastic
-        else shard_groups(topology, options.shard_weights or options.shard_optimizer)
-    )
+    groups = []
+    if not backend.is_elastic:
+        groups = shard_groups(topology, options.shard_weights or options.shard_optimizer)
     has_several_devices = topology.num_replicas > topology.size
     check_compatible(
         {
@@ -205,44 +203,25 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
-    if (
-        options.shard_weights == "hosts"
-        and (backend.is_elastic or options.pipelined > 1)
-        and control.rank == 0
-    ):
-        notice(
-            _log,
-            "In elastic jobs and pipelines, shard_weights='hosts' acts like True: weights are "
-            "gathered across hosts.",
+    if options.shard_weights:
+        _shard_weights(runner, coordinator, backend, options, groups)
+    elif options.shard_optimizer and backend.is_elastic:
+        store = ShardStore(
+            runner, coordinator, redundancy=2, members=backend.members, per_host=sync is not None
         )
-    if backend.members is not None and options.shard_weights:
-        runner.weights = weights = ElasticWeightSharding(
-            runner, coordinator, backend.members, options.fusion_bytes
-        )
-        runner.updater = weights.updater
-    elif options.pipelined > 1 and options.shard_weights:
-        runner.weights = StageWeightSharding(
-            runner, coordinator, options.pipelined, options.fusion_bytes
-        )
-        groups = []
-    elif backend.is_elastic and options.shard_optimizer:
-        runner.updater = RedundantSharding(runner)
-    elif groups and options.shard_weights:
-        runner.weights = WeightSharding(runner, coordinator, groups, options.fusion_bytes)
+        runner.updater = RedundantSharding(runner, store)
     elif groups and options.pipelined <= 1:
         runner.updater = OptimizerSharding(runner, groups)
         if sync is None and not options.pipelined and not has_several_devices:
-            runner.weights = TableSharding(runner, coordinator, groups, options.fusion_bytes)
-    elif options.shard_weights and control.rank == 0:
-        notice(
-            _log,
-            "There is only one process to shard over: shard_weights=%r does nothing.",
-            options.shard_weights,
-        )
+            store = ShardStore(runner, coordinator, groups)
+            runner.weights = TableSharding(runner, store, options.fusion_bytes)
+
     if options.pipelined > 1:
-        runner.updater = owners = StageRanks(
-            runner, backend, options.pipelined, groups, has_local_steps=sync is not None
+        owner_groups = [] if options.shard_weights else groups
+        owners = StageRanks(
+            runner, backend, options.pipelined, owner_groups, has_local_steps=sync is not None
         )
+        runner.updater = owners
         if sync is not None:
             runner.data_parallel = StageReplicas(runner, owners)
     if backend.is_elastic:
@@ -273,6 +252,41 @@ def assemble(options: Options) -> Assembly:
     )
 
 
+def _shard_weights(
+    runner: StepRunner,
+    coordinator: Coordinator,
+    backend: Backend,
+    options: Options,
+    groups: list[tuple[int, ...]],
+) -> None:
+    """Gives the runner weight sharding, on a store with the settings that the job needs."""
+    is_chief = runner.group.rank == 0
+    shards_move = backend.is_elastic or options.pipelined > 1
+    if options.shard_weights == "hosts" and shards_move and is_chief:
+        notice(
+            _log,
+            "In elastic jobs and pipelines, shard_weights='hosts' acts like True: weights are "
+            "gathered across hosts.",
+        )
+
+    if backend.members is not None:
+        store = ShardStore(runner, coordinator, redundancy=2, members=backend.members)
+        runner.weights = WeightSharding(runner, store, options.fusion_bytes)
+        runner.updater = KeepingUpdater(store)
+    elif options.pipelined > 1:
+        store = ShardStore(runner, coordinator)
+        runner.weights = StageWeightSharding(runner, store, options.pipelined, options.fusion_bytes)
+    elif groups:
+        store = ShardStore(runner, coordinator, groups)
+        runner.weights = WeightSharding(runner, store, options.fusion_bytes)
+    elif is_chief:
+        notice(
+            _log,
+            "There is only one process to shard over: shard_weights=%r does nothing.",
+            options.shard_weights,
+        )
+
+
 def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
     """If TensorFlow has started too early, adds the arguments that did so to the reason."""
     names = eager_arguments(sync) if sync is not None else []
@@ -287,9 +301,7 @@ def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
 
 
 def _report_path(devices: Devices, backend: Backend, options: Options, rank: int) -> str:
-    """The line that says how gradients travel; rank 0 logs it, unless it is the usual way between
-    CPUs.
-    """
+    """Returns how gradients travel. Rank 0 logs it, unless it is the usual way between CPUs."""
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
@@ -318,17 +330,9 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
 
 def _settings(options: Options, backend: Backend) -> dict[str, object]:
     sync = options.sync
+    names = "algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer", "shard_weights"
     return {
-        **{
-            name: getattr(options, name)
-            for name in (
-                "algorithm",
-                "fusion_bytes",
-                "loss_reduction",
-                "shard_optimizer",
-                "shard_weights",
-            )
-        },
+        **{name: getattr(options, name) for name in names},
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

@@ -1,4 +1,4 @@
-"""A sharded variable, which outside of steps behaves like a whole one."""
+"""A sharded variable, which outside of steps behaves like an unsharded one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import itertools
 import tempfile
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import cast, Protocol
 
 import numpy as np
 import tensorflow as tf
@@ -14,7 +14,7 @@ from tensorflow.python.eager import record
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable, UninitializedVariable
 from tensorflow.python.saved_model.save_context import in_save_context
 
-from tfdist._compat.variables import first_copy, read_copy
+from tfdist._compat.variables import fill, first_copy, read_copy
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.shards import Layout
@@ -25,10 +25,13 @@ from tfdist.xla.scopes import is_compiled
 class Store(Protocol):
     """What a variable needs of the other ranks; see `ShardStore`."""
 
-    size: int
-    place: int
+    num_shards: int
+    shard_index: int
+    is_fixed: bool
+    is_idle: bool
     is_in_step: bool
 
+    def back_up(self, variables: Sequence[Sharded]) -> None: ...
     def gather(self, sharded: Sharded) -> np.ndarray: ...
     def register(self, variables: Sequence[Sharded]) -> None: ...
     def synchronize(self, variables: Sequence[Sharded]) -> None: ...
@@ -37,74 +40,104 @@ class Store(Protocol):
 class Sharded(Placement):
     """Takes over the values of a variable, and leaves it empty. They are in one of three places.
 
-    ```
-    host memory         after it was created or assigned
-    the variable        after code outside of a step needed it on the device, such as `generate` or an eager tape
-    the ranks' shards   otherwise; a step first moves rank 0's whole value there, and reading gathers a temporary copy
-    ```
+    - In host memory, after it was created or assigned.
+    - In the variable, after code outside of a step needed it on the device, such as `generate` or
+      an eager tape.
+    - Otherwise in the ranks' shards. A step first moves rank 0's full value there, and reading
+      gathers a temporary copy.
 
     Attributes:
         shard: This rank's rows.
+        span: The elements in `shard`, which need not yet be those that `arrange` has asked for.
+        backup: A copy of another rank's shard in host memory; empty without redundancy.
+        backup_span: The elements in `backup`.
+        stage: For a weight of a pipeline, the index of the ranks that train it.
         number: What all ranks call it; None until they have used it together.
         constant: The value of all elements, if it is optimizer state that has only one.
         is_changed: Whether its whole value may be newer than the shards.
     """
 
+    stage: int
     is_sharded = True
     is_released = False
     _created = itertools.count()
 
     def __init__(self, variable: tf.Variable, store: Store) -> None:
         copy = first_copy(variable)
-        self.store, self.variable, self.order = store, weakref.ref(variable), next(self._created)
+        self.store = store
+        self.variable = weakref.ref(variable)
+        self.order = next(self._created)
         self.name = variable.name
         self.shape = tuple(variable.shape)
         self.dtype = variable.dtype
         self.is_slot = variable.tfdist_slot_of is not None
         self.device = copy.device
-        self.arrange(store.size, store.place)
+
+        self.arrange(store.num_shards, store.shard_index)
         with tf.device(self.device):
             self.shard = self._create_shard()
+        with tf.device("CPU:0"):
+            self.backup = ResourceVariable(tf.zeros([0], self.dtype), trainable=False, shape=[None])
+        self.span = range(0)
+        self.backup_span = range(0)
+        self._held_shape = 0, 0
+
         self.number: int | None = None
         self.constant: float | None = None
         self._on_host: Callable[[], tf.Tensor] | None = None
-        self.is_on_device = self.is_changed = True
+        self.is_on_device = True
+        self.is_changed = True
         self.assign(read_copy(copy))
+
         copy._distributed_container = self.variable  # or TensorFlow would ask the handle for it
-        copy.handle.tfdist_sharded, copy.__class__, variable.__class__ = (
-            self,
-            _Intercepted,
-            _Mirrored,
-        )
+        copy.handle.tfdist_sharded = self
+        copy.__class__ = _Intercepted
+        variable.__class__ = _Mirrored
         set_placement([variable], self)
 
     def _create_shard(self) -> tf.Variable:
-        return UninitializedVariable(shape=self.shard_shape, dtype=self.dtype, trainable=False)
+        if self.store.is_fixed:
+            return UninitializedVariable(shape=self.shard_shape, dtype=self.dtype, trainable=False)
+        # It has no static shape, since callbacks keep functions that change it.
+        return ResourceVariable(tf.zeros([0, 0], self.dtype), trainable=False, shape=[None, None])
 
-    def arrange(self, size: int, place: int) -> None:
-        """Says which of `size` shards this rank is to hold; none if `place` is `size`."""
-        self.layout = Layout.of(self.shape, size)
-        self.rows = self.layout.rows_of(place)
+    def arrange(self, num_shards: int, index: int) -> None:
+        """Sets which shard this rank is to hold; none if `index` is `num_shards`."""
+        self.layout = Layout.of(self.shape, num_shards)
+        self.rows = self.layout.rows_of(index)
         self.shard_shape = len(self.rows), self.layout.width
 
     @property
+    def target_span(self) -> range:
+        """The elements that `arrange` has asked for."""
+        return self.layout.span_of(self.rows)
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether this rank holds the shard that `arrange` has asked for."""
+        return self.span == self.target_span and self._held_shape == self.shard_shape
+
+    @property
     def is_whole(self) -> bool:
+        """Whether this rank has the full value, and can read it without the others."""
         return self.is_on_device or self._on_host is not None
 
     @property
     def handle(self) -> tf.Tensor:
-        """That of the variable itself."""
+        """The handle of the unsharded variable."""
         return first_copy(self.variable())._handle
 
     def read(self) -> tf.Tensor:
+        """Returns the full value, and requests it from the other ranks if necessary."""
         if self.is_on_device:
             return tf.raw_ops.ReadVariableOp(resource=self.handle, dtype=self.dtype)
         with tf.device("CPU:0"):
-            return (
-                self._on_host() if self._on_host else tf.convert_to_tensor(self.store.gather(self))
-            )
+            if self._on_host is not None:
+                return self._on_host()
+            return tf.convert_to_tensor(self.store.gather(self))
 
     def assign(self, value: tf.Tensor) -> None:
+        """Keeps a new full value on the host, until the store moves it to the shards."""
         if tuple(value.shape) != self.shape:
             message = f"The variable {self.name} needs a value of shape {self.shape}."
             raise InvalidArgumentError(message, shape=tuple(value.shape))
@@ -112,17 +145,22 @@ class Sharded(Placement):
             value = tf.identity(value)
             lowest = float(tf.reduce_min(value)) if self.is_slot else None
             constant = lowest if self.is_slot and lowest == float(tf.reduce_max(value)) else None
-        read = (
-            _filled(self.shape, constant, self.dtype)
-            if constant is not None
-            else spilled(value)
-            if self.is_slot
-            else None
-        )
+        read = None
+        if constant is not None:
+            read = _filled(self.shape, constant, self.dtype)
+        elif self.is_slot:
+            read = _spilled(value)
         self.drop_whole()
         self._on_host = read or (lambda: value)
         self.constant = constant
         self.is_changed = True
+
+    def keep(self, value: np.ndarray, *, is_changed: bool = False) -> None:
+        """Keeps the full value in a temporary file, so that reading it needs no other rank."""
+        read = _spilled(tf.convert_to_tensor(value.reshape(self.shape)))
+        self.drop_whole()
+        self._on_host = read
+        self.is_changed = is_changed
 
     def materialize(self) -> None:
         """Puts the whole value into the variable until the next step."""
@@ -134,6 +172,7 @@ class Sharded(Placement):
         self.is_changed = True
 
     def drop_whole(self) -> None:
+        """Frees the full value, wherever it is."""
         if self.is_on_device and self.variable() is not None:
             tf.raw_ops.AssignVariableOp(
                 resource=self.handle, value=tf.zeros([0, *self.shape[1:]], self.dtype)
@@ -147,30 +186,77 @@ class Sharded(Placement):
         """Makes it an ordinary variable for good; another feature has given it a placement."""
         self.materialize()
         variable: tf.Variable = self.variable()
-        first_copy(variable).__class__, variable.__class__ = ResourceVariable, MirroredVariable
+        first_copy(variable).__class__ = ResourceVariable
+        variable.__class__ = MirroredVariable
         del self.handle.tfdist_sharded
         self.is_released = True
 
+    def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
+        """Assigns this rank's shard, in a graph or eagerly."""
+        shard = tf.reshape(tf.cast(values, self.dtype), self.shard_shape)
+        tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=shard)
+
+    def hold(self, values: np.ndarray | tf.Tensor) -> None:
+        """Takes the shard that `arrange` has asked for, which outdates the backup."""
+        self.set_shard(values)
+        self.span = self.target_span
+        self._held_shape = self.shard_shape
+        self.backup_span = range(0)
+
+    def snapshot(self) -> Callable[[], None] | None:
+        return None if self.store.is_fixed else self.snapshot_holding()
+
+    def snapshot_holding(self) -> Callable[[], None]:
+        """Returns a function that restores this rank's values, and which elements they are."""
+        shard = read_copy(self.shard)
+        backup = read_copy(self.backup)
+        full = self.read() if self.is_on_device else None
+        read = self._on_host if full is None else lambda: full
+        full_state = read, self.constant, self.is_changed
+        shard_state = self.span, self.backup_span, self._held_shape
+
+        def restore() -> None:
+            if getattr(self.variable(), "tfdist_placement", self) is self:
+                self.drop_whole()
+                self._on_host, self.constant, self.is_changed = full_state
+                self.span, self.backup_span, self._held_shape = shard_state
+                fill(self.shard, shard)
+                fill(self.backup, backup)
+            elif read is not None:  # The first step has released it, as it does accumulators.
+                cast(tf.Variable, self.variable()).assign(read())
+
+        return restore
+
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
-        self.store.synchronize([self])
-        return [self.shard]
+        if self.store.is_fixed:
+            self.store.synchronize([self])
+            return [self.shard]
+        # Avoids the collective if it can: a worker that has joined asks later than the others.
+        if self.is_changed:
+            self.store.synchronize([self])
+        if not self.store.is_idle:
+            self.drop_whole()
+        return [self.shard, self.backup]
 
     def local_range(self, variable: tf.Variable) -> range:
-        return self.layout.span_of(self.rows)
+        if self.store.is_fixed:
+            return self.target_span
+        self.store.synchronize([self])
+        return self.span
 
     def read_local(self, variable: tf.Variable) -> tf.Tensor:
-        return read_copy(self.buffers(variable)[0])
+        if self.store.is_fixed:  # Otherwise `local_range` has synchronized it.
+            self.store.synchronize([self])
+        return read_copy(self.shard)
 
     def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
-        self.store.register([self])
+        if self.store.is_idle:
+            return
+        if self.number is None:
+            self.store.register([self])
         self.drop_whole()
-        self.set_shard(values)
-
-    def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
-        tf.raw_ops.AssignVariableOp(
-            resource=self.shard.handle,
-            value=tf.reshape(tf.cast(values, self.dtype), self.shard_shape),
-        )
+        self.hold(values)
+        self.store.back_up([self])
 
     def note_use(self, *, in_step: bool) -> None:
         """Refuses a function that needs it both whole and sharded."""
@@ -191,9 +277,10 @@ def _filled(shape: tuple[int, ...], constant: float, dtype: tf.DType) -> Callabl
     return lambda: tf.fill(shape, tf.constant(constant, dtype))
 
 
-def spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
-    """Loaded optimizer state is several times the size of the weights, so it waits for the next
-    step in a temporary file.
+def _spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
+    """Writes a value to a temporary file, and returns a function that reads it.
+
+    Loaded optimizer state is several times the size of the weights, and might not fit in memory.
     """
     shape = value.shape
     dtype = value.dtype.as_numpy_dtype
@@ -276,23 +363,21 @@ class _Intercepted(ResourceVariable):
         return self if read_value else None
 
     def assign_add(self, delta: object, *args: object, **kwargs: object) -> object:
-        return (
-            self.assign(self + delta)
-            if self._is_off_device()
-            else super().assign_add(delta, *args, **kwargs)
-        )
+        if self._is_off_device():
+            return self.assign(self + delta)
+        return super().assign_add(delta, *args, **kwargs)
 
     def assign_sub(self, delta: object, *args: object, **kwargs: object) -> object:
-        return (
-            self.assign(self - delta)
-            if self._is_off_device()
-            else super().assign_sub(delta, *args, **kwargs)
-        )
+        if self._is_off_device():
+            return self.assign(self - delta)
+        return super().assign_sub(delta, *args, **kwargs)
 
 
 def _materialize_in_each_call(sharded: Sharded) -> None:
-    """Not when the function is traced: Keras traces layers only to learn their shapes, and steps
-    may run between two calls.
+    """Makes each call of the function that is being traced materialize a variable.
+
+    Tracing is too early: Keras traces layers only to learn their shapes, and steps may run between
+    two calls.
     """
     sharded.note_use(in_step=False)
     graph = tf.compat.v1.get_default_graph()

@@ -23,20 +23,22 @@ from tfdist._compat.variables import (
     variable_path,
 )
 from tfdist.cluster.notice import notice
-from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.reducers.reducer_state import ReducerState, VARIABLE_NAME
 from tfdist.comm.tensors import Gradient, size_bytes
 from tfdist.compatibility import check_compatible, Feature, Features
+from tfdist.errors import UsageError
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans import shards
+from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_gradient
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.store import ShardStore
 from tfdist.sharding.weights.variable import Sharded
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
+from tfdist.state.store import Recoverable
+from tfdist.step.components import Updater
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step
@@ -47,39 +49,34 @@ _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 
 
-class WeightSharding(Weights):
+class WeightSharding(Weights, Recoverable):
     """Each rank holds a shard of every large weight, of its gradient and of its optimizer state.
 
     A step is traced as if weights were replicated, and its graph is then partitioned. So neither
-    the model nor the optimizer is changed, or even known.
+    the model nor the optimizer is changed, or even known. Between steps the shards are in the care
+    of the store. If that divides them among other ranks, the step is traced again.
 
     Reference:
         Rajbhandari et al. 2019, arXiv 1910.02054, section 5.3; Zhao et al. 2023, arXiv 2304.11277.
     """
 
-    _keeps_whole = False  # in steps that change no weights
+    # Whether steps that change no weights leave full values in place.
+    _keeps_full = False
 
-    def __init__(
-        self,
-        runner: StepRunner,
-        coordinator: Coordinator,
-        groups: Sequence[Sequence[int]],
-        fusion_bytes: int,
-    ) -> None:
+    def __init__(self, runner: StepRunner, store: ShardStore, fusion_bytes: int) -> None:
+        self._runner = runner
         self._context = runner.context
-        self._groups = groups
+        self._group = runner.group
+        self._store = store
         self._fusion_bytes = fusion_bytes
-        self._store = self._create_store(runner, coordinator)
         self._sharded = weakref.WeakSet[Sharded]()
         self._is_chief = runner.group.rank == 0
-
-    def _create_store(self, runner: StepRunner, coordinator: Coordinator) -> ShardStore:
-        return ShardStore(runner.group, coordinator, self._groups)
+        runner.state.register_recoverable(self)
 
     @functools.cached_property
     def _collectives(self) -> ShardCollectives:
         with tf.init_scope():
-            return ShardCollectives(self._context, self._groups)
+            return ShardCollectives(self._context, self._store.groups)
 
     @property
     def features(self) -> Features:
@@ -87,6 +84,12 @@ class WeightSharding(Weights):
 
     def begin_step(self) -> bool:
         check_compatible(self.features, {Feature.EAGER: tf.executing_eagerly()})
+        if self._store.redundancy > 1:
+            self._group.has_constants = True  # The shapes of shards depend on the number of ranks.
+        if self._store.is_joining:
+            # Until it has joined, a worker evaluates and predicts on unsharded weights.
+            call = current_call()
+            return call is not None and call.method == "fit"
         return True
 
     def on_variable_created(self, variable: tf.Variable) -> None:
@@ -108,23 +111,25 @@ class WeightSharding(Weights):
             with tf.init_scope():
                 # Else the first run of a traced step initializes it.
                 if first_copy(variable).is_initialized():
-                    self._sharded.add(self._store.create(variable))
+                    self._sharded.add(Sharded(variable, self._store))
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         in_use = optimizer_features(getattr(call.model, "optimizer", None) if trains else None)
         check_compatible(self.features, in_use, {Feature.EAGER: call.model.run_eagerly or None})
         weights = sharded_among(model_variables(call.model))
         # Frees the whole copy before tracing needs memory.
-        if any(each.number is None for each in weights):
+        if any(sharded.number is None for sharded in weights):
+            if self._store.redundancy > 1 and not self._store.is_idle:
+                self._store.free_unused()
             self._store.synchronize(weights)
             if self._is_chief:
-                mib = sum(size_bytes(each.variable()) for each in weights) / 2**20
+                mib = sum(size_bytes(sharded.variable()) for sharded in weights) / 2**20
                 notice(
                     _log,
                     "Sharded %d variables (%.1f MiB) over %d ranks.",
                     len(weights),
                     mib,
-                    self._store.size,
+                    self._store.num_shards,
                 )
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
@@ -132,14 +137,41 @@ class WeightSharding(Weights):
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         self._store.fit_thread = None
+        self._store.is_needed_at_exit = False
+        # Any rank must be able to save the model, even if the others are gone by then.
+        if completed and self._store.redundancy > 1 and not self._store.is_idle:
+            self._store.keep_all()
+            self._group.barrier(lambda: "end `fit`")
+
+    def replayable(
+        self, step: Callable[[], object], trained: keras.Model | None
+    ) -> Callable[[], object]:
+        if trained is None:
+            return self._store.replayable(step, None)
+        return self._store.replayable(step, lambda: sharded_among(training_variables_of(trained)))
+
+    def hand_over(self, *, is_leaving: bool) -> None:
+        self._runner.commit(lambda: self._store.hand_over(is_leaving=is_leaving), list)
+
+    def admit(self, model: keras.Model) -> None:
+        self._store.admit(sharded_among(training_variables_of(model)))
+
+    def is_needed_at_exit(self) -> bool:
+        return self._store.is_needed_at_exit
 
     def reshard(self, variables: Sequence[tf.Variable]) -> None:
-        if sharded := sharded_among(variables):
+        sharded = sharded_among(variables)
+        if sharded:
             self._store.synchronize(sharded)
 
     def reduce_scatter(
         self, gradient: Gradient, state: ReducerState | None = None
     ) -> tf.Tensor | None:
+        # This reducer all-reduces, since only unsharded residuals fit any number of ranks.
+        reducer = self._group.elastic_reducer
+        if self._store.is_joining or (reducer and reducer.is_connected):
+            return None
+
         step = self._context.step
         (local,) = self._context.copies(gradient)
         if (
@@ -155,12 +187,32 @@ class WeightSharding(Weights):
         )
 
     def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        if self._store.is_joining:
+            return self._trace_without_running(step, run_phases)
+        if self._store.redundancy > 1:
+            with tf.init_scope():
+                subgroup = self._store.connect()
+            self._collectives = ShardCollectives(self._context, [range(self._group.size)], subgroup)
+
         self._collectives.states = []
         try:
             with self._in_step():
                 return self._partition(step, run_phases)
         finally:
             self._collectives.states = []
+
+    def _trace_without_running(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
+        """Creates the variables of a joining worker's trial step, which would not fit in memory."""
+        with self._in_step():
+            graph = self._trace(step, run_phases)
+        graph_state().pop("barrier", None)
+        self._unwatch([sharded for sharded in self._sharded if sharded.variable() is not None])
+
+        zeros = []
+        for output in graph.outputs:
+            shape = [size or 0 for size in output.shape or ()]
+            zeros.append(tf.zeros(shape, output.dtype))
+        return structured_like(graph, zeros)
 
     @contextlib.contextmanager
     def _in_step(self) -> Iterator[None]:
@@ -177,7 +229,7 @@ class WeightSharding(Weights):
 
         graph_state()  # the traced graph shares it
         graph = func_graph.func_graph_from_py_func("tfdist_replicated_step", traced, (), {})
-        # Which owns the Python functions that operations call.
+        # The traced graph must stay alive: it owns the Python functions that operations call.
         tf.compat.v1.get_default_graph().tfdist_source = graph
         return graph
 
@@ -189,27 +241,21 @@ class WeightSharding(Weights):
         ]
         used = self._register(captured)
         written = step.written | step.assigned_weights
-        unsharded = [each for each in used if id(each.variable()) in written]
-        by_handle = {id(each.handle): each for each in used if each not in unsharded}
+        unsharded = [sharded for sharded in used if id(sharded.variable()) in written]
+        by_handle = {id(sharded.handle): sharded for sharded in used if sharded not in unsharded}
         current = tf.compat.v1.get_default_graph()
-        outputs, changed = self._copy(
-            graph,
-            [by_handle.get(id(each)) or current.capture(each) for each in captured],
-            used,
-            unsharded,
-        )
+        inputs = [by_handle.get(id(tensor)) or current.capture(tensor) for tensor in captured]
+        outputs, changed = self._copy(graph, inputs, used, unsharded)
         step.before_barrier = self._preparation(used, changed)
         self._unwatch(used)
         return structured_like(graph, outputs)
 
     def _unwatch(self, variables: Sequence[Sharded]) -> None:
-        """Keeps each call of the functions that are being traced from asking for the variables'
-        handles.
-        """
+        """Keeps calls of the functions being traced from asking for the variables' handles."""
         graph = tf.compat.v1.get_default_graph()
         while graph.building_function:
-            for each in variables:
-                graph._watched_variables.discard(first_copy(each.variable()))
+            for sharded in variables:
+                graph._watched_variables.discard(first_copy(sharded.variable()))
             graph = graph.outer_graph
 
     def _copy(
@@ -219,10 +265,10 @@ class WeightSharding(Weights):
         used: Sequence[Sharded],
         unsharded: Sequence[Sharded],
     ) -> tuple[list[tf.Tensor], set[Sharded]]:
-        """The outputs of the partitioned graph, and the variables that it writes."""
+        """Returns the outputs of the partitioned graph, and the variables that it writes."""
         partitioner = Partitioner(
             Schedule(self._collectives, self._fusion_bytes),
-            {each.shape for each in used},
+            {sharded.shape for sharded in used},
             unsharded,
         )
         return partitioner.run(graph, inputs), partitioner.written
@@ -230,36 +276,58 @@ class WeightSharding(Weights):
     def _preparation(
         self, used: Sequence[Sharded], written: Collection[Sharded]
     ) -> Callable[[], None]:
-        """What makes the shards current before each run of the step that was just traced."""
-        return functools.partial(
-            self._store.scatter, used, keeps_whole=self._keeps_whole and not written
-        )
+        """Returns a function that makes the shards current before each run of the traced step."""
+        world = self._group.global_world
+        keeps_full = self._keeps_full and not written
+
+        def prepare() -> None:
+            if not self._store.is_fixed and world is not self._group.global_world:
+                raise UsageError(
+                    "This step was traced for the shards of other ranks: compile its model "
+                    "again, or use a new tf.function.",
+                    ranks=self._group.global_world.size,
+                    traced_for=world.size,
+                )
+            self._store.prepare_step(used, written, keeps_full=keeps_full)
+
+        return prepare
 
     def _register(self, captured: Sequence[tf.Tensor]) -> list[Sharded]:
-        found = sorted(
-            (each.tfdist_sharded for each in captured if hasattr(each, "tfdist_sharded")),
-            key=lambda each: each.order,
-        )
-        used = sharded_among(each.variable() for each in found)
-        for each in used:
-            each.note_use(in_step=True)
+        handles = [tensor for tensor in captured if hasattr(tensor, "tfdist_sharded")]
+        candidates = [handle.tfdist_sharded for handle in handles]
+        candidates.sort(key=lambda sharded: sharded.order)
+        used = sharded_among(sharded.variable() for sharded in candidates)
+        for sharded in used:
+            sharded.note_use(in_step=True)
         with tf.init_scope():
-            for each in found:
-                if each not in used:  # such as accumulated gradients, which differ by rank
-                    each.release()
+            for sharded in candidates:
+                if sharded not in used:  # such as accumulated gradients, which differ by rank
+                    sharded.release()
             self._store.register(used)
         return used
 
 
-class TableSharding(WeightSharding):
-    """The same for large embedding tables alone, which are whole again after `fit`; for
-    `shard_optimizer`.
+class KeepingUpdater(Updater):
+    """Keeps full values before a model is saved, so that any rank can finish saving it alone."""
 
-    Most optimizers change every row in every step, so a replicated table would have to be gathered
-    whole each time.
+    def __init__(self, store: ShardStore) -> None:
+        self._store = store
+
+    def gathered(
+        self, optimizer: keras.optimizers.Optimizer | None
+    ) -> contextlib.AbstractContextManager[None]:
+        self._store.keep_all()
+        return contextlib.nullcontext()
+
+
+class TableSharding(WeightSharding):
+    """Shards only large embedding tables, and only until `fit` ends; for `shard_optimizer`.
+
+    Most optimizers change every row in every step, so all of a replicated table would have to be
+    gathered each time.
     """
 
-    _keeps_whole = True
+    _keeps_full = True
 
     @property
     def features(self) -> Features:
@@ -272,12 +340,10 @@ class TableSharding(WeightSharding):
                 not call.model.built or bool(sharded_among(model_variables(call.model)))
             )
         # A custom training loop uses whole tables, which must start as rank 0's.
-        if new := [
-            each
-            for each in self._sharded
-            if each.number is None and placement_of(each.variable()) is each
-        ]:
-            self._store.synchronize(sorted(new, key=lambda each: each.order))
+        unregistered = [sharded for sharded in self._sharded if sharded.number is None]
+        new = [sharded for sharded in unregistered if placement_of(sharded.variable()) is sharded]
+        if new:
+            self._store.synchronize(sorted(new, key=lambda sharded: sharded.order))
         return False
 
     def on_variable_created(self, variable: tf.Variable) -> None:
@@ -286,27 +352,30 @@ class TableSharding(WeightSharding):
             and variable.shape.rank == 2
             and variable_path(variable).rpartition("/")[2] == "embeddings"
         )
-        if (is_table and size_bytes(variable) >= shards.MIN_TABLE_BYTES) or placement_of(
-            variable.tfdist_slot_of
-        ).is_sharded:
+        is_large_table = is_table and size_bytes(variable) >= shards.MIN_TABLE_BYTES
+        if is_large_table or placement_of(variable.tfdist_slot_of).is_sharded:
             self._shard(variable)
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         needs_owners = Feature.KFAC in optimizer_features(getattr(call.model, "optimizer", None))
-        if needs_owners or call.model.run_eagerly or tf.config.functions_run_eagerly():  # likewise
+        # These use unsharded tables, which must start as rank 0's.
+        if needs_owners or call.model.run_eagerly or tf.config.functions_run_eagerly():
             self.reshard(training_variables_of(call.model))
-        for each in sharded_among(training_variables_of(call.model)) if needs_owners else ():
-            set_placement([each.variable()], REPLICATED)
-            each.release()
+        if needs_owners:
+            for sharded in sharded_among(training_variables_of(call.model)):
+                set_placement([sharded.variable()], REPLICATED)
+                sharded.release()
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         super().on_fit_end(model, completed=completed)
-        # So that no rank needs the others to save.
-        for each in sharded_among(training_variables_of(model)) if completed else ():
-            each.materialize()
+        if completed:
+            # Afterwards no rank needs the others to save.
+            for sharded in sharded_among(training_variables_of(model)):
+                sharded.materialize()
 
 
 def sharded_among(variables: Iterable[tf.Variable]) -> list[Sharded]:
-    """The placements of those that are sharded, each once."""
+    """Returns the placements of the sharded variables, without duplicates."""
     placements = (placement_of(unwrap(variable)) for variable in variables)
-    return list(dict.fromkeys(each for each in placements if isinstance(each, Sharded)))
+    sharded = [placement for placement in placements if isinstance(placement, Sharded)]
+    return list(dict.fromkeys(sharded))

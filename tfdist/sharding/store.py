@@ -1,0 +1,706 @@
+"""The shard store: finds shards on the ranks, keeps copies of them, and moves them."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import cast, Literal, NamedTuple
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.variables import copies, fill, first_copy, read_copy, variable_path
+from tfdist.cluster.world import World
+from tfdist.comm.backends.membership import Membership
+from tfdist.comm.backends.p2p.backend import PlannedSubgroup
+from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.tensors import size_bytes
+from tfdist.errors import StateLostError, UsageError
+from tfdist.plans.assignment import assign_holders, assign_within_hosts
+from tfdist.plans.shards import backup_ranks
+from tfdist.sharding.held_slots import is_filled, Redundant, role_of, set_holders, Slots
+from tfdist.sharding.weights.variable import Sharded
+from tfdist.state.chunks import chunk_indices, read_chunk, view_of
+from tfdist.state.placement import set_placement
+from tfdist.step.replicas import in_replica
+from tfdist.step.runner import StepRunner
+
+
+class _Holding(NamedTuple):
+    """What one rank has of a split variable. `Sharded` describes the flags."""
+
+    shard: list[int]  # start and stop in the flattened variable
+    backup: list[int]
+    is_placed: bool
+    is_whole: bool
+    is_changed: bool
+    constant: float | None
+
+
+class _Source(NamedTuple):
+    """A rank that can send a span of a flattened variable. Only that rank calls `read`."""
+
+    span: range
+    rank: int
+    read: Callable[[], tf.Tensor]
+
+
+class ShardStore:
+    """Finds, copies and moves the shards of variables between steps.
+
+    Every rank has one store. Steps work on the shards directly, with collectives on the devices.
+    The store runs outside of their graphs, and sends through host memory. It has two clients:
+
+    - Weight sharding stores *split variables* (`Sharded`), of which each rank holds some rows.
+      With redundancy, a second rank receives a backup of those rows after each step.
+    - Redundant optimizer sharding stores *slots*: the optimizer state of one weight, unsplit.
+      Two ranks hold and update them, so a step needs no backup.
+
+    No table of holders is kept, since a rollback or a lost rank would outdate it. In every move
+    the ranks first report what they hold. Then one holder broadcasts each part, and each rank
+    keeps the elements that it needs (`_transfer`).
+
+    Call order:
+
+    ```
+                       split variables                         slots
+    first use          register, synchronize                   add_slots
+    each step          prepare_step (within replayable)
+    reading, saving    gather, keep_all                        replicate_slots
+    ranks will leave   hand_over                               rebalance_slots
+    ranks changed      admit (if any joined), synchronize      rebalance_slots
+    ```
+
+    Scripts save, inspect and load weights on one rank alone. So `gather`, `keep_all` and `scatter`
+    are requests, not collectives: the other ranks serve them in their next barrier, or when they
+    exit. Of the values that a script assigns, those of rank 0 count.
+
+    Failures: without redundancy, a lost rank ends the job. With it, moves run within
+    `StepRunner.commit`, which undoes and repeats them among the remaining ranks. Each move changes
+    the shards before its last collective, so once any rank has committed it, all have their new
+    shards. If every copy of a shard is lost, all ranks raise `StateLostError`.
+
+    Args:
+        runner: Supplies the process group and `commit`.
+        coordinator: Carries barriers and requests.
+        groups: Disjoint groups of ranks, each of which holds all shards in a layout that never
+            changes. Without groups, shards may move among all ranks.
+        redundancy: How many ranks hold each shard, on different hosts if possible.
+        members: The connections between ranks that outlive a failure. Redundancy needs them.
+        per_host: Whether hosts update their slots independently, so that each needs a holder.
+
+    Attributes:
+        is_fixed: Whether there are `groups`. Shards then have static shapes, and steps need no
+            additional barrier.
+        num_shards: Into how many shards a new variable is split.
+        shard_index: Which of them this rank holds.
+        is_idle: Whether this rank is a new worker that has not begun a step with the others.
+        is_in_step: Whether a step is being traced that will work on shards.
+        is_needed_at_exit: Whether others may read this rank's shards after its script has ended.
+        fit_thread: The thread in which `fit` runs, if it does.
+    """
+
+    def __init__(
+        self,
+        runner: StepRunner,
+        coordinator: Coordinator,
+        groups: Sequence[Sequence[int]] = (),
+        *,
+        redundancy: Literal[1, 2] = 1,
+        members: Membership | None = None,
+        per_host: bool = False,
+    ) -> None:
+        self._runner = runner
+        self._group = runner.group
+        self._coordinator = coordinator
+        self._members = members
+        self._per_host = per_host
+        self.redundancy = redundancy
+        self.is_fixed = bool(groups)
+        self.groups: Sequence[Sequence[int]] = groups or [range(self._world.size)]
+
+        own_group = next(ranks for ranks in self.groups if self._world.rank in ranks)
+        self.num_shards = len(own_group)
+        self.shard_index = own_group.index(self._world.rank)
+        self.is_idle = self.is_joining
+        self.is_in_step = False
+        self.is_needed_at_exit = False
+        self.fit_thread: threading.Thread | None = None
+
+        self._registered: dict[int, Sharded] = {}
+        # During a replayable step: how to restore each variable that the step has registered.
+        self._undo_log: dict[Sharded, Callable[[], None]] | None = None
+        # During a request of this rank: what to call with the value of each variable.
+        self._readers: Mapping[Sharded, Callable[[np.ndarray], None]] = {}
+        self._read_lock = threading.Lock()
+        self._connected_for: World | None = None
+        self._slots_assigned_for: World | None = None
+        coordinator.serve = self._serve
+
+    @property
+    def _world(self) -> World:
+        return self._group.global_world
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this rank cannot reach the other holders yet."""
+        return self._members is not None and self._members.is_joining
+
+    @property
+    def variables(self) -> list[Sharded]:
+        """The registered split variables, in the same order on all ranks."""
+        return [sharded for sharded in self._registered.values() if not sharded.is_released]
+
+    # Registering split variables.
+
+    def register(self, variables: Sequence[Sharded]) -> None:
+        """Gives new variables the numbers by which requests name them.
+
+        This is a collective: every rank must call it with the same variables.
+        """
+        new = [sharded for sharded in variables if sharded.number is None]
+        # With redundancy this may be a repeated step, in which only some ranks find new variables.
+        if new and self.redundancy == 1:
+            shapes = ", ".join(f"{sharded.shape} {sharded.dtype.name}" for sharded in new)
+            self.free_unused(f"shard {len(new)} variables: {shapes}")
+
+        for number, sharded in enumerate(new, max(self._registered, default=-1) + 1):
+            if self._undo_log is not None:
+                self._undo_log[sharded] = sharded.snapshot_holding()
+            sharded.number = number
+            self._registered[number] = sharded
+
+        # Redundant shards are always divided among the ranks that are present.
+        if self.redundancy > 1:
+            self.num_shards = self._world.size
+            self.shard_index = self._world.rank
+            for sharded in variables:
+                sharded.arrange(self.num_shards, self.shard_index)
+
+    def free_unused(self, purpose: str = "free the shards of deleted variables") -> None:
+        """Frees the shards of variables that all ranks have deleted.
+
+        This is a collective: every rank must call it.
+        """
+        are_alive = [sharded.variable() is not None for sharded in self._registered.values()]
+        are_needed = self._all_gather_flags(are_alive, purpose).any(axis=0)
+        for number, is_needed in zip(list(self._registered), are_needed, strict=True):
+            if not is_needed:
+                del self._registered[number]
+
+    def _unregister(self, sharded: Sharded) -> None:
+        del self._registered[cast(int, sharded.number)]
+        sharded.number = None
+
+    # Bringing their shards up to date.
+
+    def synchronize(self, variables: Sequence[Sharded]) -> None:
+        """Gives each rank the current values of the rows that `Sharded.arrange` has assigned it.
+
+        This is a collective: every rank must call it with the same variables.
+        """
+        if self.is_idle:
+            return
+        purpose = f"shard the values of {len(variables)} variables"
+        with tf.init_scope():
+            self.register(variables)
+            if self.is_fixed:
+                self.scatter(variables)
+                self._coordinator.barrier(purpose)
+                return
+
+            is_misplaced = not all(sharded.is_placed for sharded in variables)
+            is_assigned = self._world.rank == 0 and any(sharded.is_changed for sharded in variables)
+            if self._coordinator.barrier(purpose, is_misplaced or is_assigned):
+                self._runner.commit(lambda: self._move_and_back_up(variables), list)
+            for sharded in variables:
+                if sharded.is_changed:  # Only the values of rank 0 count.
+                    sharded.drop_whole()
+
+    def scatter(self, variables: Sequence[Sharded], *, keeps_full: bool = False) -> None:
+        """Replaces the shards by what rank 0 has assigned; sends nothing if it has not.
+
+        The other ranks receive their shards in the barrier that must follow. Full values are
+        freed, unless `keeps_full`.
+        """
+        changed = []
+        for sharded in variables:
+            if sharded.is_released:
+                raise UsageError(
+                    "This step was traced while a variable was sharded: compile its model again.",
+                    variable=sharded.name,
+                )
+            if sharded.is_changed and self._world.rank == 0 and sharded.variable() is not None:
+                changed.append(sharded)
+
+        # Reads are served first, so the request may have to be repeated.
+        while changed and changed[0].is_changed:
+            numbers = [sharded.number for sharded in changed]
+            self._coordinator.request(json.dumps({"write": numbers, "keep": keeps_full}))
+        for sharded in variables:
+            if sharded.is_whole and not keeps_full:
+                sharded.drop_whole()
+
+    def prepare_step(
+        self, used: Sequence[Sharded], written: Collection[Sharded], *, keeps_full: bool
+    ) -> None:
+        """Makes the shards of a step current, and invalidates the copies of those that it writes.
+
+        Every rank must call it just before the step's barrier.
+        """
+        if self.is_fixed:
+            self.scatter(used, keeps_full=keeps_full)
+            return
+        # `replayable` has synchronized all variables but those that the step has registered.
+        if self._undo_log is None or self._undo_log:
+            self.synchronize(used)
+        if written and self.fit_thread is None:
+            self.is_needed_at_exit = True
+        with tf.init_scope():
+            for sharded in written:
+                sharded.drop_whole()
+                sharded.backup_span = range(0)
+
+    def _move_and_back_up(self, variables: Sequence[Sharded]) -> None:
+        self.register(variables)  # Ranks may have changed since the previous attempt.
+        self._move(variables)
+        self.back_up(variables)
+
+    def _move(self, variables: Sequence[Sharded], *, keeps_full: bool = False) -> None:
+        """Moves shards one variable at a time, which bounds the memory that it takes."""
+        for sharded, holdings in self._locate(variables).items():
+            if holdings[0].is_changed:
+                self._move_assigned(sharded, holdings, keeps_full=keeps_full)
+            elif not all(holding.is_placed for holding in holdings):
+                sharded.hold(self._fetch(sharded, holdings, sharded.target_span))
+
+    def _move_assigned(
+        self, sharded: Sharded, holdings: Sequence[_Holding], *, keeps_full: bool
+    ) -> None:
+        if self.fit_thread is None:
+            self.is_needed_at_exit = True
+
+        span = sharded.target_span
+        constant = holdings[0].constant
+        if constant is not None:
+            sharded.hold(tf.fill(sharded.shard_shape, tf.constant(constant, sharded.dtype)))
+        elif keeps_full and self._world.rank != 0:
+            full = self._fetch(sharded, holdings, _all_elements(sharded))
+            # A view would keep the full value alive.
+            sharded.hold(full[span.start : span.stop].copy())
+            sharded.assign(tf.convert_to_tensor(full.reshape(sharded.shape)))
+        else:
+            sharded.hold(self._fetch(sharded, holdings, span))
+
+        sharded.is_changed = False
+        if constant is not None or not keeps_full:
+            sharded.drop_whole()
+
+    # Reading their full values.
+
+    def gather(self, sharded: Sharded) -> np.ndarray:
+        """Returns the full value of a variable. Any ranks may ask, for any variables."""
+        if self.fit_thread not in (None, threading.current_thread()) and not in_replica():
+            raise UsageError(
+                "During `fit`, another thread cannot read a sharded variable, for example in a "
+                "generator or PyDataset that calls the model. Compute what it needs in a "
+                "callback.",
+                variable=sharded.name,
+                thread=threading.current_thread().name,
+            )
+        received: list[np.ndarray] = []
+        with self._read_lock:
+            self._request_values({sharded: received.append})
+        return received.pop().reshape(sharded.shape)
+
+    def keep_all(self) -> None:
+        """Keeps full values in temporary files, so that this rank can read them without others.
+
+        A file is dropped when a step changes its variable.
+        """
+        self._keep([sharded for sharded in self.variables if sharded.variable() is not None])
+
+    def _keep(self, variables: Sequence[Sharded]) -> None:
+        missing = [sharded for sharded in variables if not sharded.is_whole]
+        if missing:
+            self._request_values({sharded: sharded.keep for sharded in missing})
+
+    def _request_values(self, readers: Mapping[Sharded, Callable[[np.ndarray], None]]) -> None:
+        self._readers = readers
+        try:
+            self._coordinator.request(json.dumps({"read": [sharded.number for sharded in readers]}))
+        finally:
+            self._readers = {}
+
+    def _serve(self, texts: Sequence[str]) -> None:
+        """Serves the request of each rank. The coordinator calls it on all ranks together."""
+        requests = [json.loads(text or "{}") for text in texts]
+        to_read: set[int] = set()
+        for request in requests:
+            to_read.update(request.get("read", ()))
+
+        # A rank that reads is at an earlier line of the script than one that has assigned.
+        with tf.init_scope():
+            if to_read:
+                variables = [self._registered[number] for number in sorted(to_read)]
+                self._runner.commit(lambda: self._serve_reads(variables), list)
+            else:
+                variables = [self._registered[number] for number in requests[0]["write"]]
+                self._move(variables, keeps_full=requests[0]["keep"])
+
+    def _serve_reads(self, variables: Sequence[Sharded]) -> None:
+        for sharded, holdings in self._locate(variables).items():
+            before_assignment = [holding._replace(is_changed=False) for holding in holdings]
+            reader = self._readers.get(sharded)
+            if reader is None:
+                self._fetch(sharded, before_assignment, range(0))
+            else:
+                reader(self._fetch(sharded, before_assignment, _all_elements(sharded)))
+        if self.redundancy > 1:
+            # In a failure a rank may miss the last collective, so nothing may depend on that one.
+            self._locate([])
+
+    # Keeping split variables when ranks change.
+
+    def connect(self) -> PlannedSubgroup:
+        """Returns the current ranks as a TCP subgroup, which unlike MPI's survives a lost rank.
+
+        This is a collective if ranks have changed: every rank must call it.
+        """
+        if self._connected_for is not self._world:
+            mesh = cast(Membership, self._members).mesh
+            purpose = "connect the holders of shards"
+            ranks = self._group.all_gather_stacked(np.array(mesh.rank), purpose).tolist()
+            if self._connected_for is None:
+                self._transport = TcpTransport(mesh, ranks)
+            else:
+                self._transport.connect(ranks)
+            self._subgroup = PlannedSubgroup(self._transport)
+            self._connected_for = self._world
+        return self._subgroup
+
+    def back_up(self, variables: Sequence[Sharded]) -> None:
+        """Copies changed shards to the host memory of a second rank, if there is redundancy.
+
+        This is a collective: every rank must call it.
+        """
+        if self.redundancy == 1:
+            return
+        self.connect()
+        rank = self._world.rank
+        targets = backup_ranks(self._world.topology.hosts)
+        source = targets.index(rank)
+
+        def span_to_back_up(sharded: Sharded) -> range:
+            if source == rank:  # It is the only rank.
+                return range(0)
+            return sharded.layout.span_of(sharded.layout.rows_of(source))
+
+        are_stale = [sharded.backup_span != span_to_back_up(sharded) for sharded in variables]
+        stale_anywhere = self._all_gather_flags(are_stale, "back up shards").any(axis=0)
+        for index in np.flatnonzero(stale_anywhere).tolist():
+            sharded = variables[index]
+            span = span_to_back_up(sharded)
+            own = np.asarray(read_copy(sharded.shard))
+            received = np.empty(len(span), sharded.dtype.as_numpy_dtype)
+            requests = []
+            if span:
+                requests.append(self._transport.receive(received, source))
+            if own.size and source != rank:
+                requests.append(self._transport.send(own, targets[rank]))
+            self._transport.wait_all(requests)
+
+            with tf.device("CPU:0"):
+                fill(sharded.backup, received)
+            sharded.backup_span = span
+        self._group.barrier(lambda: "finish backing up shards")
+
+    def replayable(
+        self, step: Callable[[], object], trained: Callable[[], Collection[Sharded]] | None
+    ) -> Callable[[], object]:
+        """Wraps a step, so that each attempt first moves the shards and finally backs them up.
+
+        This is a collective: every rank must call it before the step's snapshot.
+
+        Args:
+            step: Runs the step.
+            trained: Returns the variables of the model, if the step is one of `fit`.
+        """
+        if self.is_joining:
+            return step
+        if not self.is_idle:  # A worker joins after the others have passed this point.
+            # Serves a rank that reads alone, which must not happen within the step.
+            self._group.barrier(lambda: "take a step")
+            if trained is not None and self._coordinator.has_join_requests:
+                self._unshard_all_but(set(trained()))
+        self.is_idle = False
+        undo_log: dict[Sharded, Callable[[], None]] = {}
+
+        def attempt() -> object:
+            # A failed attempt may have traced the step and created variables on some ranks only.
+            while undo_log:
+                sharded, restore = undo_log.popitem()
+                restore()
+                self._unregister(sharded)
+
+            self.connect()
+            self.synchronize(self.variables)
+            self._undo_log = undo_log
+            try:
+                result = step()
+            finally:
+                self._undo_log = None
+            self.back_up(self.variables)
+            undo_log.clear()
+            return result
+
+        return attempt
+
+    def _unshard_all_but(self, trained: Collection[Sharded]) -> None:
+        """Unshards, until their next use, the variables that a joining worker may not know."""
+        others = [sharded for sharded in self.variables if sharded not in trained]
+        self._keep(others)
+        self._group.barrier(lambda: "admit workers")
+        for sharded in others:
+            sharded.is_changed = True
+            self._unregister(sharded)
+
+    def admit(self, trained: Sequence[Sharded]) -> None:
+        """Renumbers the variables, and sends joining workers full values for their callbacks.
+
+        This is a collective: every rank must call it, the joining workers too.
+        """
+        for sharded in list(self._registered.values()):
+            self._unregister(sharded)
+        self.register(trained)
+        if self.is_idle:
+            for sharded in trained:
+                sharded.drop_whole()
+
+        for sharded, holdings in self._locate(self.variables).items():
+            if self.is_idle:
+                sharded.keep(self._fetch(sharded, holdings, _all_elements(sharded)))
+            else:
+                self._fetch(sharded, holdings, range(0))
+
+    def hand_over(self, *, is_leaving: bool) -> None:
+        """Moves all shards to the ranks that stay, if a shard and its backup would both leave.
+
+        This is a collective: every rank must call it, within `commit`.
+        """
+        staying = self._staying_ranks(is_leaving)
+        pairs = enumerate(backup_ranks(self._world.topology.hosts))
+        if any(rank not in staying and backup not in staying for rank, backup in pairs):
+            index = len(staying) if is_leaving else staying.index(self._world.rank)
+            for sharded in self.variables:
+                sharded.arrange(len(staying), index)
+            self._move(self.variables)
+        self._group.barrier(lambda: "finish handing over shards")
+
+    # Slots.
+
+    def add_slots(self, shards: Sequence[Slots]) -> None:
+        """Assigns holders to slots that every rank has, and frees them on the other ranks.
+
+        It sends nothing: every rank computes the same assignment.
+        """
+        if not shards:
+            return
+        self._slots_assigned_for = self._world
+        ranks = range(self._world.size)
+        plan = self._plan_slots(shards, [ranks] * len(shards), ranks)
+        for shard, holders in zip(shards, plan, strict=True):
+            # A joining worker is never rank 0, so it holds nothing.
+            set_holders(shard, [0] if self.is_joining else holders, self._world.rank)
+            for slot in shard:
+                set_placement([slot], Redundant(slot, role_of(shard), self._differs_by_host))
+
+    def locate_slots(self, shards: Sequence[Slots]) -> list[list[int]]:
+        """Returns the ranks that hold each shard, or raises `StateLostError` if one has none.
+
+        This is a collective: every rank must call it.
+        """
+        purpose = "find the sharded optimizer state; within `fit`, all ranks must save"
+        table = self._all_gather_flags([is_filled(shard) for shard in shards], purpose)
+        lost = np.flatnonzero(~table.any(axis=0)).tolist()
+        if lost:
+            raise StateLostError(
+                "Both ranks that held a shard of the optimizer state are lost. Restart the job "
+                "from a checkpoint of CheckpointAndResume; without `shard_optimizer`, every rank "
+                "holds the whole state.",
+                lost_shards=len(lost),
+                variable=variable_path(shards[lost[0]][0]),
+            )
+        return [np.flatnonzero(column).tolist() for column in table.T]
+
+    def rebalance_slots(self, shards: Sequence[Slots], *, is_leaving: bool) -> None:
+        """Divides slots among the ranks that stay, and restores their redundancy.
+
+        This is a collective: every rank must call it, within `commit`.
+        """
+        world = self._world
+        holders = self.locate_slots(shards)
+        plan = self._plan_slots(shards, holders, self._staying_ranks(is_leaving))
+        if self._per_host and not self._differs_by_host():
+            holders = [ranks[:1] for ranks in holders]
+
+        for shard, old, new in zip(shards, holders, plan, strict=True):
+            self._copy_slots(shard, old, new)
+            set_holders(shard, new, world.rank)
+        self._group.barrier(lambda: "finish copying optimizer state")
+        self._slots_assigned_for = world
+
+    def replicate_slots(self, shards: Sequence[Slots], *, equalizes: bool = False) -> None:
+        """Gives every rank all slots. If `equalizes`, hosts give up values of their own.
+
+        This is a collective: every rank must call it.
+        """
+
+        def replicate() -> None:
+            for shard, holders in zip(shards, self.locate_slots(shards), strict=True):
+                sources = holders[:1] if equalizes and self._per_host else holders
+                self._copy_slots(shard, sources, range(self._world.size))
+            self._group.barrier(lambda: "finish copying optimizer state")
+
+        if self.is_joining:  # This worker has skipped a `fit` that the job had finished.
+            for slot in tf.nest.flatten(shards):
+                for copy in copies(slot):
+                    fill(copy, tf.zeros(copy.shape, copy.dtype))
+        elif shards:
+            self._runner.commit(replicate, list)
+
+    def _differs_by_host(self) -> bool:
+        """Returns whether hosts keep their own slots. Once ranks change, all take the first's."""
+        return self._per_host and self._slots_assigned_for is self._world
+
+    def _plan_slots(
+        self, shards: Sequence[Slots], holders: Sequence[Collection[int]], ranks: Sequence[int]
+    ) -> list[list[int]]:
+        sizes = [sum(map(size_bytes, shard)) for shard in shards]
+        hosts = {rank: self._world.topology.hosts[rank] for rank in ranks}
+        if self._per_host and len(set(hosts.values())) > 1:
+            return assign_within_hosts(sizes, hosts)
+        return assign_holders(sizes, holders, hosts)
+
+    def _copy_slots(self, shard: Slots, holders: Sequence[int], targets: Sequence[int]) -> None:
+        receivers = set(targets) - set(holders)
+        if not receivers:
+            return
+        is_receiver = self._world.rank in receivers
+        for slot in shard:
+            span = _all_elements(slot)
+            source = _Source(span, holders[0], partial(view_of, first_copy(slot)))
+            values = self._transfer([source], span if is_receiver else range(0), slot.dtype)
+            if is_receiver:
+                for copy in copies(slot):
+                    fill(copy, values.reshape(slot.shape))
+
+    # The collectives that moves are made of.
+
+    def _all_gather_flags(self, flags: Sequence[bool], purpose: str) -> np.ndarray:
+        """Returns a matrix with the flags of each rank as a row."""
+        padded = np.array([*flags, False], np.int8)  # A message must not be empty.
+        return self._group.all_gather_stacked(padded, purpose)[:, :-1]
+
+    def _staying_ranks(self, is_leaving: bool) -> list[int]:
+        """Returns the ranks that do not leave, or all ranks if all leave."""
+        table = self._all_gather_flags([not is_leaving], "find the ranks that leave")
+        return np.flatnonzero(table).tolist() or list(range(len(table)))
+
+    def _locate(self, variables: Sequence[Sharded]) -> dict[Sharded, list[_Holding]]:
+        """Returns what each rank has of each variable.
+
+        It has no barrier, since requests are served within one.
+        """
+        own = json.dumps([_holding_of(sharded) for sharded in variables])
+        reports = [json.loads(text) for text in self._coordinator._gather_texts(own)]
+        holdings = {}
+        for index, sharded in enumerate(variables):
+            holdings[sharded] = [_Holding(*report[index]) for report in reports]
+        return holdings
+
+    def _fetch(self, sharded: Sharded, holdings: Sequence[_Holding], wanted: range) -> np.ndarray:
+        """Returns the elements of a variable that this rank wants.
+
+        They come from what rank 0 has assigned, else from shards and backups, else from a full
+        value that some rank has kept.
+        """
+        sources = _shard_sources(sharded, holdings)
+        elements = _all_elements(sharded)
+        is_complete = sum(len(source.span) for source in sources) == len(elements)
+        if is_complete and not holdings[0].is_changed:
+            return self._transfer(sources, wanted, sharded.dtype)
+
+        # Callbacks rescale the shards of velocities, but not their kept values.
+        may_be_stale = sharded.is_slot and self.fit_thread is not None
+        for rank, holding in enumerate(holdings):
+            if holding.is_changed or (holding.is_whole and not may_be_stale):
+                if holding.constant is not None:
+                    return np.full(len(wanted), holding.constant, sharded.dtype.as_numpy_dtype)
+                source = _Source(elements, rank, sharded.read)
+                return self._transfer([source], wanted, sharded.dtype)
+        raise StateLostError(
+            "Both ranks that held a shard of a variable are lost. Restart the job from a "
+            "checkpoint of CheckpointAndResume.",
+            variable=sharded.name,
+        )
+
+    def _transfer(self, sources: Sequence[_Source], wanted: range, dtype: tf.DType) -> np.ndarray:
+        """Broadcasts each source in chunks, and returns the elements that this rank wants."""
+        result = np.empty(len(wanted), dtype.as_numpy_dtype)
+        for source in sources:
+            local = None
+            if source.rank == self._world.rank:
+                local = source.read()
+                with tf.device(local.device):
+                    local = tf.reshape(local, [-1])
+
+            for (part,) in chunk_indices([len(source.span)], result.itemsize):
+                span = source.span[part]
+                if local is None:
+                    chunk = np.empty(len(span), result.dtype)
+                else:
+                    chunk = read_chunk(local, (part,))
+                # As bytes, since not every backend has every dtype.
+                received = self._group.broadcast_array(chunk.view(np.uint8), source.rank)
+
+                start = max(span.start, wanted.start)
+                stop = min(span.stop, wanted.stop)
+                if start < stop:
+                    overlap = received.view(result.dtype)[start - span.start : stop - span.start]
+                    result[start - wanted.start : stop - wanted.start] = overlap
+        return result
+
+
+def _all_elements(variable: Sharded | tf.Variable) -> range:
+    return range(math.prod(variable.shape))
+
+
+def _holding_of(sharded: Sharded) -> _Holding:
+    # A deleted variable has taken its full value along, and no longer needs it.
+    if sharded.variable() is None and sharded.is_on_device:
+        sharded.assign(tf.zeros(sharded.shape, sharded.dtype))
+    return _Holding(
+        shard=[sharded.span.start, sharded.span.stop],
+        backup=[sharded.backup_span.start, sharded.backup_span.stop],
+        is_placed=sharded.is_placed,
+        is_whole=sharded.is_whole,
+        is_changed=sharded.is_changed,
+        constant=sharded.constant,
+    )
+
+
+def _shard_sources(sharded: Sharded, holdings: Sequence[_Holding]) -> list[_Source]:
+    """Returns a source for each shard that is left: its first holder, or else its backup."""
+    sources: dict[range, _Source] = {}
+    for rank, holding in enumerate(holdings):
+        span = range(*holding.shard)
+        sources.setdefault(span, _Source(span, rank, partial(read_copy, sharded.shard)))
+    for rank, holding in enumerate(holdings):
+        span = range(*holding.backup)
+        sources.setdefault(span, _Source(span, rank, partial(read_copy, sharded.backup)))
+    return [source for source in sources.values() if source.span]
