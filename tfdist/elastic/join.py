@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 
 
 class JoinCallback(keras.callbacks.Callback):
-    """The first callback: tracks the training position, and on a joining worker resumes from that
-    of the job.
+    """Tracks the training position, and resumes a joining worker from the job's. It runs first.
 
     ```
     worker    builds the model, and runs one step alone to trace it          the job trains
@@ -42,7 +41,9 @@ class JoinCallback(keras.callbacks.Callback):
     def __init__(self, recovery: ElasticRecovery) -> None:
         super().__init__()
         self._recovery = recovery
-        self._epoch = self._batch = self._validated = 0
+        self._epoch = 0
+        self._batch = 0
+        self._validated = 0
         self._stage = ""
         self._received: dict[str, Any] = {}
         self._values: Snapshot = []
@@ -97,9 +98,7 @@ class JoinCallback(keras.callbacks.Callback):
             callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
 
     def begin_first_step(self, batch: int, logs: object = None) -> None:
-        """Starts the first step of a worker that has joined; called after all
-        `on_train_batch_begin`.
-        """
+        """Starts the first step of a worker that has joined, after all `on_train_batch_begin`."""
         if self._received:
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
@@ -109,11 +108,8 @@ class JoinCallback(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         # A federated round is not over when this rank's data is.
-        steps = (
-            None
-            if runner_of(self.model.distribute_strategy).sync.has_client_data
-            else self.params.get("steps")
-        )
+        has_client_data = runner_of(self.model.distribute_strategy).sync.has_client_data
+        steps = None if has_client_data else self.params.get("steps")
         self._stage = "epoch is over" if batch + 1 >= (steps or math.inf) else "between steps"
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
@@ -126,14 +122,14 @@ class JoinCallback(keras.callbacks.Callback):
         self._recovery.end_fit()
 
     def variables(self) -> list[tf.Variable]:
-        """The variables that a joining worker receives."""
+        """Returns the variables that a joining worker receives."""
         return [
             *training_variables_of(self.model),
             *runner_of(self.model.distribute_strategy).sync.variables(),
         ]
 
     def job_state(self) -> dict[str, object]:
-        """The rest of the state that it receives."""
+        """Returns what a joining worker receives besides variables."""
         position = self._call.epochs.position_within_epoch(self._epoch, self._batch)
         callbacks = fit_callbacks()
         states = {
@@ -154,30 +150,28 @@ class JoinCallback(keras.callbacks.Callback):
         Returns whether one was written.
         """
         position = self._current_position()
+        if position is None:
+            return False
         with within(self._call):
             savers = [callback for callback in fit_callbacks() if hasattr(callback, "save_now")]
-            return position is not None and any(
-                [callback.save_now(position) for callback in savers]
-            )
+            have_saved = [callback.save_now(position) for callback in savers]
+        return any(have_saved)
 
     def _current_position(self) -> TrainingPosition | None:
-        """The position from which a restart could resume; None between steps, where the last
-        checkpoint must do.
-        """
+        """Returns where a restart could resume; None between steps, where nothing can be saved."""
         epochs = self._call.epochs
         if self._stage == "step":
             return epochs.position_within_epoch(self._epoch, self._batch)
         if self._stage == "between steps":
             return None
-        is_over = self._stage == "epoch is over"
-        return epochs.position_between_epochs(self._epoch + is_over, has_begun=not is_over)
+        if self._stage == "epoch is over":
+            return epochs.position_between_epochs(self._epoch + 1, has_begun=False)
+        return epochs.position_between_epochs(self._epoch, has_begun=True)
 
     def load_job_state(self, state: dict[str, Any]) -> None:
         """Applies the job's state, and keeps it until the first step starts."""
-        self._received, self._values = (
-            state,
-            runner_of(self.model.distribute_strategy).state.snapshot(),
-        )
+        self._received = state
+        self._values = runner_of(self.model.distribute_strategy).state.snapshot()
         self._apply_received()
         self._recovery.num_retraces += finalize_layers(self.model)
 

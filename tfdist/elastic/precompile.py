@@ -1,6 +1,4 @@
-"""Compiles the training step in advance for the local batch sizes that follow the loss of a
-rank.
-"""
+"""Compiles the training step in advance for the batch sizes that follow the loss of a rank."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ def precompile(
 ) -> None:
     """Repeats a step on the shards of a job with one rank less, and undoes it.
 
-    All ranks must call it.
+    This is a collective: every rank must call it.
 
     XLA compiles for each shape, which takes far longer than the rest of a recovery. Under
     `jit_compile="auto"` nothing is repeated, since the step may have fallen back to running Python
@@ -39,16 +37,13 @@ def precompile(
     ):
         return
     is_retraced = group.has_constants or group.elastic_reducer is not None  # after a loss anyway
-    # Which a snapshot does not hold.
+    # A snapshot does not hold this state, so the step could not be undone.
     has_other_state = runner.sync.has_local_steps or runner.noise_scale_meter is not None
     is_off = os.environ.get(_SWITCH) == "0"
-    if int(
-        group.barrier(
-            lambda: "compile the step for fewer ranks",
-            int(is_off or is_retraced or has_other_state),
-        )
-    ):
+    skips = is_off or is_retraced or has_other_state
+    if int(group.barrier(lambda: "compile the step for fewer ranks", int(skips))):
         return
+
     smaller = Topology(world.topology.hosts[:-1], world.topology.devices[:-1])
     before = runner.state.snapshot()
     for rank in sorted({0, smaller.size - 1}):  # the largest shards, and the smallest

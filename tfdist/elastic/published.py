@@ -40,17 +40,20 @@ class Published:
 
     def share(self, name: str, message: bytes) -> bytes:
         """Publishes and returns a message; on a joining worker, the job's instead."""
-        message = self.ask(name) if self._members.is_joining else message
+        if self._members.is_joining:
+            message = self.ask(name)
         self.publish(name, message)
         return message
 
     def publish_settings(self, name: str, settings: dict[str, object], *, compares: bool) -> None:
         """Publishes this rank's settings; if it `compares`, they must be the job's."""
         text = json.dumps(settings, sort_keys=True, default=str)
-        if compares and (different := differences([json.loads(self.ask(name)), json.loads(text)])):
-            message = (
-                "This joining worker (as rank 1) trains differently from the job: use the same "
-                "script and packages."
-            )
-            raise RankMismatchError(message, differences="; ".join(different))
+        if compares:
+            different = differences([json.loads(self.ask(name)), json.loads(text)])
+            if different:
+                raise RankMismatchError(
+                    "This joining worker (as rank 1) trains differently from the job: use the "
+                    "same script and packages.",
+                    differences="; ".join(different),
+                )
         self.publish(name, text.encode())

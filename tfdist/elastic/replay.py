@@ -1,6 +1,4 @@
-"""Keeps the batches of a Keras 3 execution and the variables before it, so that it is replayed when
-a rank is lost in it.
-"""
+"""Keeps the batches and variables needed to replay a Keras 3 execution when a rank is lost."""
 
 from __future__ import annotations
 
@@ -29,9 +27,7 @@ if TYPE_CHECKING:
 
 
 class ReplayableStep:
-    """Replaces a model's train, test or predict function, and holds the batches of an execution
-    until it is committed.
-    """
+    """A train, test or predict function that holds its batches until they are committed."""
 
     def __init__(self, model: keras.Model, name: str, recovery: ElasticRecovery) -> None:
         self._model = model
@@ -40,14 +36,14 @@ class ReplayableStep:
         self._recovery = recovery
         self._num_retraces = recovery.num_retraces
 
-    def __call__(self, given: Iterable[object]) -> object:
+    def __call__(self, data: Iterable[object]) -> object:
         call = current_call()
         trains = self._name == "train_function" and call is not None and call.method == "fit"
         is_pipeline = self._name == "train_function" and bool(pipeline_features(self._model))
         count = steps_of_execution()[0] if is_pipeline else self._model.steps_per_execution
         # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to
         # a `tf.function`.
-        batches = given if isinstance(given, list | tuple) else list(itertools.islice(given, count))
+        batches = data if isinstance(data, list | tuple) else list(itertools.islice(data, count))
         return self._recovery.run_step(
             lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains
         )
@@ -71,7 +67,7 @@ class ReplayableStep:
         return self._function(list(sharded) if self._name == "predict_function" else sharded)
 
     def _pipeline_step(self, batches: Sequence[object]) -> object:
-        """A pipeline takes its shards as they are, and is traced for a number of ranks."""
+        """Runs the step of a pipeline, which takes plain shards and is traced for these ranks."""
         runner = runner_of(self._model.distribute_strategy)
         world = runner.group.global_world
         runner.group.has_constants = True
@@ -92,9 +88,7 @@ class ReplayableStep:
 
 
 class Transaction(Operation[object]):
-    """An operation that changes replicated variables, such as a step, and is rolled back from a
-    snapshot.
-    """
+    """An operation that changes variables, such as a step, and is rolled back from a snapshot."""
 
     codecs = TENSOR_CODECS
 

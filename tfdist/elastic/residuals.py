@@ -31,12 +31,10 @@ _Shared = tuple[dict[str, tuple[str, np.ndarray | list[int]]], dict[str, np.ndar
 class Residuals:
     """What a rank has computed and not sent yet. It may be lost, but is never applied twice.
 
-    ```
-    a rank that repeats a step             has the residuals from before it
-    a lost rank                            takes its residuals along
-    a joining worker                       starts with none
-    a rank that others hand a step's end   starts with none too: it has sent a part of them in that step
-    ```
+    - A rank that repeats a step has the residuals from before it.
+    - A lost rank takes its residuals along.
+    - A joining worker starts with none.
+    - So does a rank that receives a step's outcome from others: it has sent a part of them.
     """
 
     def __init__(self, runner: StepRunner, members: Membership, control: ControlPlane) -> None:
@@ -59,12 +57,12 @@ class Residuals:
         topology = self._group.global_world.topology
         # A job that is back on one host keeps compressing, or its residuals would never be sent.
         compresses = reducer is not None and (reducer.is_connected or topology.num_hosts > 1)
-        ranks, votes = self._control.all_gather_array(
-            np.array([[self._mesh.rank, compresses]], np.int64)
-        ).T.tolist()
+        own = np.array([[self._mesh.rank, compresses]], np.int64)
+        ranks, votes = self._control.all_gather_array(own).T.tolist()
         lost = sorted(set(self._ranks) - set(ranks))
         self._ranks = ranks
-        if lost and self._control.rank == 0 and (norm := self._norm()):
+        norm = self._norm() if lost and self._control.rank == 0 else 0.0
+        if norm:
             message = (
                 "The residuals of rank %s (unsent gradients) are lost. This rank's residuals "
                 "have norm %.3g."
@@ -75,13 +73,14 @@ class Residuals:
         return any(votes)
 
     def snapshot(self) -> Callable[[], None]:
-        """Returns a function that restores the state of compression; that of DGC is among the
-        optimizer's variables.
+        """Returns a function that restores the state of compression.
+
+        The state of DGC is among the optimizer's variables.
         """
         state = self._state()
         variables = dict(state.variables)
         saved = dict(state._saved)
-        values = [(each.value, read_copy(first_copy(each.value))) for each in variables.values()]
+        values = [(kept.value, read_copy(first_copy(kept.value))) for kept in variables.values()]
 
         def restore() -> None:
             # The next trace creates them again.
@@ -105,7 +104,8 @@ class Residuals:
 
         The other ranks call `share`.
         """
-        if norm := self._norm():
+        norm = self._norm()
+        if norm:
             _log.warning(
                 "Rank %d has missed the end of a step, and drops its residuals, of norm %.3g.",
                 self._mesh.rank,
@@ -114,8 +114,9 @@ class Residuals:
         self.share(root, receives=True)
 
     def share(self, root: int, *, receives: bool = False) -> None:
-        """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions;
-        receivers zero their residuals.
+        """Broadcasts what compression keeps equal on all ranks, such as PowerSGD's directions.
+
+        Receivers zero their residuals. This is a collective: every rank must call it.
         """
         state = self._state()
         message = self._control.broadcast_bytes(
@@ -125,26 +126,24 @@ class Residuals:
             return
         variables, saved = cast(_Shared, loads(message))
         state._saved.clear()
-        for name, (device, given) in variables.items():
-            initializer = functools.partial(
-                tf.zeros if isinstance(given, list) else tf.constant, given
-            )
-            state.variable(name, initializer, is_residual=isinstance(given, list), device=device)
-        state.restore(
-            saved
-            | {name: given for name, (_, given) in variables.items() if not isinstance(given, list)}
-        )
+        for name, (device, shape_or_value) in variables.items():
+            is_residual = isinstance(shape_or_value, list)
+            create = tf.zeros if is_residual else tf.constant
+            initializer = functools.partial(create, shape_or_value)
+            state.variable(name, initializer, is_residual=is_residual, device=device)
+            if not isinstance(shape_or_value, list):
+                saved[name] = shape_or_value
+        state.restore(saved)
         for variable in self._of_optimizers():
             assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def _shared(self, state: ReducerState) -> _Shared:
-        variables: dict[str, tuple[str, np.ndarray | list[int]]] = {
-            name: (
-                each.value.device,
-                list(each.value.shape) if each.is_residual else np.asarray(each.value.numpy()),
-            )
-            for name, each in state.variables.items()
-        }
+        variables: dict[str, tuple[str, np.ndarray | list[int]]] = {}
+        for name, kept in state.variables.items():
+            if kept.is_residual:
+                variables[name] = kept.value.device, list(kept.value.shape)
+            else:
+                variables[name] = kept.value.device, np.asarray(kept.value.numpy())
         return variables, {
             name: value
             for name, value in state._saved.items()
@@ -157,18 +156,14 @@ class Residuals:
 
     def _of_optimizers(self) -> list[tf.Variable]:
         model = self._model()
-        return (
-            []
-            if model is None
-            else [each for each in training_variables_of(model) if placement_of(each) is PARTIAL]
-        )
+        if model is None:
+            return []
+        variables = training_variables_of(model)
+        return [variable for variable in variables if placement_of(variable) is PARTIAL]
 
     def _norm(self) -> float:
-        """An estimate: it includes DGC's momentum, and what PowerSGD sent last."""
-        kept = [each.value for each in self._state().variables.values() if each.is_residual]
-        return math.hypot(
-            *(
-                float(tf.norm(read_copy(first_copy(each))))
-                for each in [*kept, *self._of_optimizers()]
-            )
-        )
+        """Estimates the residuals' norm, including DGC's momentum and what PowerSGD sent last."""
+        residuals = [kept.value for kept in self._state().variables.values() if kept.is_residual]
+        residuals += self._of_optimizers()
+        norms = [float(tf.norm(read_copy(first_copy(residual)))) for residual in residuals]
+        return math.hypot(*norms)

@@ -40,13 +40,11 @@ class Operation(Generic[_Result]):
         """Rolls back a failed `run`; may be called repeatedly."""
 
     def send(self, result: object, control: ControlPlane, root: int) -> None:
-        """Called on the ranks that have finished it: `root` broadcasts the outcome as it was
-        then.
-        """
+        """Broadcasts the outcome that `root` had; called on the ranks that have finished."""
         control.broadcast_bytes(dumps(result, self.codecs), root)
 
     def receive(self, control: ControlPlane, root: int) -> object:
-        """Called meanwhile on the other ranks; returns the result."""
+        """Returns the result that `root` sends; called on the ranks that have not finished."""
         return loads(control.broadcast_bytes(b"", root), self.codecs)
 
 
@@ -54,10 +52,10 @@ class Job(Protocol):
     """The hooks by which a `Retrier` reconfigures everything else."""
 
     def is_active(self) -> bool:
-        """Whether operations are retried now; otherwise a lost rank ends the job."""
+        """Returns whether operations are retried now; otherwise a lost rank ends the job."""
 
     def has_join_requests(self) -> bool:
-        """Whether workers wait to join; the same on all ranks."""
+        """Returns whether workers wait to join; the same on all ranks."""
 
     def stop(self) -> None:
         """Stops all communication, before the group is reconfigured."""
@@ -70,14 +68,12 @@ class Job(Protocol):
 
 
 class Retrier:
-    """Runs operations so that they survive the loss of a rank, and admits joining workers before
-    some of them.
+    """Runs operations so that they survive the loss of a rank, and admits workers between them.
 
-    ```
-    a rank can finish operation n only after all have started it, so when one is lost, the others have committed
-    n - 1, all of them     they undo their part of n, and run it again without the lost rank
-    n, some of them        these send the outcome of n to the rest, and all continue with n + 1
-    ```
+    A rank can finish operation n only after all have started it. So when one is lost, either:
+
+    - None of the others has committed n. They undo their part, and repeat it without that rank.
+    - Some have. These send the outcome of n to the rest, and all continue with n + 1.
 
     Attributes:
         num_committed: How many operations this rank has finished.
@@ -92,7 +88,8 @@ class Retrier:
         self.num_committed = 0
         self.reconfigure_s = 0.0
         self.is_aligned = True
-        self._is_running = self._lacks_state = False
+        self._is_running = False
+        self._lacks_state = False
         self._ranks = set(range(control.size))
         self._send_last: Callable[[int], None] = lambda root: Operation(lambda: None).send(
             None, control, root
@@ -113,7 +110,8 @@ class Retrier:
 
     def join(self) -> None:
         """Joins a running job."""
-        self._lacks_state = self._is_running = True
+        self._lacks_state = True
+        self._is_running = True
         try:
             self._reconfigure(Operation(lambda: None), self._members.enter())
         finally:
@@ -168,23 +166,16 @@ class Retrier:
                 self.is_aligned = min(counts) == max(counts)
                 self._job.reconfigure()
                 if len(counts) < len(reports):
-                    (count,) = self._control.broadcast_array(
-                        np.array([self.num_committed])
-                    ).tolist()
-                    self._job.transfer_state()
-                    if self._lacks_state:
-                        self.num_committed, self._lacks_state = count, False
-                result, is_behind, root = (
-                    None,
-                    self.num_committed < max(counts),
-                    counts.index(max(counts)),
-                )
-                if min(counts) < max(counts):
-                    result = (
-                        operation.receive(self._control, root)
-                        if is_behind
-                        else self._send_last(root)
-                    )
+                    self._transfer_state()
+
+                result = None
+                is_behind = self.num_committed < max(counts)
+                if not self.is_aligned:
+                    root = counts.index(max(counts))
+                    if is_behind:
+                        result = operation.receive(self._control, root)
+                    else:
+                        self._send_last(root)
                 self._record({rank for rank, _ in reports}, time.monotonic() - start_s)
                 return is_behind, result
             except Exception as error:
@@ -192,14 +183,23 @@ class Retrier:
                     raise
                 reports = None  # another rank is lost
 
+    def _transfer_state(self) -> None:
+        (count,) = self._control.broadcast_array(np.array([self.num_committed])).tolist()
+        self._job.transfer_state()
+        if self._lacks_state:
+            self.num_committed = count
+            self._lacks_state = False
+
     def _record(self, ranks: set[int], spent_s: float) -> None:
-        lost, joined = (
-            ", ".join(map(str, sorted(each))) for each in (self._ranks - ranks, ranks - self._ranks)
-        )
-        self._ranks, self.reconfigure_s = ranks, self.reconfigure_s + spent_s
+        lost = ", ".join(map(str, sorted(self._ranks - ranks)))
+        joined = ", ".join(map(str, sorted(ranks - self._ranks)))
+        self._ranks = ranks
+        self.reconfigure_s += spent_s
         if self._control.rank == 0:
-            news = (f"Lost rank {lost}. " if lost else "") + (
-                f"Rank {joined} has joined. " if joined else ""
-            )
+            news = ""
+            if lost:
+                news += f"Lost rank {lost}. "
+            if joined:
+                news += f"Rank {joined} has joined. "
             # `tfdist run` matches this line, and shows this rank's output from now on.
             _log.warning("%s%d ranks go on after %.2f s.", news, len(ranks), spent_s)

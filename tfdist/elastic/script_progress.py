@@ -11,8 +11,7 @@ from tfdist.step.components import Recovery
 
 
 class ScriptProgress(Recovery):
-    """The part of recovery that publishes the job's seeds, settings and decisions, and adopts them
-    on a joining worker.
+    """Publishes the job's seeds, settings and decisions, and adopts them on a joining worker.
 
     Attributes:
         skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
@@ -22,7 +21,10 @@ class ScriptProgress(Recovery):
         self.members = members
         self._published = Published(members)
         self.skips_fit = False
-        self._num_fits = self._num_shared = self._prepared = self._prepared_by_others = 0
+        self._num_fits = 0
+        self._num_shared = 0
+        self._prepared = 0
+        self._prepared_by_others = 0
 
     @property
     def is_joining(self) -> bool:
@@ -87,5 +89,6 @@ class ScriptProgress(Recovery):
 
     def end_fit(self) -> None:
         """Resets the count of prepared datasets."""
-        self._prepared = self._prepared_by_others = 0
+        self._prepared = 0
+        self._prepared_by_others = 0
         self.skips_fit = False

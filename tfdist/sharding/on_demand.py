@@ -15,8 +15,10 @@ _DONE = -1
 
 
 class OnDemandState:
-    """In each round every rank names the slot that it needs, or says that it is done, and the
-    owners broadcast those slots.
+    """Serves sharded slots to the ranks that save them.
+
+    In each round every rank names the slot that it needs, or says that it is done. Then the owners
+    broadcast those slots.
     """
 
     def __init__(self, slots: Sequence[tf.Variable], group: ProcessGroup) -> None:
@@ -32,9 +34,9 @@ class OnDemandState:
 
     @contextlib.contextmanager
     def readable(self) -> Iterator[None]:
-        """All ranks enter it, and leave it once the last has read what it needs.
+        """Returns a context in which the slots can be read; nested in another, it does nothing.
 
-        Within another one it does nothing.
+        This is a collective: every rank must enter it. All leave once the last has finished.
         """
         if not self._slots:
             yield
@@ -64,11 +66,8 @@ class OnDemandState:
         """Returns whether any rank has needed a slot."""
         self._last = {}
         self._is_broken = True
-        indices = set(
-            self._group.all_gather_stacked(
-                np.array(wanted), "serve optimizer state to the ranks that save"
-            ).tolist()
-        )
+        purpose = "serve optimizer state to the ranks that save"
+        indices = set(self._group.all_gather_stacked(np.array(wanted), purpose).tolist())
         for index in sorted(indices - {_DONE}):
             slot, placement = self._slots[index]
             if index == wanted:

@@ -1,6 +1,4 @@
-"""Optimizer sharding: each variable is updated by one rank, which alone holds its optimizer
-state.
-"""
+"""Optimizer sharding: one rank updates each variable, and alone holds its optimizer state."""
 
 from __future__ import annotations
 
@@ -42,12 +40,9 @@ from tfdist.step.partition import PartitionedUpdater, SPLIT_BY_ROWS
 class OptimizerSharding(PartitionedUpdater):
     """Shards the optimizer state and the update over ranks.
 
-    ```
-    a step       gradients are reduced to the owners of their variables       as many bytes as an all-reduce
-                 each rank updates its variables                              its optimizer sees whole variables
-                 all ranks gather the new values
-    after `fit`  all ranks gather the optimizer state                         any of them can save the model
-    ```
+    In a step, gradients are reduced to the owners of their variables, each rank updates its own
+    variables, and all gather the new values. That sends as many bytes as an all-reduce. After
+    `fit`, all ranks gather the optimizer state, so that any of them can save the model.
 
     A variable that is larger than a rank's fair share is split by rows, if the optimizer is
     elementwise. Each group of ranks shards all variables in the same way; an owner is a rank's
@@ -64,7 +59,7 @@ class OptimizerSharding(PartitionedUpdater):
         return {Feature.SHARDING: True}
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
-        """The place of the rank that updates each variable, or `SPLIT_BY_ROWS`.
+        """Returns the group rank that updates each variable, or `SPLIT_BY_ROWS`.
 
         Each rank updates its shard of a sharded one.
         """
@@ -77,61 +72,54 @@ class OptimizerSharding(PartitionedUpdater):
 
     def _assign_owners(self, variables: Sequence[tf.Variable]) -> None:
         parts = [part for part in map(_unsharded, _layer_groups(variables)) if part]
-        fair_share_bytes = sum(_size_bytes(each) for part in parts for each in part) / len(
-            self._first
-        )
-        for variable in [
-            part[0]
-            for part in parts
-            if _size_bytes(part[0]) > fair_share_bytes and _can_split(part[0], len(self._first))
-        ]:
-            variable.tfdist_owner = SPLIT_BY_ROWS
-        parts = [
-            [each for each in part if getattr(each, "tfdist_owner", None) != SPLIT_BY_ROWS]
-            for part in parts
-        ]
-        owners = [
-            next((each.tfdist_owner for each in part if hasattr(each, "tfdist_owner")), None)
-            for part in parts
-        ]
-        new = [part for part, owner in zip(parts, owners, strict=True) if owner is None]
-        assigned = iter(
-            assign_to_ranks([sum(map(_size_bytes, part)) for part in new], len(self._first))
-        )
-        for part, owner in zip(parts, owners, strict=True):
-            owner = next(assigned) if owner is None else owner
-            for variable in part:
-                variable.tfdist_owner = owner
+        num_ranks = len(self._first)
+        fair_share_bytes = sum(sum(map(_size_bytes, part)) for part in parts) / num_ranks
+        for first, *_ in parts:
+            if _size_bytes(first) > fair_share_bytes and _can_split(first, num_ranks):
+                first.tfdist_owner = SPLIT_BY_ROWS
+
+        # A part of which some variable has an owner stays with that owner.
+        unassigned = []
+        for part in parts:
+            unsplit = [v for v in part if getattr(v, "tfdist_owner", None) != SPLIT_BY_ROWS]
+            owners = [v.tfdist_owner for v in unsplit if hasattr(v, "tfdist_owner")]
+            if owners:
+                _set_owner(unsplit, owners[0])
+            else:
+                unassigned.append(unsplit)
+
+        sizes = [sum(map(_size_bytes, part)) for part in unassigned]
+        for part, owner in zip(unassigned, assign_to_ranks(sizes, num_ranks), strict=True):
+            _set_owner(part, owner)
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
         values = list[Gradient]()
-        places = list[int]()
+        destinations = list[int]()
         own = list[int]()
-        for (gradient, to), owner in zip(pairs, self.owners([to for _, to in pairs]), strict=True):
-            pieces = [gradient]
-            of_pieces = [owner]
-            is_split = owner == SPLIT_BY_ROWS and not self._needs_slices(gradient)
-            # densified: all its new values are sent anyway, whichever rows were looked up.
-            if is_split:
-                whole = _each_copy(gradient, tf.convert_to_tensor)
-                pieces = [
-                    _each_copy(whole, lambda copy, rows=rows: copy[rows]) for rows in self._rows(to)
-                ]
-                of_pieces = list(range(len(pieces)))
-            own.append(len(values) + (self.place if is_split else 0))
-            values += pieces
-            places += of_pieces
-        totals = reduce(values, places)
+        owners = self.owners([variable for _, variable in pairs])
+        for (gradient, variable), owner in zip(pairs, owners, strict=True):
+            if owner == SPLIT_BY_ROWS and not self._needs_slices(gradient):
+                # All its new values are sent anyway, whichever rows were looked up.
+                dense = _each_copy(gradient, tf.convert_to_tensor)
+                own.append(len(values) + self.place)
+                for group_rank, rows in enumerate(self._rows(variable)):
+                    values.append(_each_copy(dense, lambda copy, rows=rows: copy[rows]))
+                    destinations.append(group_rank)
+            else:
+                own.append(len(values))
+                values.append(gradient)
+                destinations.append(owner)
+        totals = reduce(values, destinations)
         return [totals[index] for index in own]
 
     def _needs_slices(self, gradient: Gradient) -> bool:
-        """Whether a gradient is sparse, and the optimizer may square its slices one by one."""
+        """Returns whether a gradient is sparse, and the optimizer may square each slice."""
         context = self._runner.context
         is_linear = not KERAS_3 or context.step is None or context.step.merges_slices
         return not is_linear and isinstance(context.copies(gradient)[0], tf.IndexedSlices)
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
-        """The pairs that this rank updates.
+        """Returns the pairs that this rank updates.
 
         A variable that is split by rows has only this rank's until `publish`.
         """
@@ -139,7 +127,7 @@ class OptimizerSharding(PartitionedUpdater):
             check_slots(optimizer)
             self.release(optimizer)
         owners = self.owners([variable for _, variable in pairs])
-        found = []
+        selected = []
         for (gradient, variable), owner in zip(pairs, owners, strict=True):
             if owner == SPLIT_BY_ROWS:
                 rows = self._rows(variable)[self.place]
@@ -151,33 +139,33 @@ class OptimizerSharding(PartitionedUpdater):
                     with tf.device(copy.device):
                         fill(copy, copy.read_value()[rows])
             if owner in (SPLIT_BY_ROWS, self.place):
-                found.append((gradient, variable))
-        return found
+                selected.append((gradient, variable))
+        return selected
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
         """Broadcasts the new values of each variable from its owner."""
         variables = _unsharded(variables)
         values = list[Gradient]()
-        places = list[int]()
+        roots = list[int]()
         parts = list[slice]()
         for variable, owner in zip(variables, self.owners(variables), strict=True):
-            pieces = (
-                [first_copy(variable).read_value()]
-                if owner != SPLIT_BY_ROWS
-                else self._pieces(variable)
-            )
+            if owner == SPLIT_BY_ROWS:
+                pieces = self._pieces(variable)
+                roots.extend(range(len(pieces)))
+            else:
+                pieces = [first_copy(variable).read_value()]
+                roots.append(owner)
             parts.append(slice(len(values), len(values) + len(pieces)))
-            places += [owner] if owner != SPLIT_BY_ROWS else range(len(pieces))
             values += pieces
-        found = self._group.broadcast_from(values, places)
+        received = self._group.broadcast_from(values, roots)
         are_split = [part.stop - part.start > 1 for part in parts]
         changed = [
             index
             for index, part in enumerate(parts)
-            if are_split[index] or places[part.start] != self.place
+            if are_split[index] or roots[part.start] != self.place
         ]
         mirrored = self._group.mirror(
-            [tf.concat(found[parts[index]], 0) for index in changed],
+            [tf.concat(received[parts[index]], 0) for index in changed],
             [variables[index] for index in changed],
         )
         for index, new in zip(changed, mirrored, strict=True):
@@ -185,10 +173,13 @@ class OptimizerSharding(PartitionedUpdater):
                 copies(variables[index]), self._runner.context.copies(new), strict=True
             ):
                 with tf.device(copy.device):
-                    fill(copy, value) if are_split[index] else copy.assign(value)
+                    if are_split[index]:
+                        fill(copy, value)
+                    else:
+                        copy.assign(value)
 
     def _pieces(self, variable: tf.Variable) -> list[Gradient]:
-        """This rank's rows, and placeholders for those of the other ranks."""
+        """Returns this rank's rows, and placeholders for those of the other ranks."""
         shapes = [[rows.stop - rows.start, *variable.shape[1:]] for rows in self._rows(variable)]
         own = tf.ensure_shape(
             hide_batch_size(first_copy(variable).read_value()), shapes[self.place]
@@ -208,15 +199,15 @@ class OptimizerSharding(PartitionedUpdater):
             self.release(optimizer)
 
     def _broadcast_loaded_state(self, model: keras.Model) -> None:
-        """If rank 0 alone has loaded a file, the owners need its state before it releases that."""
+        """Sends the owners any state that rank 0 alone has loaded, before rank 0 releases it."""
         slots = replicated([slot for slot, _ in self._held(model.optimizer)])
         checksum = 0
         for slot in slots:
             checksum = fingerprint(first_copy(slot), checksum, is_thorough=True)
-        found = self._group.all_gather_stacked(
+        checksums = self._group.all_gather_stacked(
             np.array([len(slots), checksum]), "fit: compare optimizer state"
         )
-        if (found != found[0]).any():
+        if (checksums != checksums[0]).any():
             with model.distribute_strategy.scope():
                 build_optimizer(model)
             self._runner.initial_values.broadcast([slot for slot, _ in self._held(model.optimizer)])
@@ -227,36 +218,43 @@ class OptimizerSharding(PartitionedUpdater):
             yield
 
 
+def _set_owner(variables: Sequence[tf.Variable], owner: int) -> None:
+    for variable in variables:
+        variable.tfdist_owner = owner
+
+
 def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
     return [variable for variable in variables if not placement_of(variable).is_sharded]
 
 
 def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:
-    """Groups the model's variables that share an owner: each matrix, with the vectors that follow
-    it in its layer.
-    """
+    """Groups the variables that share an owner: a matrix, and the next vectors of its layer."""
     call = current_call()
-    found = list[list[tf.Variable]]()
+    groups = list[list[tf.Variable]]()
     last = dict[str, list[tf.Variable]]()
     # An optimizer may have only some of the variables, and another one the rest.
-    for variable in call.model.trainable_variables if call else ():
+    trainable = call.model.trainable_variables if call else ()
+    for variable in trainable:
         layer = variable_path(variable).rpartition("/")[0]
         if len(variable.shape) > 1 or layer not in last:
             last[layer] = []
-            found.append(last[layer])
+            groups.append(last[layer])
         last[layer].append(unwrap(variable))
-    known = {id(variable) for together in found for variable in together}
-    return [*found, *([variable] for variable in variables if id(variable) not in known)]
+    known = {id(variable) for together in groups for variable in together}
+    return [*groups, *([variable] for variable in variables if id(variable) not in known)]
 
 
 def _can_split(variable: tf.Variable, ranks: int) -> bool:
-    """Whether there is a row for each rank, and the running model's optimizer is elementwise."""
+    """Returns whether each rank gets a row, and the running model's optimizer is elementwise."""
     call = current_call()
     # Eagerly, some of Keras's assignments compare shapes.
     if call is None or call.model.run_eagerly:
         return False
     inner = () if KERAS_3 or call.model.optimizer is None else leaves(call.model.optimizer)
-    if any(isinstance(each, keras.optimizers.SGD) and not each.momentum for each in inner):
+    if any(
+        isinstance(optimizer, keras.optimizers.SGD) and not optimizer.momentum
+        for optimizer in inner
+    ):
         # Keras 2 multiplies its velocity by 0, which TensorFlow replaces by zeros of the whole
         # shape.
         return False
@@ -301,6 +299,7 @@ def _take(gradient: Gradient, rows: slice, all_rows: int) -> Gradient:
     elif gradient.shape[0] == all_rows:
         gradient = gradient[rows]
     return hide_batch_size(gradient)
+    """Returns the groups of ranks that shard variables; empty if every rank updates all."""
 
 
 def shard_groups(topology: Topology, sharding: bool | str) -> list[tuple[int, ...]]:

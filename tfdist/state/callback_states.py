@@ -30,33 +30,30 @@ _BASE_ATTRIBUTES = frozenset(
 
 
 def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
-    """Each callback's class name and state: from `get_state`, or the counters and best values of a
-    built-in callback.
+    """Returns each callback's class name and state.
+
+    The state comes from `get_state`, or is the counters and best values of a built-in callback.
     """
     return [{"class": type(callback).__name__, "state": _state(callback)} for callback in callbacks]
 
 
 def collect_replicated(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
-    """The state that a joining worker must share with the others, so that all save, measure or stop
-    in the same step.
-    """
+    """Returns what a joining worker needs to save, measure or stop in the same step as others."""
     return [
-        {"class": type(each).__name__, "state": _replicated_state(each)}
-        for each in callbacks
-        if _is_replicated(each)
+        {"class": type(callback).__name__, "state": _replicated_state(callback)}
+        for callback in callbacks
+        if _is_replicated(callback)
     ]
 
 
 def check_serializable(states: Iterable[dict[str, object]]) -> None:
-    """Raises `UnsupportedError`, naming the callback, if a collected state cannot be sent to
-    another rank.
-    """
-    for each in states:
+    """Raises `UnsupportedError`, naming the callback, if a collected state cannot be sent."""
+    for entry in states:
         try:
-            dumps(each["state"], TENSOR_CODECS)
+            dumps(entry["state"], TENSOR_CODECS)
         except UnsupportedError as error:
             raise UnsupportedError(
-                f"Change the state of the callback {each['class']}. {error}"
+                f"Change the state of the callback {entry['class']}. {error}"
             ) from error
 
 
@@ -98,20 +95,22 @@ def _with_states(
     """Pairs callbacks with saved states by class and order, and skips those without one."""
     left = list(states)
     for callback in callbacks:
-        found = next((state for state in left if state["class"] == type(callback).__name__), None)
-        if found is not None:
-            left.remove(found)
-            if found["state"] is not None:
-                yield callback, found["state"]
+        saved = next((state for state in left if state["class"] == type(callback).__name__), None)
+        if saved is not None:
+            left.remove(saved)
+            if saved["state"] is not None:
+                yield callback, saved["state"]
 
 
 def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None:
     """Warns once about user callbacks that have attributes but no `get_state`."""
     known = (keras.__name__, __name__.partition(".")[0])
-    others = (
-        each for each in callbacks if _package(each) not in known and not hasattr(each, "get_state")
-    )
-    names = sorted({type(each).__name__ for each in others if vars(each).keys() - _BASE_ATTRIBUTES})
+    unsaved = set()
+    for callback in callbacks:
+        is_saved = _package(callback) in known or hasattr(callback, "get_state")
+        if not is_saved and vars(callback).keys() - _BASE_ATTRIBUTES:
+            unsaved.add(type(callback).__name__)
+    names = sorted(unsaved)
     if names:
         warnings.warn(
             "These callbacks have attributes that a checkpoint does not hold: "
@@ -126,14 +125,11 @@ def _state(callback: keras.callbacks.Callback) -> dict[str, object] | None:
         return callback.get_state()
     if _package(callback) != keras.__name__:
         return None
-    state = {name: value for name, value in vars(callback).items() if name in _KERAS_STATE}
-    found = {
-        name: value for name, value in state.items() if isinstance(value, (*_PLAIN, np.number))
-    }
-    return {
-        name: value.item() if isinstance(value, np.number) else value
-        for name, value in found.items()
-    }
+    state: dict[str, object] = {}
+    for name, value in vars(callback).items():
+        if name in _KERAS_STATE and isinstance(value, (*_PLAIN, np.number)):
+            state[name] = value.item() if isinstance(value, np.number) else value
+    return state
 
 
 def _package(callback: keras.callbacks.Callback) -> str:

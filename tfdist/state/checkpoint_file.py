@@ -1,6 +1,4 @@
-"""The files of a checkpoint: their names and their format, which docs/guides/checkpointing.md
-describes.
-"""
+"""The names and the format of checkpoint files, as docs/guides/checkpointing.md describes."""
 
 from __future__ import annotations
 
@@ -47,17 +45,17 @@ class Shard(NamedTuple):
 
     @classmethod
     def whole(cls, values: np.ndarray) -> Shard:
-        """An array that all ranks have."""
+        """Returns an array that all ranks have."""
         return cls(values, tuple(values.shape), range(int(np.prod(values.shape))))
 
     @classmethod
     def row(cls, values: np.ndarray, rank: int, size: int) -> Shard:
-        """An array that differs by rank, which is stored stacked by rank."""
+        """Returns an array that differs by rank, which is stored stacked by rank."""
         count = int(np.prod(values.shape))
         return cls(values, (size, *values.shape), range(rank * count, (rank + 1) * count))
 
     def flat(self) -> np.ndarray:
-        """The values on the host, without a copy if they are there."""
+        """Returns the values on the host, without a copy if they are there."""
         values = np.asarray(self.values).reshape(-1)[: len(self.span)]
         return values.astype(bytes) if values.dtype == object else values
 
@@ -76,42 +74,41 @@ class Block(NamedTuple):
 
 
 def blocks(about: About, names: Iterable[str] | None = None) -> Iterator[Block]:
-    """The blocks of some arrays, or of all."""
-    for name in about["arrays"] if names is None else names:
+    """Returns the blocks of some arrays, or of all."""
+    if names is None:
+        names = list(about["arrays"])
+    for name in names:
         entry = about["arrays"][name]
         itemsize = np.dtype(entry["dtype"]).itemsize
         length = max(1, about["block_bytes"] // itemsize)
         for start, stop, rank in entry["shards"]:
-            spans = (
-                range(first, min(first + length, stop)) for first in range(start, stop, length)
-            )
-            yield from (Block(name, span, rank, len(span) * itemsize) for span in spans)
+            for first in range(start, stop, length):
+                span = range(first, min(first + length, stop))
+                yield Block(name, span, rank, len(span) * itemsize)
 
 
 def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
-    """Whether a package has added this dtype to NumPy, as bfloat16, float8 and int4 are; NumPy's
-    type codes cannot name those.
-    """
+    """Returns whether NumPy's type codes cannot name a dtype, as for bfloat16, float8 and int4."""
     return dtype.isbuiltin == 2
 
 
 def file_name(about: About, rank: int = 0) -> str:
-    """The name of a rank's file. That of rank 0 is written last, and commits the checkpoint."""
+    """Returns the name of a rank's file. Rank 0's is written last, and commits the checkpoint."""
     epoch, step, *_ = TrainingPosition(**about["place"])
     stem = f"epoch-{epoch:06d}-step-{step:08d}" if step else f"epoch-{epoch:06d}"
     return f"{stem}.{about['id']}.{rank}.shard" if rank else f"{stem}.tfdist"
 
 
 def committed(names: Iterable[str]) -> list[str]:
-    """The checkpoints among the files of a folder, the newest last."""
-    found = [match for name in names if (match := re.fullmatch(rf"{_STEM}\.tfdist", name))]
-    return [
-        match[0] for match in sorted(found, key=lambda match: (int(match[1]), int(match[2] or 0)))
-    ]
+    """Returns the checkpoints among the files of a folder, the newest last."""
+    pattern = re.compile(rf"{_STEM}\.tfdist")
+    matches = [match for match in map(pattern.fullmatch, names) if match]
+    matches.sort(key=lambda match: (int(match[1]), int(match[2] or 0)))
+    return [match[0] for match in matches]
 
 
 def leftovers(names: Iterable[str], kept: Iterable[str]) -> list[str]:
-    """Our temporary files, and the shards that belong to none of the `kept` checkpoints."""
+    """Returns our temporary files, and the shards that belong to none of the `kept` checkpoints."""
     stems = {name.partition(".")[0] for name in kept}
     ours = [name for name in names if re.fullmatch(_LEFTOVER, name)]
     return [name for name in ours if name.endswith(".tmp") or name.partition(".")[0] not in stems]
@@ -125,7 +122,8 @@ def write_archive(
         for block, values in contents:
             archive.writestr(zipfile.ZipInfo(block.member), values.view(np.uint8).data)
         if about:
-            np.save(buffer := io.BytesIO(), np.frombuffer(about.encode(), np.uint8))
+            buffer = io.BytesIO()
+            np.save(buffer, np.frombuffer(about.encode(), np.uint8))
             archive.writestr(zipfile.ZipInfo(_ABOUT), buffer.getvalue())
 
 
@@ -151,11 +149,10 @@ class Archives:
         )
 
     def read(self, block: Block) -> np.ndarray:
-        """The bytes of a block, verified by its checksum."""
+        """Returns the bytes of a block, verified by its checksum."""
         with _reporting_damage():
-            return np.frombuffer(self._archive(block.rank).read(block.member), np.uint8).reshape(
-                block.size
-            )
+            data = self._archive(block.rank).read(block.member)
+            return np.frombuffer(data, np.uint8).reshape(block.size)
 
     def read_whole(self) -> bytes:
         return self._storage.read(self._name, 0, self._sizes[self._name])
@@ -214,7 +211,7 @@ def _reporting_damage() -> Iterator[None]:
 
 
 def unpack(data: bytes) -> dict[str, np.ndarray]:
-    """The arrays of a file of format 2 or 3, which is a NumPy archive."""
+    """Returns the arrays of a file of format 2 or 3, which is a NumPy archive."""
     with _reporting_damage(), zipfile.ZipFile(io.BytesIO(data)) as file:
         arrays = {
             name.removesuffix(".npy"): _read_array(file.read(name)) for name in file.namelist()

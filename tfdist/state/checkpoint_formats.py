@@ -85,23 +85,19 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
 
 
 def _upgrade_signature(saved: Sequence[str], model: keras.Model) -> list[str]:
-    """The signature as format 3 has it; optimizers that the file knows nothing of are taken from
-    the model.
-    """
-    others = [
-        type(each).__name__ for optimizer in extra_optimizers(model) for each in nested(optimizer)
-    ]
+    """Converts a signature to format 3, with the model's optimizers that the file lacks."""
+    others: list[str] = []
+    for optimizer in extra_optimizers(model):
+        others.extend(type(inner).__name__ for inner in nested(optimizer))
     classes = [entry for entry in saved if " " not in entry]
     return [*classes, *others, *(re.sub(r"_\d+", "", entry) for entry in saved if " " in entry)]
 
 
 def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
-    """The arrays as format 3 numbers them, for a model whose signature is that of the file; builds
-    the model's optimizer.
-    """
+    """Renumbers the arrays for format 3, and builds the optimizer. The signatures must match."""
     with model.distribute_strategy.scope():
-        for each in nested(model.optimizer):
-            build_optimizer(model, each)
+        for inner in nested(model.optimizer):
+            build_optimizer(model, inner)
     saved = checkpoint.arrays
     others = extra_optimizers(model)
     added = added_slots(model.optimizer)
@@ -121,5 +117,6 @@ def _upgrade_arrays(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
             skipped.append(index)
         else:
             name, placement = saved_by(saved.keys(), position)
-            arrays[f"{placement.key}{index}"], position = saved[name], position + 1
+            arrays[f"{placement.key}{index}"] = saved[name]
+            position += 1
     return Checkpoint({**checkpoint.about, "unsaved": skipped}, arrays)

@@ -62,8 +62,9 @@ class Checkpoint:
         span: range,
         convert: Callable[[np.ndarray], np.ndarray] = np.asarray,
     ) -> np.ndarray:
-        """Some elements of the sum over some rows, of an array that is stacked by rank; `convert`
-        gives them their dtype.
+        """Returns some elements of the sum over some rows of an array that is stacked by rank.
+
+        `convert` gives the elements their dtype.
         """
         width = math.prod(self.shapes[name][1:])
         dtype = convert(np.empty(0, self.dtypes[name])).dtype
@@ -76,7 +77,7 @@ class Checkpoint:
         return total
 
     def _parts(self, name: str, spans: Sequence[range]) -> Iterator[tuple[slice, np.ndarray]]:
-        """The values of these spans in pieces, each with its place in its span."""
+        """Returns the values of these spans in pieces, each with its place in its span."""
         return (
             (slice(None), self.arrays[name].reshape(-1)[span.start : span.stop]) for span in spans
         )
@@ -103,25 +104,26 @@ class _Stored(Checkpoint):
         for block in blocks(self.about, [name]):
             first = block.span.start
             last = block.span.stop
-            needed = [
-                (span.start, both)
-                for span in spans
-                if (both := range(max(span.start, first), min(span.stop, last)))
-            ]
+            needed = []
+            for span in spans:
+                overlap = range(max(span.start, first), min(span.stop, last))
+                if overlap:
+                    needed.append((span.start, overlap))
             if self._is_shared and not needed:
                 continue
             data = np.zeros(block.size, np.uint8)
             try:
-                data = data if self._archives is None or failure else self._archives.read(block)
+                if self._archives is not None and not failure:
+                    data = self._archives.read(block)
             except CheckpointError as error:
                 failure = str(error)
-            values = (data if self._is_shared else group.broadcast_array(data)).view(
-                self.dtypes[name]
-            )
-            for start, both in needed:
+            if not self._is_shared:
+                data = group.broadcast_array(data)
+            values = data.view(self.dtypes[name])
+            for start, overlap in needed:
                 yield (
-                    slice(both.start - start, both.stop - start),
-                    values[both.start - first : both.stop - first],
+                    slice(overlap.start - start, overlap.stop - start),
+                    values[overlap.start - first : overlap.stop - first],
                 )
         if int(group.barrier(lambda: f"load {name} of a checkpoint", int(bool(failure)))):
             cause = max(all_gather_json(group, failure, "report a failed read"))
@@ -131,9 +133,9 @@ class _Stored(Checkpoint):
 
 
 def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | None:
-    """The name and contents of the newest intact checkpoint that rank 0 has, if it has any.
+    """Returns the name and contents of the newest intact checkpoint that rank 0 has, if it has any.
 
-    All ranks must call it.
+    This is a collective: every rank must call it.
     """
     names = _from_chief(group, lambda: committed(storage.sizes()))[::-1]
     for name in names:

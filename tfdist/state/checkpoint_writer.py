@@ -46,7 +46,7 @@ _ALIGNMENT = 64
 
 
 def all_gather_json(group: ProcessGroup, value: _Plain, purpose: str) -> list[_Plain]:
-    """The plain values of all ranks; in an elastic job, of those that are left."""
+    """Returns the plain values of all ranks; in an elastic job, of those that are left."""
     data = json.dumps(value).encode()
     longest = int(group.all_gather_stacked(np.array([len(data)]), purpose).max())
     return [
@@ -71,10 +71,12 @@ def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
         size = values.nbytes
         if size < _COPY_BYTES // 64:
             return values.copy()
-        free = free if size <= len(free) else np.empty(max(size, _ARENA_BYTES), np.uint8)
+        if size > len(free):
+            free = np.empty(max(size, _ARENA_BYTES), np.uint8)
         target = free[:size]
         free = free[size + -size % _ALIGNMENT :]
-        for part in (slice(start, start + _COPY_BYTES) for start in range(0, size, _COPY_BYTES)):
+        for start in range(0, size, _COPY_BYTES):
+            part = slice(start, start + _COPY_BYTES)
             pending.append(pool.submit(np.copyto, target[part], source[part]))
             # Each holds its source, which may be a copy from a GPU.
             if len(pending) > _COPY_THREADS:
@@ -83,18 +85,20 @@ def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
 
     with ThreadPoolExecutor(_COPY_THREADS) as pool:
         yield copy
-        for each in pending:
-            each.result()
+        for future in pending:
+            future.result()
 
 
 class CheckpointWriter:
     """Writes one checkpoint at a time. Only the training thread uses collectives.
 
-    ```
-    prepare    all ranks    the lowest rank that holds a shard copies it; one that cannot reach the folder sends it to rank 0
-    start      a thread     writes this rank's file; rank 0 commits its own once it sees the others, and removes old files
-    wait       all ranks    learn the outcome
-    ```
+    Every rank must call, in this order:
+
+    1. `prepare`: the lowest rank that holds a shard copies it. A rank that cannot reach the folder
+       sends its shards to rank 0.
+    2. `start`: a thread writes this rank's file. Rank 0 commits its own once it sees the others,
+       and removes old files.
+    3. `wait`: all ranks learn the outcome.
     """
 
     def __init__(self, storage: Storage, group: ProcessGroup, keep: int) -> None:
@@ -112,7 +116,10 @@ class CheckpointWriter:
 
         It may be repeated if a rank is lost in it.
         """
-        group, self._write, self._count = self._group, None, self._count + 1
+        group = self._group
+        self._write = None
+        self._count += 1
+
         spans = np.array(
             [(state[name].span.start, state[name].span.stop) for name in sorted(state)], np.int64
         )
@@ -132,12 +139,10 @@ class CheckpointWriter:
                 if group.rank in (0, *lowest.values()):
                     # Holding the tensor instead would make the next step copy it, and in a GPU's
                     # memory.
-                    snapshot[name] = shard._replace(values=(values := copy(shard.flat())))
-                    dtype = (
-                        values.dtype.name
-                        if checkpoint_file.is_extension_dtype(values.dtype)
-                        else values.dtype.str
-                    )
+                    values = copy(shard.flat())
+                    snapshot[name] = shard._replace(values=values)
+                    is_extension = checkpoint_file.is_extension_dtype(values.dtype)
+                    dtype = values.dtype.name if is_extension else values.dtype.str
                     arrays[name] = {
                         "dtype": dtype,
                         "shape": shard.shape,
@@ -148,18 +153,13 @@ class CheckpointWriter:
             "block_bytes": checkpoint_file.BLOCK_BYTES,
             "arrays": arrays,
         }
-        text = (
-            json.dumps({**about, **layout, "format": checkpoint_file.FORMAT, "ranks": group.size})
-            if group.rank == 0
-            else ""
-        )
-        write = _Write(
-            self._storage,
-            group.broadcast_bytes(text.encode()).decode(),
-            snapshot,
-            group.rank,
-            self._keep,
-        )
+        text = ""
+        if group.rank == 0:
+            metadata = {**about, **layout, "format": checkpoint_file.FORMAT, "ranks": group.size}
+            text = json.dumps(metadata)
+        text = group.broadcast_bytes(text.encode()).decode()
+
+        write = _Write(self._storage, text, snapshot, group.rank, self._keep)
         if len(write.blocks) > 1:
             is_shared = self._probe(write.about)
             for rank in sorted(rank for rank in write.blocks if rank and not is_shared[rank]):
@@ -206,9 +206,7 @@ class CheckpointWriter:
             write.result()
 
     def _probe(self, about: About) -> list[bool]:
-        """For each rank, whether it sees a file that rank 0 writes, and can write one next to
-        it.
-        """
+        """Returns whether each rank sees a file that rank 0 writes, and can write next to it."""
         group = self._group
         chief = about["id"].partition("-")[0]
         known = all_gather_json(group, self._is_shared.get(chief), "probe the checkpoint directory")
@@ -221,12 +219,12 @@ class CheckpointWriter:
                 if is_turn and (own == first or first in self._storage.sizes()):
                     self._storage.write(own, lambda file: file.write(b"probe"))
                     is_shared = True
-            found = all_gather_json(group, is_shared, "probe the checkpoint directory")
+            are_shared = all_gather_json(group, is_shared, "probe the checkpoint directory")
         self._is_shared[chief] = is_shared
         if is_shared:
             with contextlib.suppress(StorageError):
                 self._storage.remove(own)
-        return found
+        return are_shared
 
     def _relay(self, write: _Write, rank: int) -> None:
         """Has rank 0 write another rank's file, one block at a time."""
@@ -235,20 +233,16 @@ class CheckpointWriter:
         is_mine = group.rank == rank
         if is_mine:
             write.outcome = _WRITTEN if write.is_finite() else _NOT_FINITE
-        if int(
-            group.barrier(
-                lambda: "send a shard to rank 0", int(is_mine and write.outcome == _NOT_FINITE)
-            )
-        ):
+        is_refused = is_mine and write.outcome == _NOT_FINITE
+        if int(group.barrier(lambda: "send a shard to rank 0", int(is_refused))):
             return
 
         def receive() -> Iterator[tuple[Block, np.ndarray]]:
             for block in write.blocks[rank]:
-                data = (
-                    write.values(block).view(np.uint8)
-                    if is_mine
-                    else np.empty(block.size, np.uint8)
-                )
+                if is_mine:
+                    data = write.values(block).view(np.uint8)
+                else:
+                    data = np.empty(block.size, np.uint8)
                 try:
                     yield block, group.broadcast_array(data, rank)
                 except Exception as error:  # no failure of the storage
@@ -289,10 +283,8 @@ class _Write(threading.Thread):
         self.blocks: dict[int, list[Block]] = {0: []}
         for block in blocks(self.about):
             self.blocks.setdefault(block.rank, []).append(block)
-        self._file, self.outcome = (
-            file_name(self.about, rank),
-            "" if rank in self.blocks else _WRITTEN,
-        )
+        self._file = file_name(self.about, rank)
+        self.outcome = "" if rank in self.blocks else _WRITTEN
         self._missing = {
             file_name(self.about, other) for other in self.blocks if other and rank == 0
         }
@@ -315,8 +307,10 @@ class _Write(threading.Thread):
             return True
         _log.warning(
             "Weights or optimizer state hold NaN or infinity after epoch %d: no checkpoint is "
-            "written, so those in %s stay. RollbackOnDivergence can recover during training.", self.about["place"]["epoch"], self._storage.location,
-        )  # fmt: skip
+            "written, so those in %s stay. RollbackOnDivergence can recover during training.",
+            self.about["place"]["epoch"],
+            self._storage.location,
+        )
         return False
 
     def conclude(self, written: set[str]) -> None:
@@ -332,7 +326,8 @@ class _Write(threading.Thread):
 
     def run(self) -> None:
         try:
-            self.outcome = self.outcome or (self._store() if self.is_finite() else _NOT_FINITE)
+            if not self.outcome:
+                self.outcome = self._store() if self.is_finite() else _NOT_FINITE
         except AbortedError:
             _log.warning(
                 "%s is not written, since another rank has not written its shard.", self._file
@@ -346,20 +341,20 @@ class _Write(threading.Thread):
     def _store(self) -> str:
         # Only files from before this write are removed: if the job evicts this rank meanwhile,
         # newer ones are its successor's.
-        before = (
-            [name for name in self._storage.sizes() if f".{self.about['id']}." not in name]
-            if self.rank == 0
-            else []
-        )
-        self._remove(stale := leftovers(before, committed(before)))
+        before = []
+        if self.rank == 0:
+            before = [name for name in self._storage.sizes() if f".{self.about['id']}." not in name]
+        stale = leftovers(before, committed(before))
+        self._remove(stale)
+
         self._storage.write(
             self._file, self._fill, sum(block.size for block in self.blocks[self.rank])
         )
         if self.rank == 0:
-            found = committed({*before, self._file})
+            names = committed({*before, self._file})
             # Later ones are damaged, and do not count.
-            old = found[: found.index(self._file) + 1][: -self._keep]
-            self._remove(old + leftovers(set(before) - set(stale), set(found) - {*old, self._file}))
+            old = names[: names.index(self._file) + 1][: -self._keep]
+            self._remove(old + leftovers(set(before) - set(stale), set(names) - {*old, self._file}))
         return _WRITTEN
 
     def _fill(self, file: BinaryIO) -> None:

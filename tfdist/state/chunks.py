@@ -1,6 +1,4 @@
-"""Reads, writes and broadcasts variables in chunks, so that neither the host nor a device needs a
-second copy of one.
-"""
+"""Reads, writes and broadcasts variables in chunks, so that none needs a second copy in memory."""
 
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
@@ -19,7 +17,7 @@ Index: TypeAlias = tuple[slice, ...]
 
 
 def chunk_indices(shape: Sequence[int], itemsize: int) -> Iterator[Index]:
-    """Contiguous parts of at most `CHUNK_BYTES` that cover an array.
+    """Returns contiguous parts of at most `CHUNK_BYTES` that cover an array.
 
     Example:
         >>> [rows.stop for (rows,) in chunk_indices([5, 2**19], 4)]
@@ -29,13 +27,18 @@ def chunk_indices(shape: Sequence[int], itemsize: int) -> Iterator[Index]:
         yield ()
         return
     rows = CHUNK_BYTES // max(1, int(np.prod(shape[1:])) * itemsize)
-    for start in range(0, shape[0], rows or 1):
-        for inner in [()] if rows else chunk_indices(shape[1:], itemsize):
-            yield slice(start, min(start + (rows or 1), shape[0])), *inner
+    if rows:
+        for start in range(0, shape[0], rows):
+            yield (slice(start, min(start + rows, shape[0])),)
+        return
+    # A single row is larger than a chunk.
+    for row in range(shape[0]):
+        for inner in chunk_indices(shape[1:], itemsize):
+            yield slice(row, row + 1), *inner
 
 
 def _is_chunked(variable: tf.Variable) -> bool:
-    """Whether a variable is larger than a chunk, and can be written in parts."""
+    """Returns whether a variable is larger than a chunk, and can be written in parts."""
     return (
         variable.dtype in _SLICEABLE
         and (variable.shape.num_elements() or 0) * variable.dtype.size > CHUNK_BYTES
@@ -43,7 +46,7 @@ def _is_chunked(variable: tf.Variable) -> bool:
 
 
 def view_of(copy: tf.Variable) -> tf.Tensor:
-    """The buffer of one device's copy.
+    """Returns the buffer of one device's copy.
 
     After a sparse operation, TensorFlow would duplicate it for each read.
     """
@@ -75,9 +78,10 @@ def write_chunk(copy: tf.Variable, index: Index, chunk: np.ndarray) -> None:
 def broadcast_chunks(variable: tf.Variable, group: ProcessGroup) -> None:
     """Gives all copies on all ranks the values of rank 0's first one."""
     local = copies(variable)
-    for index in (
-        chunk_indices(tuple(variable.shape), variable.dtype.size) if _is_chunked(variable) else [()]
-    ):
+    indices: list[Index] = [()]
+    if _is_chunked(variable):
+        indices = list(chunk_indices(tuple(variable.shape), variable.dtype.size))
+    for index in indices:
         before = [read_chunk(view_of(copy), index) for copy in local]
         chunk = np.asarray(group.broadcast_array(before[0]))
         for copy, old in zip(local, before, strict=True):

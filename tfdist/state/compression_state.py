@@ -47,17 +47,16 @@ class CompressionState:
         self._by_model = weakref.WeakKeyDictionary({model: self.of_model(model)})
 
     def current(self, variable: tf.Variable | None = None) -> ReducerState:
-        """The state of the running model; in a custom training loop, that of the first variable
-        whose gradient is reduced.
+        """Returns the state of the running model.
+
+        A custom training loop has the state of the first variable whose gradient is reduced.
         """
         call = current_call()
         if call:
             return self.of_model(call.model)
-        return (
-            self._default
-            if variable is None
-            else vars(variable).setdefault("tfdist_reducer_state", ReducerState())
-        )
+        if variable is None:
+            return self._default
+        return vars(variable).setdefault("tfdist_reducer_state", ReducerState())
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""

@@ -79,11 +79,9 @@ class InitialValues:
         """
         variables = training_variables_of(model)
         optimizer = getattr(model, "optimizer", None)
-        rate = (
-            rate_variable(optimizer)
-            if optimizer is not None and has_rate_variable(optimizer)
-            else None
-        )
+        rate = None
+        if optimizer is not None and has_rate_variable(optimizer):
+            rate = rate_variable(optimizer)
         # Keras 2 does not list it.
         if rate is not None and not any(variable is rate for variable in variables):
             variables = [*variables, rate]
@@ -94,11 +92,16 @@ class InitialValues:
             fingerprints[index] = fingerprint(
                 first_copy(variable), fingerprints[index], is_thorough=is_thorough
             )
-        found = self._group.all_gather_stacked(fingerprints, "compare weights")
-        differs = found != found[0]
+        by_rank = self._group.all_gather_stacked(fingerprints, "compare weights")
+        differs = by_rank != by_rank[0]
         if not differs.any():
             return
-        what, chosen = ("weights", variables) if differs[:, 0].any() else ("learning rate", [rate])
+        if differs[:, 0].any():
+            what = "weights"
+            chosen = variables
+        else:
+            what = "learning rate"
+            chosen = [rate]
         if self._group.rank == 0:
             others = ", ".join(map(str, np.flatnonzero(differs.any(1))))
             notice(
@@ -111,11 +114,10 @@ class InitialValues:
         finalize_layers(model)
 
     def compare_local_copies(self, variables: list[tf.Variable]) -> None:
-        """Copies weights and optimizer state from this rank's first GPU to its others, where they
-        differ. It is not a collective.
+        """Copies weights and optimizer state from this rank's first GPU to others that differ.
 
         Each GPU applies the same gradients, but atomic additions and autotuned kernels may round
-        differently on each.
+        differently on each. This is not a collective.
         """
         drifted = []
         for variable in replicated(variables):
@@ -147,7 +149,9 @@ class InitialValues:
             lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}"
         )
         zeros = self._zero_slots(variables)
-        for variable in (each for each in variables if id(each) not in zeros):
+        for variable in variables:
+            if id(variable) in zeros:
+                continue
             total = total_of(variable)
             if total is None:
                 broadcast_chunks(variable, self._group)
@@ -155,43 +159,44 @@ class InitialValues:
                 assign(variable, self._group.broadcast_array(total.numpy()))
 
     def _zero_slots(self, variables: list[tf.Variable]) -> set[int]:
-        """The ids of the large slots that are zero on all ranks, and need not be sent: two thirds
-        of a new model with Adam.
+        """Returns the ids of the large slots that are zero on all ranks, and need not be sent.
+
+        They are two thirds of a new model with Adam.
         """
-        slots = [
-            each
-            for each in variables
-            if getattr(each, "tfdist_slot_of", None) is not None and each.dtype.is_floating
-        ]
-        slots = [slot for slot in slots if (slot.shape.num_elements() or 0) >= _LARGE]
+        slots = []
+        for variable in variables:
+            is_slot = getattr(variable, "tfdist_slot_of", None) is not None
+            is_large = (variable.shape.num_elements() or 0) >= _LARGE
+            if is_slot and is_large and variable.dtype.is_floating:
+                slots.append(variable)
         if not slots:
             return set()
-        local = [
-            all(
-                tf.reduce_min(each) == 0 == tf.reduce_max(each)
-                for each in map(view_of, copies(slot))
-            )
-            for slot in slots
-        ]
-        are_zero = self._group.all_gather_stacked(
-            np.array(local, np.int8), "compare new optimizer state"
-        ).min(0)
+
+        local = np.array([_is_zero(slot) for slot in slots], np.int8)
+        are_zero = self._group.all_gather_stacked(local, "compare new optimizer state").min(0)
         return {id(slot) for slot, is_zero in zip(slots, are_zero, strict=True) if is_zero}
 
 
+def _is_zero(variable: tf.Variable) -> bool:
+    views = map(view_of, copies(variable))
+    return all(tf.reduce_min(view) == 0 == tf.reduce_max(view) for view in views)
+
+
 def _portable_name(variable: tf.Variable) -> str:
-    """A name that is equal on all ranks: Keras numbers layers as it creates them, and 3.15 loads a
-    model without its own scope.
+    """Returns a name that is equal on all ranks.
+
+    Keras numbers layers as it creates them, and 3.15 loads a model without its own scope.
     """
     name = re.sub(r"_\d+", "", variable.name)
-    # Whose name holds the whole path of its weight.
+    # The name of a slot holds the full path of its weight.
     is_slot = getattr(variable, "tfdist_slot_of", None) is not None
     return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])
 
 
 def fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int:
-    """A checksum of the first elements, or of all: these are summed as integers, which is as fast
-    as reading them.
+    """Returns a checksum of the first elements, or of all if `is_thorough`.
+
+    Elements are summed as integers, which is as fast as reading them.
     """
     try:
         values = view_of(variable)
@@ -203,11 +208,13 @@ def fingerprint(variable: tf.Variable, before: int, *, is_thorough: bool) -> int
         # `numpy()` would copy.
         flat = tf.reshape(values, [-1]) if is_on_gpu else np.asarray(values).ravel()
         checksum = zlib.crc32(np.asarray(flat[:_COMPARED]).tobytes(), before)
+        if not is_thorough:
+            return checksum
         step = CHUNK_BYTES // variable.dtype.size
-        for start in range(_COMPARED, len(flat) if is_thorough else 0, step):
+        for start in range(_COMPARED, len(flat), step):
             chunk = np.asarray(flat[start : start + step]).view(np.uint8)
-            words = chunk[: chunk.size // 8 * 8].view(np.uint64)
+            integers = chunk[: chunk.size // 8 * 8].view(np.uint64)
             checksum = zlib.crc32(
-                np.add.reduce(words).tobytes() + chunk[words.nbytes :].tobytes(), checksum
+                np.add.reduce(integers).tobytes() + chunk[integers.nbytes :].tobytes(), checksum
             )
     return checksum

@@ -11,9 +11,9 @@ from tfdist.comm.process_group import ProcessGroup
 
 
 def metric_state(model: keras.Model, group: ProcessGroup) -> np.ndarray:
-    """All copies of the metrics' variables, flattened and stacked by rank.
+    """Returns all copies of the metrics' variables, flattened and stacked by rank.
 
-    All ranks must call it.
+    This is a collective: every rank must call it.
     """
     return group.all_gather_stacked(_values(model))
 
@@ -41,11 +41,8 @@ def restore_metrics(
             for index in range(len(local))
         ]
         for copy, part in zip(local, parts, strict=True):
-            copy.assign(
-                (state[group.rank, part] + added[part])
-                .reshape(copy.shape)
-                .astype(copy.dtype.as_numpy_dtype)
-            )
+            restored = state[group.rank, part] + added[part]
+            copy.assign(restored.reshape(copy.shape).astype(copy.dtype.as_numpy_dtype))
         total = total_of(variable)
         if total is not None:
             before = np.sum([state[:, part].sum(0) for part in parts], 0).reshape(variable.shape)
@@ -62,14 +59,15 @@ def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
     for variable, length in zip(variables, lengths, strict=True):
         counted = state[:, offset : offset + length * num_copies].reshape(-1, length).sum(0)
         total = counted.reshape(variable.shape).astype(variable.dtype.as_numpy_dtype)
-        variable.distribute_total(total) if hasattr(
-            variable, "distribute_total"
-        ) else variable.assign(total)
+        if hasattr(variable, "distribute_total"):
+            variable.distribute_total(total)
+        else:
+            variable.assign(total)
         offset += length * num_copies
 
 
 def metric_results(model: keras.Model) -> dict[str, float]:
-    """The current results of the model's scalar metrics."""
+    """Returns the current results of the model's scalar metrics."""
     if KERAS_3:
         return {
             name: float(value)
@@ -80,14 +78,13 @@ def metric_results(model: keras.Model) -> dict[str, float]:
 
 
 def _variables(model: keras.Model) -> list[tf.Variable]:
-    found = (
-        model.metrics_variables
-        if KERAS_3
-        else [variable for metric in model.metrics for variable in metric.variables]
-    )
+    if KERAS_3:
+        variables = model.metrics_variables
+    else:
+        variables = [variable for metric in model.metrics for variable in metric.variables]
     return [
         variable
-        for variable in map(unwrap, found)
+        for variable in map(unwrap, variables)
         if variable.dtype.is_floating or variable.dtype.is_integer
     ]
 

@@ -45,7 +45,7 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
     clone = plain_clone_of(model)
     about = checkpoint.about
     saved = checkpoint.arrays
-    current = {id(each): each for each in saved_variables(model)}
+    current = {id(variable): variable for variable in saved_variables(model)}
     if clone is None:
         return checkpoint
     values = {key: saved[saved_by(saved, index)[0]] for index, key in enumerate(clone.variables)}
@@ -86,9 +86,10 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
             arrays[f"{placement.key}{index}"] = saved[name]
         else:
             arrays[f"v{index}"] = initial[key].numpy()
-    # What `EarlyStopping` has restored.
-    for index, weight in enumerate(model.weights if "last0" in saved else ()):
-        arrays[f"last{index}"] = saved[f"last{index if KERAS_3 else positions[id(weight)]}"]
+    if "last0" in saved:  # `EarlyStopping` has restored other weights.
+        for index, weight in enumerate(model.weights):
+            saved_index = index if KERAS_3 else positions[id(weight)]
+            arrays[f"last{index}"] = saved[f"last{saved_index}"]
     if group_of(model.distribute_strategy).rank == 0:
         _log.warning(
             "This checkpoint is from a tfdist whose pipelines ignored `trainable` inside a "
@@ -101,7 +102,7 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
 
 
 def _is_of_bucket(name: str) -> bool:
-    """Whether an array is the compression state of a bucket, which holds other gradients now."""
+    """Returns whether an array is the compression state of a bucket, whose gradients changed."""
     return name.startswith("kept ") and not name.endswith("steps")
 
 
@@ -110,29 +111,28 @@ def _initial_state(
     weights: Sequence[tuple[tf.Variable, np.ndarray]],
     version: int,
 ) -> dict[Hashable, tf.Variable]:
-    """The variables that a format saves of such an optimizer for these weights, in order, by keys
-    that do not depend on the order.
+    """Returns, in order, the variables that a format saves of an optimizer for these weights.
 
-    Only its name tells which weight a slot belongs to, so a copy of the optimizer is built for
-    weights with unique names.
+    The keys do not depend on the order. Only its name shows which weight a slot belongs to, so a
+    copy of the optimizer is built for weights with unique names.
     """
     with tf.device("CPU:0"):
         copy = _copy(optimizer)
         named = [_uniquely_named(*pair) for pair in weights]
-        for each in nested(copy):
-            build(each, named)
-            for average, weight in zip(
-                getattr(each, "_model_variables_moving_average", None) or (), named, strict=False
-            ):
+        for inner in nested(copy):
+            build(inner, named)
+            averages = getattr(inner, "_model_variables_moving_average", None) or ()
+            for average, weight in zip(averages, named, strict=False):
                 # Keras 3 would initialize it in the first step, which is over.
                 if average is not None:
                     average.assign(weight)
     unsaved = added_slots(copy) if version == 2 else set()
     state: dict[Hashable, tf.Variable] = {}
     seen: collections.Counter[str] = collections.Counter()
-    for variable in {
-        id(each): each for each in variables_of_optimizer(copy) if id(each) not in unsaved
-    }.values():
+    by_id = {id(variable): variable for variable in variables_of_optimizer(copy)}
+    for key, variable in by_id.items():
+        if key in unsaved:
+            continue
         # Other names may have Keras's counters.
         name = variable.name if _PREFIX in variable.name else ""
         seen[name] += 1
@@ -155,11 +155,13 @@ def _uniquely_named(weight: tf.Variable, saved: np.ndarray) -> tf.Variable:
 
 def _copy(optimizer: keras.optimizers.Optimizer) -> keras.optimizers.Optimizer:
     with contextlib.ExitStack() as stack:
-        for each in nested(optimizer):
-            stack.enter_context(keras.utils.custom_object_scope({type(each).__name__: type(each)}))
+        for inner in nested(optimizer):
+            stack.enter_context(
+                keras.utils.custom_object_scope({type(inner).__name__: type(inner)})
+            )
             for settings, name in (
-                (vars(each), "_learning_rate"),
-                (vars(each).get("_hyper", {}), "learning_rate"),
+                (vars(inner), "_learning_rate"),
+                (vars(inner).get("_hyper", {}), "learning_rate"),
             ):
                 # It may have no config, and any schedule leads to the same variables.
                 if callable(settings.get(name)):

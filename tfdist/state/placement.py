@@ -21,37 +21,35 @@ class Placement:
     is_sharded = False  # whether `shard_weights` keeps its values, and the variable itself is empty
 
     def save(self, variable: tf.Variable, group: ProcessGroup) -> np.ndarray:
-        """The value of a replicated variable, aggregated over this rank's devices."""
+        """Returns the value of a replicated variable, aggregated over this rank's devices."""
         return np.asarray(
             (variable if hasattr(variable, "numpy") else variable.read_value()).numpy()
         )
 
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
-        """The variables of this rank that hold its values, for snapshots."""
+        """Returns the variables of this rank that hold its values, for snapshots."""
         return all_copies(variable)
 
     def snapshot(self) -> Callable[[], None] | None:
-        """A function that restores what this rank holds now, if restoring its `buffers` would not
-        do.
-        """
+        """Returns a function that restores what this rank holds; None if `buffers` suffice."""
         return None
 
     def local_range(self, variable: tf.Variable) -> range:
-        """Which elements of the flattened variable this rank holds.
+        """Returns which elements of the flattened variable this rank holds.
 
         Ranks' ranges cover it, and are equal or disjoint.
         """
         return range(variable.shape.num_elements())
 
     def read_local(self, variable: tf.Variable) -> tf.Tensor:
-        """Those elements in any shape, without a copy.
+        """Returns the elements of `local_range` in any shape, without a copy.
 
         All ranks call it, and `write_local`, for the same variables in order.
         """
         return view_of(first_copy(variable))
 
     def write_local(self, variable: tf.Variable, values: np.ndarray) -> None:
-        """Assigns them from a flat array."""
+        """Assigns the elements of `local_range` from a flat array."""
         variable.assign(values.reshape(variable.shape))
 
 
@@ -64,9 +62,7 @@ class _PerRank(_Partial):
 
 
 class Owned(Placement):
-    """Held by one rank, or by one of each host, of which `owner` is the first; empty on the
-    others.
-    """
+    """Held by `owner`, and perhaps by one rank of each other host; empty on all other ranks."""
 
     # Gets the whole values, while other ranks are ready to send them.
     fetch: Callable[[], tf.Variable] | None = None
@@ -81,7 +77,7 @@ class Owned(Placement):
     ) -> None:
         """Writes the whole values to some variables, which may be its own copies.
 
-        All ranks must call it.
+        This is a collective: every rank must call it.
         """
         for number, (index, chunk) in enumerate(self._chunks(variable, group)):
             for target in targets:
@@ -152,14 +148,14 @@ PER_RANK = _PerRank()
 
 
 def split_rows(rows: int, holders: int) -> list[slice]:
-    """The rows that each holder has of a variable that is split by rows."""
+    """Returns the rows that each holder has of a variable that is split by rows."""
     return [
-        slice(rows * place // holders, rows * (place + 1) // holders) for place in range(holders)
+        slice(rows * index // holders, rows * (index + 1) // holders) for index in range(holders)
     ]
 
 
 def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
-    """The key of a variable in a checkpoint, and its placement when it was saved."""
+    """Returns the key of a variable in a checkpoint, and its placement when it was saved."""
     for kind in (REPLICATED, PARTIAL, PER_RANK):
         if f"{kind.key}{index}" in keys:
             return f"{kind.key}{index}", kind
@@ -171,12 +167,12 @@ def saved_by(keys: Collection[str], index: int) -> tuple[str, Placement]:
 
 
 def placement_of(variable: tf.Variable) -> Placement:
-    """A variable's placement; `REPLICATED` unless `set_placement` has changed it."""
+    """Returns a variable's placement; `REPLICATED` unless `set_placement` has changed it."""
     return getattr(variable, "tfdist_placement", REPLICATED)
 
 
 def is_sharded(variable: tf.Variable) -> bool:
-    """Whether `shard_weights` keeps the values of a Keras or TensorFlow variable."""
+    """Returns whether `shard_weights` keeps the values of a Keras or TensorFlow variable."""
     return placement_of(unwrap(variable)).is_sharded
 
 

@@ -1,5 +1,6 @@
-"""Which weights a pipeline trained up to 1.0.0: those of a plain clone, with the changes that the
-script made to the clone.
+"""Which weights a pipeline trained up to 1.0.0.
+
+They were those of a plain clone, with the changes that the script made to the clone.
 """
 
 from __future__ import annotations
@@ -28,9 +29,7 @@ class PlainClone(NamedTuple):
 
 
 class _Record(NamedTuple):
-    """The ids of a plain clone's variables, and by id its `trainable` flags that the original's
-    have replaced.
-    """
+    """The ids of a plain clone's variables, and its replaced `trainable` flags by id."""
 
     variables: set[int]
     flags: dict[int, bool]
@@ -45,14 +44,17 @@ def recording_trainable(clone: keras.Model) -> Iterator[None]:
     variables = saved_variables(clone)
     before = _flags(clone)
     yield
-    if changed := dict(before.items() - _flags(clone).items()):
+    changed = dict(before.items() - _flags(clone).items())
+    if changed:
         _records[clone] = _Record(set(map(id, variables)), changed)
         patch_trainable()
 
 
 def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
-    """None if it had the same trainable variables, or other variables altogether, as before LoRA
-    was added.
+    """Returns the variables of a pipeline's plain clone.
+
+    Returns None if the clone had the same trainable variables, or other variables altogether, as
+    before LoRA was added.
     """
     clone = next((layer for layer in pipeline.layers if layer in _records), None)
     if clone is None or _records[clone].variables != set(map(id, saved_variables(pipeline))):
@@ -83,7 +85,10 @@ def patch_trainable(patch: Patch) -> None:
     if not KERAS_3:  # its `fit` sets the flags that the model was compiled with
         restore = keras.layers.Layer._set_trainable_state
         patch.set(keras.layers.Layer, "_set_trainable_state", set_trainable_state)
-    for owner in (keras.layers.Layer, keras.Variable) if KERAS_3 else (keras.layers.Layer,):
+    owners = [keras.layers.Layer]
+    if KERAS_3:
+        owners.append(keras.Variable)
+    for owner in owners:
         patch.set(owner, "__setattr__", _recording(owner.__setattr__))
 
 
@@ -91,11 +96,11 @@ def _recording(original: Callable[..., None]) -> Callable[..., None]:
     def set_attribute(target: _Freezable, name: str, value: object) -> None:
         # Keras 3 assigns to each sublayer in turn, so only a target with a recorded flag can act
         # differently in a plain clone.
-        recorded = (
-            [each.flags for each in _records.values() if not KERAS_3 or id(target) in each.flags]
-            if name == "trainable"
-            else []
-        )
+        recorded = []
+        if name == "trainable":
+            for record in _records.values():
+                if not KERAS_3 or id(target) in record.flags:
+                    recorded.append(record.flags)
         changes = [(flags, _after_assignment(flags, target, bool(value))) for flags in recorded]
         original(target, name, value)
         for flags, plain in changes:
@@ -109,17 +114,18 @@ def _recording(original: Callable[..., None]) -> Callable[..., None]:
 def _after_assignment(
     flags: Mapping[int, bool], target: _Freezable, value: bool
 ) -> dict[int, bool]:
-    """The plain clone's flags within `target` once its `trainable` is set; Keras 3 passes on only a
-    value that changes.
+    """Returns the plain clone's flags within `target` once its `trainable` is set.
+
+    Keras 3 passes on only a value that changes.
     """
-    found = {key: flags.get(key, flag) for key, flag in _flags(target).items()}
+    updated = {key: flags.get(key, flag) for key, flag in _flags(target).items()}
     if not KERAS_3 or not isinstance(target, keras.layers.Layer):
-        return dict.fromkeys(found, value)
-    if found[id(target)] != value:
-        found[id(target)] = value
+        return dict.fromkeys(updated, value)
+    if updated[id(target)] != value:
+        updated[id(target)] = value
         for child in (*target._trainable_variables, *target._layers):
-            found |= _after_assignment(flags, child, value)
-    return found
+            updated |= _after_assignment(flags, child, value)
+    return updated
 
 
 def _variables(model: keras.Model) -> PlainClone:
@@ -136,9 +142,9 @@ def _freezable(target: _Freezable) -> list[_Freezable]:
 
 def _flags(target: _Freezable) -> dict[int, bool]:
     # Unset before `__init__`.
-    return {id(each): getattr(each, "_trainable", True) for each in _freezable(target)}
+    return {id(part): getattr(part, "_trainable", True) for part in _freezable(target)}
 
 
 def _set_flags(model: keras.Model, flags: Mapping[int, bool]) -> None:
-    for each in _freezable(model):
-        each._trainable = flags[id(each)]
+    for part in _freezable(model):
+        part._trainable = flags[id(part)]

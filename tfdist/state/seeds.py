@@ -38,9 +38,7 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
 
 
 def get_seed_state() -> bytes:
-    """This process's random state; TensorFlow draws the seeds of unseeded operations from
-    `_rng`.
-    """
+    """Returns this process's random state, with the `_rng` that seeds unseeded operations."""
     return dumps(
         (random_state(), context.global_seed(), context.context()._rng.getstate()), TENSOR_CODECS
     )

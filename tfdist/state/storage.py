@@ -1,6 +1,4 @@
-"""Where checkpoints are stored: a folder or a bucket, in which a file appears whole or not at
-all.
-"""
+"""Where checkpoints are stored: a folder or a bucket, in which files appear atomically."""
 
 from __future__ import annotations
 
@@ -25,7 +23,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 BUCKETS = {"s3": ("s3fs", "s3"), "gs": ("gcsfs", "gcs")}  # the package and the extra of each scheme
-_PART_BYTES, _MAX_PARTS = 5 * 2**20, 5000  # S3 takes at most 10,000 parts, of at least 5 MiB
+# S3 takes at most 10,000 parts, of at least 5 MiB.
+_PART_BYTES = 5 * 2**20
+_MAX_PARTS = 5000
 
 
 class StorageError(CheckpointError, OSError):
@@ -48,7 +48,7 @@ class Storage(abc.ABC):
     delays_s: tuple[float, ...] = ()
 
     def sizes(self) -> dict[str, int]:
-        """The bytes of each file; empty if there is no such folder."""
+        """Returns the bytes of each file; empty if there is no such folder."""
         return self._retried(self._sizes)
 
     def read(self, name: str, start: int, stop: int) -> bytes:
@@ -110,8 +110,10 @@ class Folder(Storage):
         self._path = path.absolute()
 
     def _sizes(self) -> dict[str, int]:
+        if not self._path.exists():
+            return {}
         sizes = {}
-        for name in os.listdir(self._path) if self._path.exists() else ():
+        for name in os.listdir(self._path):
             with contextlib.suppress(FileNotFoundError):  # another rank has renamed it
                 sizes[name] = (self._path / name).stat().st_size
         return sizes
@@ -166,8 +168,8 @@ class Bucket(Storage):
         self._files.invalidate_cache()
         try:
             return {
-                each["name"].rpartition("/")[2]: each["size"]
-                for each in self._files.ls(self.location, detail=True)
+                entry["name"].rpartition("/")[2]: entry["size"]
+                for entry in self._files.ls(self.location, detail=True)
             }
         except FileNotFoundError:
             return {}
@@ -199,12 +201,10 @@ class Bucket(Storage):
 
 
 def storage_at(directory: str | os.PathLike[str]) -> Storage:
-    """The storage of a path or URL; nothing is contacted yet."""
-    return (
-        Bucket(str(directory))
-        if "://" in str(directory)
-        else Folder(pathlib.Path(directory).expanduser())
-    )
+    """Returns the storage of a path or URL; nothing is contacted yet."""
+    if "://" in str(directory):
+        return Bucket(str(directory))
+    return Folder(pathlib.Path(directory).expanduser())
 
 
 def sync(path: str | os.PathLike[str]) -> None:

@@ -42,27 +42,24 @@ VARIABLE_KEY = re.compile(r"(v|own|each|pending|last)\d+")
 
 
 def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
-    """This rank's shards of the variables of a model and its built optimizers.
+    """Returns this rank's shards of the variables of a model and its built optimizers.
 
-    All ranks must call it.
+    This is a collective: every rank must call it.
 
     The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays
     stacked by rank, "pending3" for each replica's accumulated gradients (empty after an update),
     and, with several optimizers, "trained0" ... for the weights that each was built with.
     """
-    several = enumerate(optimizers_of(model)) if len(optimizers_of(model)) > 1 else ()
-    state = {
-        f"trained{n}": Shard.whole(np.array(_trained_by(each, model), int))
-        for n, each in several
-        if hasattr(each, "build")
-    }
+    optimizers = optimizers_of(model)
+    state = {}
+    pending_ids: set[int] = set()
+    for number, optimizer in enumerate(optimizers):
+        if len(optimizers) > 1 and hasattr(optimizer, "build"):
+            state[f"trained{number}"] = Shard.whole(np.array(_trained_by(optimizer, model), int))
+        if batches_of_update(optimizer)[0]:
+            pending_ids.update(map(id, accumulators_of(optimizer)))
+
     constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
-    pending_ids = {
-        id(slot)
-        for each in optimizers_of(model)
-        if batches_of_update(each)[0]
-        for slot in accumulators_of(each)
-    }
     is_accumulating = batches_of_update(model.optimizer)[0] > 0
     for index, variable in enumerate(training_variables(model)):
         placement = placement_of(variable)
@@ -94,14 +91,13 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
 
 
 def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
-    """What this rank holds of a variable, without a copy."""
+    """Returns what this rank holds of a variable, without a copy."""
     placement = placement_of(variable)
     if placement is REPLICATED:
         # No single copy has its value.
-        is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ
-        return Shard.whole(
-            placement.save(variable, group) if is_aggregated else placement.read_local(variable)
-        )
+        if variable.synchronization == tf.VariableSynchronization.ON_READ:
+            return Shard.whole(placement.save(variable, group))
+        return Shard.whole(placement.read_local(variable))
     if placement in (PARTIAL, PER_RANK):
         return Shard.row(placement.read_local(variable), *_row(placement, group))
     shape = tuple(variable.shape)
@@ -117,9 +113,7 @@ def shard_of(variable: tf.Variable, group: ProcessGroup) -> Shard:
 
 
 def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> tuple[int, int]:
-    """This rank's row of an array that is stacked by rank, pipeline or host, and the number of
-    rows.
-    """
+    """Returns this rank's row, and the row count, of an array stacked by rank, pipeline or host."""
     hosts = group.world.topology.groups
     ranks = group.ranks_per_model if kind is PER_RANK else 1
     if is_by_host:
@@ -132,15 +126,16 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
     for number, optimizer in enumerate(optimizers_of(model)):
         name = f"trained{number}"
         weights = model.weights
-        weights = (
-            [weights[i] for i in checkpoint.whole(name)]
-            if name in checkpoint.shapes
-            else list(model.trainable_variables)
-        )
+        if name in checkpoint.shapes:
+            trained = [weights[index] for index in checkpoint.whole(name)]
+        else:
+            trained = list(model.trainable_variables)
+        if not trained:
+            continue
         with model.distribute_strategy.scope():
             # Keras 2's loss scale does not build the one inside it.
-            for each in nested(optimizer) if weights else ():
-                build(each, weights)
+            for inner in nested(optimizer):
+                build(inner, trained)
 
 
 def load_variables(
@@ -152,15 +147,15 @@ def load_variables(
     has_local_steps: bool,
     shards_later: bool = False,
 ) -> None:
-    """Loads this rank's part of what `save_variables` returned on any number of ranks, one variable
-    at a time.
+    """Loads this rank's part of what `save_variables` returned on any number of ranks.
+
+    It loads one variable at a time. This is a collective: every rank must call it.
     """
-    reducing = [
-        each
-        for each in optimizers_of(model)
-        if reduces_every_batch(each, group, has_local_steps=has_local_steps)
-    ]
-    reduced = {id(slot) for each in reducing for slot in accumulators_of(each)}
+    reduced: set[int] = set()
+    for optimizer in optimizers_of(model):
+        if reduces_every_batch(optimizer, group, has_local_steps=has_local_steps):
+            reduced.update(map(id, accumulators_of(optimizer)))
+
     for index, variable in enumerate(training_variables(model)):
         if index in checkpoint.about.get("unsaved", ()):
             continue
@@ -187,11 +182,8 @@ def load_variables(
         if saved_replicas == replicas and id(variable) not in reduced:
             pending = checkpoint.read(name, _replica_span(variable, group))
             if placement_of(variable) is ACCUMULATED:
-                for copy, values in zip(
-                    copies(variable),
-                    pending.reshape(len(copies(variable)), *variable.shape),
-                    strict=True,
-                ):
+                by_copy = pending.reshape(len(copies(variable)), *variable.shape)
+                for copy, values in zip(copies(variable), by_copy, strict=True):
                     copy.assign(values)
         elif saved_replicas and not keeps_local_state:  # only their sum counts
             total = checkpoint.sum_rows(
@@ -206,9 +198,7 @@ def load_variables(
 def reduces_every_batch(
     optimizer: keras.optimizers.Optimizer, group: ProcessGroup, *, has_local_steps: bool
 ) -> bool:
-    """Whether gradients are all-reduced before they are accumulated, so that none is lost with a
-    rank.
-    """
+    """Returns whether gradients are all-reduced before accumulation, to survive a lost rank."""
     return group.global_world.is_elastic and not has_local_steps and not sparsifies(optimizer)
 
 
@@ -224,7 +214,9 @@ def load_variable(
 ) -> None:
     """Assigns this rank's part of a saved array to a variable."""
     placement = placement_of(variable)
-    shape = checkpoint.shapes[name][saved_as is not REPLICATED :]
+    shape = checkpoint.shapes[name]
+    if saved_as is not REPLICATED:
+        shape = shape[1:]  # The array is stacked by rank.
     if not variable.shape.is_compatible_with(shape):
         message = (
             "These checkpoints are from another model or optimizer; use another directory, or "
@@ -243,8 +235,10 @@ def load_variable(
             is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
         own, count = _row(saved_as, group, is_by_host=is_by_host)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
-        values = checkpoint.sum_rows(name, rows if is_mean else rows[own::count], span, convert)
-        values = values / len(rows) if is_mean else values
+        if is_mean:
+            values = checkpoint.sum_rows(name, rows, span, convert) / len(rows)
+        else:
+            values = checkpoint.sum_rows(name, rows[own::count], span, convert)
     values = values.astype(variable.dtype.as_numpy_dtype, copy=False)
     if placement is REPLICATED:  # whose shape may be dynamic
         variable.assign(values.reshape(shape))
@@ -253,15 +247,16 @@ def load_variable(
 
 
 def _replica_span(variable: tf.Variable, group: ProcessGroup) -> range:
-    """This rank's elements among the copies of all replicas."""
+    """Returns this rank's elements among the copies of all replicas."""
     first = group.world.first_replica
     count = variable.shape.num_elements()
     return range(first * count, (first + group.world.num_local) * count)
 
 
 def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
-    """Gives raw bytes the variable's dtype: files up to 1.0.0 do not name the dtypes that NumPy
-    lacks, such as bfloat16.
+    """Gives raw bytes the variable's dtype.
+
+    Files up to 1.0.0 do not name the dtypes that NumPy lacks, such as bfloat16.
     """
     if saved.dtype.type is not np.void:
         return saved
@@ -279,12 +274,10 @@ def with_dtype(saved: np.ndarray, variable: tf.Variable) -> np.ndarray:
 
 
 def signature(model: keras.Model) -> list[str]:
-    """The optimizer classes, and the names and shapes of the variables, that a checkpoint must
-    match.
-    """
-    names = [
-        type(each).__name__ for optimizer in optimizers_of(model) for each in nested(optimizer)
-    ]
+    """Returns what a checkpoint must match: optimizer classes, and variable names and shapes."""
+    names: list[str] = []
+    for optimizer in optimizers_of(model):
+        names.extend(type(inner).__name__ for inner in nested(optimizer))
     return [*names, *(name_and_shape(unwrap(variable)) for variable in saved_variables(model))]
 
 
@@ -297,31 +290,28 @@ def build_optimizer(
 
 
 def training_variables(model: keras.Model) -> list[tf.Variable]:
-    """The TensorFlow variables of a model and its optimizers, without those of metrics."""
-    found = [*map(unwrap, saved_variables(model))]
+    """Returns the TensorFlow variables of a model and its optimizers, without those of metrics."""
+    variables = [*map(unwrap, saved_variables(model))]
     for optimizer in optimizers_of(model):
-        found += variables_of_optimizer(optimizer)
-    return list({id(variable): variable for variable in found}.values())
+        variables += variables_of_optimizer(optimizer)
+    return list({id(variable): variable for variable in variables}.values())
 
 
 def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
-    """Its variables, with the learning rate and the loss scale, which Keras 2 does not list; on
-    Keras 3 these come twice.
+    """Returns an optimizer's variables, with the learning rate and the loss scale.
+
+    Keras 2 does not list those two; on Keras 3 they come twice.
     """
-    found = optimizer_variables(optimizer)
-    found += [rate_variable(optimizer)] if has_rate_variable(optimizer) else []
-    found += (
-        [optimizer.scale_variable, optimizer.good_steps]
-        if hasattr(optimizer, "scale_variable")
-        else []
-    )
-    return found
+    variables = optimizer_variables(optimizer)
+    if has_rate_variable(optimizer):
+        variables.append(rate_variable(optimizer))
+    if hasattr(optimizer, "scale_variable"):
+        variables += [optimizer.scale_variable, optimizer.good_steps]
+    return variables
 
 
 def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> list[int]:
-    """The indices in `model.weights` of the weights that an optimizer was built with, in its
-    order.
-    """
+    """Returns the indices in `model.weights` of an optimizer's weights, in its order."""
     indices = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
     if not indices.keys() >= set(variable_keys(optimizer)):
         raise UnsupportedError(
@@ -334,7 +324,7 @@ def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> li
 
 
 def saved_variables(model: keras.Model) -> list[keras.Variable]:
-    """The variables of a model that a checkpoint holds, in its order."""
+    """Returns the variables of a model that a checkpoint holds, in its order."""
     if not KERAS_3:
         return list(model.weights)
     metrics = {id(variable) for variable in model.metrics_variables}

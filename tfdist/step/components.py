@@ -28,9 +28,7 @@ Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradie
 
 
 class StageExchange(Protocol):
-    """Takes over the runner's exchanges while a pipeline over ranks updates a stage, which only
-    `size` ranks hold.
-    """
+    """The exchanges of a pipeline stage that only `size` ranks hold; they replace the runner's."""
 
     size: int
 
@@ -48,34 +46,34 @@ class StageExchange(Protocol):
 
 
 class Component:
-    """A feature of a strategy, which is told what the Keras methods do."""
+    """A feature of a strategy, with hooks that the Keras methods call."""
 
     @property
     def features(self) -> Features:
-        """What it is in the table of `tfdist.compatibility`."""
+        """Its entries in the table of `tfdist.compatibility`."""
         return {}
 
     def on_variable_created(self, variable: tf.Variable) -> None:
-        """After a variable was created in the strategy's scope, perhaps on this rank alone."""
+        """Runs after a variable was created in the strategy's scope, perhaps on this rank alone."""
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
-        """Before the ranks communicate for a `fit`; it may change the arguments."""
+        """Runs before the ranks communicate for a `fit`, and may change its arguments."""
 
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
-        """After they have shared their seeds."""
+        """Runs after the ranks have shared their seeds for a `fit`."""
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
-        """Before a Keras method reads a dataset."""
+        """Runs before a Keras method reads a dataset."""
 
     def on_train_on_batch(self, call: Call) -> None:
-        """Before `train_on_batch`, which on Keras 3 reads none."""
+        """Runs before `train_on_batch`, which on Keras 3 reads no dataset."""
         self.on_call_begin(call, trains=True)
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        """After a `fit`. If an error has ended it, other ranks may not be there."""
+        """Runs after a `fit`. If an error has ended it, other ranks may not be there."""
 
     def counters(self) -> dict[str, float]:
-        """Numbers for `TrainingReport`."""
+        """Returns numbers for `TrainingReport`."""
         return {}
 
 
@@ -94,7 +92,10 @@ class SyncPolicy(Component):
         staleness: By how many steps gradients are delayed in local steps.
     """
 
-    has_local_steps = has_local_state = has_client_data = is_draining = False
+    has_local_steps = False
+    has_local_state = False
+    has_client_data = False
+    is_draining = False
     staleness = 0
 
     @property
@@ -104,25 +105,22 @@ class SyncPolicy(Component):
 
     @property
     def pending_steps(self) -> int | None:
-        """The local steps since the ranks last synchronized; None if the next step is one of all
-        ranks.
-        """
+        """The local steps since the last synchronization; None if the next step is synchronous."""
         return None
 
     def is_local_step(self, call: Call | None) -> bool:
-        """Whether the step that is being traced is one that each rank takes alone."""
+        """Returns whether the step that is being traced is one that each rank takes alone."""
         return False
 
     def before_synchronous_step(self) -> None:
-        """Brings the ranks together, which a `fit` that failed may have left with different
-        weights.
-        """
+        """Synchronizes the ranks, which a failed `fit` may have left with different weights."""
 
     def exchange(
         self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None
     ) -> list[Gradient]:
-        """What the optimizer gets in a local step, given the mean gradients of this rank's samples,
-        and their number if known.
+        """Returns the gradients that the optimizer gets in a local step.
+
+        `gradients` are means over this rank's samples; `samples` is their number, if known.
         """
         return gradients
 
@@ -137,7 +135,7 @@ class SyncPolicy(Component):
         """Remembers the metrics and statistics that a local step has written."""
 
     def client_data(self, dataset: tf.data.Dataset) -> BatchSource:
-        """What this rank trains on in place of a dataset, if it `has_client_data`."""
+        """Returns what this rank trains on in place of a dataset, if it `has_client_data`."""
         raise NotImplementedError
 
     def begin_epoch(self, model: keras.Model) -> int | None:
@@ -145,32 +143,30 @@ class SyncPolicy(Component):
         return None
 
     def common_steps(self) -> int | None:
-        """How many steps of this epoch all ranks take, if some take more.
+        """Returns how many steps of this epoch all ranks take, if some take more.
 
         All call it after the first, before they save in it.
         """
         return None
 
     def begin_steps(self, model: keras.Model) -> None:
-        """Before each execution."""
+        """Runs before each execution."""
 
     def end_steps(self) -> None:
-        """After it, unless a callback ends the epoch there."""
+        """Runs after each execution, unless a callback ends the epoch there."""
 
     def end_epoch(self) -> None:
-        """Before the epoch's metrics are read."""
+        """Runs before the epoch's metrics are read."""
 
     def join(self, model: keras.Model) -> None:
         """Creates, on a worker that joins, the variables that it will receive."""
 
     def sharing_state(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which this rank's own optimizer state counts as replicated, so that joining
-        workers receive it.
-        """
+        """Returns a context in which joining workers receive this rank's own optimizer state."""
         return contextlib.nullcontext()
 
     def variables(self) -> list[tf.Variable]:
-        """Its own variables, which are the same on all ranks."""
+        """Returns the policy's own variables, which are the same on all ranks."""
         return []
 
 
@@ -203,9 +199,7 @@ class Recovery(Component):
     def commit(
         self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]
     ) -> None:
-        """Runs a collective operation that changes variables; if a rank is lost in it, undoes it
-        and runs it again.
-        """
+        """Runs a collective operation on variables; undoes and repeats it if a rank is lost."""
         operation()
 
     def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup | None:
@@ -213,26 +207,30 @@ class Recovery(Component):
         return None
 
     def needs_repair(self, *, or_will: bool = False) -> bool:
-        """A barrier: whether such a subgroup is broken on any rank, `or_will` be since a worker
-        waits to join or leave.
+        """Returns whether a subgroup of `split` is broken on any rank.
+
+        This is a collective: every rank must call it.
+
+        Args:
+            or_will: Also count workers that wait to join or leave.
         """
         return False
 
     def repair(self) -> None:
         """Calls the `repair` of each subgroup and reconnects it, if any is broken.
 
-        All ranks must call it.
+        This is a collective: every rank must call it.
         """
 
     def wrap_steps(self, model: keras.Model) -> None:
-        """Makes each of the model's step functions such an operation."""
+        """Makes each of the model's step functions repeat its step if a rank is lost."""
 
     def wrap_callbacks(
         self,
         callbacks: list[keras.callbacks.Callback],
         on_reconfigure: Callable[[ControlPlane], None],
     ) -> list[keras.callbacks.Callback]:
-        """The callbacks of the `fit` that begins, with those by which workers join it."""
+        """Returns the callbacks of the `fit` that begins, with those by which workers join it."""
         return callbacks
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
@@ -246,8 +244,9 @@ class Recovery(Component):
         return message
 
     def is_prepared(self) -> bool:
-        """Called once for each dataset: whether the others had prepared it before this rank
-        joined.
+        """Returns whether the others had prepared a dataset before this rank joined.
+
+        Call it once for each dataset.
         """
         return False
 
@@ -259,7 +258,7 @@ class Recovery(Component):
         return False
 
     def leave(self) -> None:
-        """Tells the others that this rank exits on purpose."""
+        """Announces that this rank exits on purpose."""
 
     def exit_if_evicted(self) -> None:
         """Ends this process if the others have continued without it."""
@@ -279,13 +278,11 @@ class Updater(Component):
     place = 0
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int] | None:
-        """The place of the rank that updates each variable; None if every rank updates all."""
+        """Returns the group rank that updates each variable; None if every rank updates all."""
         return None
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
-        """Has gradients reduced to where they are needed; None for those that only other ranks
-        need.
-        """
+        """Reduces gradients to where they are needed; None for those that only others need."""
         return reduce([gradient for gradient, _ in pairs], None)
 
     def update(
@@ -297,7 +294,7 @@ class Updater(Component):
         return result
 
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
-        """What this rank updates."""
+        """Returns what this rank updates."""
         return pairs
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
@@ -306,7 +303,7 @@ class Updater(Component):
     def from_owners(
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
     ) -> list[tf.Tensor]:
-        """A tensor like each variable, computed by the ranks that hold its optimizer state."""
+        """Returns a tensor like each variable, computed by the holders of its optimizer state."""
         return list(map(compute, variables))
 
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
@@ -317,12 +314,12 @@ class Updater(Component):
         """Frees the optimizer state that other ranks own."""
 
     def release_slot(self, slot: tf.Variable) -> None:
-        """The same for one variable of it."""
+        """Frees one variable of the optimizer state, if another rank owns it."""
 
     def gathered(
         self, optimizer: keras.optimizers.Optimizer | None
     ) -> contextlib.AbstractContextManager[None]:
-        """A context in which each rank has the whole optimizer state, as to save it.
+        """Returns a context in which each rank has the whole optimizer state, as to save it.
 
         All ranks must enter it.
         """

@@ -34,18 +34,14 @@ class ShardCollectives:
         self._holders = list(groups[0])
         across = list(zip(*groups, strict=True))
         self._inside = inside or self._group.split_on_devices(groups) or self._group.split(groups)
-        self._across = (
-            (self._group.split_on_devices(across) or self._group.split(across))
-            if len(groups) > 1
-            else None
-        )
-        self.size, self.place, self.is_global = (
-            self._inside.size,
-            self._inside.rank,
-            bool(self._holders),
-        )
+        self._across: Subgroup | None = None
+        if len(groups) > 1:
+            self._across = self._group.split_on_devices(across) or self._group.split(across)
+        self.size = self._inside.size
+        self.place = self._inside.rank
+        self.is_global = bool(self._holders)
         self._compressed = None if inside else self._group.reducers.reduce_scatter(groups)
-        # Of the gradients of the step that is traced; None for an exact sum.
+        # The reducer state of each gradient of the traced step; None for an exact sum.
         self.states: list[ReducerState | None] = []
 
     def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
@@ -63,24 +59,23 @@ class ShardCollectives:
         return len(self.states) - 1
 
     def last_message(self) -> list[tf.Tensor]:
-        """The result of the latest in the current graph, if there is one."""
+        """Returns the result of the current graph's latest collective, if there is one."""
         return getattr(tf.compat.v1.get_default_graph(), "tfdist_last_message", [])
 
     def all_gather(self, shard: tf.Tensor, layout: Layout, shape: Sequence[int]) -> tf.Tensor:
-        """The whole tensor."""
+        """Returns the full tensor, of which each rank passes its shard."""
         with tf.device(self._group.device), outside_xla():
             flat = _padded(shard, layout.padded_rows * layout.width)
-            words = (
-                flat if flat.dtype.size >= 4 else tf.bitcast(tf.reshape(flat, [-1, 2]), tf.float32)
-            )
-            gathered = self._send(self._inside.all_gather, words, words.shape[0] * self.size)
-            gathered = (
-                gathered if words is flat else tf.reshape(tf.bitcast(gathered, flat.dtype), [-1])
-            )
+            message = flat
+            if flat.dtype.size < 4:  # 16-bit floats travel in pairs.
+                message = tf.bitcast(tf.reshape(flat, [-1, 2]), tf.float32)
+            gathered = self._send(self._inside.all_gather, message, message.shape[0] * self.size)
+            if message is not flat:
+                gathered = tf.reshape(tf.bitcast(gathered, flat.dtype), [-1])
             return tf.reshape(_first(gathered, layout.rows * layout.width), shape)
 
     def reduce_scatter(self, tensor: tf.Tensor, layout: Layout, number: int) -> tf.Tensor:
-        """This rank's shard of the sum over all ranks.
+        """Returns this rank's shard of the sum over all ranks.
 
         Half precision is summed as float32, since it could overflow.
         """
@@ -90,9 +85,9 @@ class ShardCollectives:
         def reduce(flat: tf.Tensor, name: str) -> tf.Tensor:
             # The host backends add in place. A snapshot copies only a buffer that something else
             # uses.
-            return self._inside.reduce_scatter(
-                flat if self._group.device else tf.raw_ops.Snapshot(input=flat), name
-            )
+            if not self._group.device:
+                flat = tf.raw_ops.Snapshot(input=flat)
+            return self._inside.reduce_scatter(flat, name)
 
         with tf.device(self._group.device):
             wide = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
@@ -104,30 +99,29 @@ class ShardCollectives:
                 )
             else:
                 total = self._send(reduce, flat, length)
-                total = (
-                    total
-                    if self._across is None
-                    else self._send(self._across.all_reduce, total, length)
-                )
-            return tf.cast(
-                tf.reshape(_first(total, rows * layout.width), [rows, layout.width]), tensor.dtype
-            )
+                if self._across is not None:
+                    total = self._send(self._across.all_reduce, total, length)
+            shard = tf.reshape(_first(total, rows * layout.width), [rows, layout.width])
+            return tf.cast(shard, tensor.dtype)
 
     def all_gather_numbers(self, numbers: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """For each scalar, those of all shards."""
+        """Returns, for each scalar, a vector of its values on all ranks."""
         with tf.device(self._group.device):
-            dtype = tf.float64 if any(each.dtype == tf.float64 for each in numbers) else tf.float32
-            stacked = tf.stack([tf.cast(each, dtype) for each in numbers])
+            dtype = (
+                tf.float64 if any(number.dtype == tf.float64 for number in numbers) else tf.float32
+            )
+            stacked = tf.stack([tf.cast(number, dtype) for number in numbers])
             gathered = self._send(self._inside.all_gather, stacked, len(numbers) * self.size)
             columns = tf.unstack(tf.reshape(gathered, [self.size, -1]), axis=1)
             return [
-                tf.cast(column, each.dtype) for column, each in zip(columns, numbers, strict=True)
+                tf.cast(column, number.dtype)
+                for column, number in zip(columns, numbers, strict=True)
             ]
 
     def look_up(
         self, read_rows: Callable[[tf.Tensor], tf.Tensor], layout: Layout, indices: tf.Tensor
     ) -> tf.Tensor:
-        """Rows of a sharded table.
+        """Looks up rows of a sharded table.
 
         As for its gradient, each row that the global batch uses travels once.
         """
@@ -151,18 +145,18 @@ class ShardCollectives:
                         wanted, tf.gather(self._holders, wanted // layout.padded_rows), len(ranks)
                     )
                 positions = tf.unique(tf.concat([*by_rank, own], 0)).idx[tf.size(wanted) :]
-                lengths = tf.stack([tf.size(each, tf.int64) for each in by_rank])
+                lengths = tf.stack([tf.size(part, tf.int64) for part in by_rank])
                 local = by_rank[self._group.rank] - layout.rows_of(self.place).start
             rows = read_rows(local)
             rows.set_shape([None, layout.width])
             gathered = self._group.all_gather(
                 with_lengths(rows if rows.dtype.size >= 4 else tf.cast(rows, tf.float32), lengths)
             )
-            found = tf.cast(tf.gather(gathered, positions), rows.dtype)
+            result = tf.cast(tf.gather(gathered, positions), rows.dtype)
         with outside_xla():
             shape = tf.concat([tf.shape(indices), [layout.width]], 0)
             # Tells the compiler that only `shape` decides on its size.
-            return tf.broadcast_to(tf.reshape(found, shape), shape)
+            return tf.broadcast_to(tf.reshape(result, shape), shape)
 
     def _send(
         self, collective: Callable[[tf.Tensor, str], tf.Tensor], tensor: tf.Tensor, length: int
@@ -181,11 +175,9 @@ class ShardCollectives:
 
 def _padded(tensor: tf.Tensor, length: int) -> tf.Tensor:
     flat = tf.reshape(tensor, [-1])
-    return (
-        flat
-        if flat.shape[0] == length
-        else tf.concat([flat, tf.zeros([length - flat.shape[0]], flat.dtype)], 0)
-    )
+    if flat.shape[0] == length:
+        return flat
+    return tf.concat([flat, tf.zeros([length - flat.shape[0]], flat.dtype)], 0)
 
 
 def _first(flat: tf.Tensor, length: int) -> tf.Tensor:

@@ -1,6 +1,4 @@
-"""What the partitioner knows of TensorFlow's operations: their kinds, their order, and how to copy
-one.
-"""
+"""The kinds of TensorFlow's operations, their order, and how the partitioner copies one."""
 
 from collections.abc import Callable, Sequence
 
@@ -50,33 +48,31 @@ def mark_gradient(gradient: tf.Tensor, number: int) -> tf.Tensor:
 
 
 def number_of_gradient(op: tf.Operation) -> int:
-    """The number that `mark_gradient` was given."""
+    """Returns the number that `mark_gradient` was given."""
     return int(op.name.rpartition("/")[2].split(".")[1])
 
 
 def is_marked_gradient(op: tf.Operation) -> bool:
-    """Whether `mark_gradient` has created it."""
+    """Returns whether `mark_gradient` has created it."""
     return op.type == "Identity" and op.name.rpartition("/")[2].startswith(_GRADIENT)
 
 
 def mark(tensor: tf.Tensor, name: str, shape: Sequence[int]) -> tf.Tensor:
-    """Stands for this rank's shard of a tensor (`STASH`), or for the tensor that it is a shard of
-    (`UNSTASH`).
-    """
+    """Marks where a tensor becomes this rank's shard (`STASH`), or full again (`UNSTASH`)."""
     marked = tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=None, name=f"{name}.")
     marked.set_shape(shape)
     return marked
 
 
 def mark_of(op: tf.Operation) -> str:
-    """The name that `mark` was given, if that has created it."""
-    return (
-        op.name.rpartition("/")[2].partition(".")[0] if op.type == "PlaceholderWithDefault" else ""
-    )
+    """Returns the name that `mark` has given an operation; empty if it is not a mark."""
+    if op.type != "PlaceholderWithDefault":
+        return ""
+    return op.name.rpartition("/")[2].partition(".")[0]
 
 
 def is_pass(op: tf.Operation) -> bool:
-    """Whether it calls the forward or backward pass of a pipeline stage."""
+    """Returns whether it calls the forward or backward pass of a pipeline stage."""
     return (
         may_inline(op)
         and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
@@ -84,21 +80,18 @@ def is_pass(op: tf.Operation) -> bool:
 
 
 def sources_of(op: tf.Operation) -> list[tf.Operation]:
-    """The operations that it waits for."""
+    """Returns the operations that it waits for."""
     return [*(tensor.op for tensor in op.inputs), *op.control_inputs]
 
 
 def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
-    """The operations that a function runs, as they were traced; but a gradient is reduced as soon
-    as it has been computed.
-    """
+    """Returns a function's operations as traced, but with each gradient reduced once it exists."""
     ready: dict[tf.Operation, int] = {}
     for op in needed_operations(graph):
-        ready[op] = (
-            max((ready.get(source, 0) for source in sources_of(op)), default=0)
-            if op.type in _CHEAP
-            else op._id
-        )
+        if op.type in _CHEAP:
+            ready[op] = max((ready.get(source, 0) for source in sources_of(op)), default=0)
+        else:
+            ready[op] = op._id
     return needed_operations(
         graph,
         sorted(ready, key=lambda op: (ready[op] if is_marked_gradient(op) else op._id, op._id)),
@@ -106,17 +99,16 @@ def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
 
 
 def body_of(op: tf.Operation, attribute: str) -> tf.Graph:
-    """The graph of a function that it calls."""
+    """Returns the graph of a function that it calls."""
     return op.graph._get_function(op.get_attr(attribute).name).graph
 
 
 def may_inline(op: tf.Operation) -> bool:
-    """Whether it is a call, and not one that TensorFlow may replace by another implementation, as
-    Keras 2's LSTM by cuDNN's.
-    """
-    return op.type.endswith("PartitionedCall") and not _interface_of(
-        op.graph, op.get_attr("f").name
-    )
+    """Returns whether an operation is a call that the partitioner may inline."""
+    if not op.type.endswith("PartitionedCall"):
+        return False
+    # TensorFlow may replace a function that has an interface, as Keras 2's LSTM by cuDNN's.
+    return not _interface_of(op.graph, op.get_attr("f").name)
 
 
 def _interface_of(graph: tf.Graph, function: str) -> bytes:
@@ -125,31 +117,31 @@ def _interface_of(graph: tf.Graph, function: str) -> bytes:
 
 
 def is_collective(op: tf.Operation) -> bool:
-    """Whether it is part of a message of the executor."""
+    """Returns whether it is part of a message of the executor."""
     return op.type != "Const" and "_tfdist_collective" in op.node_def.attr
 
 
 def writes(op: tf.Operation, index: int) -> bool:
-    """Whether it may change the variable that is one of its inputs."""
+    """Returns whether it may change the variable that is one of its inputs."""
     return op.inputs[index] in get_read_write_resource_inputs(op)[1]
 
 
 def is_weight(tensor: tf.Tensor) -> bool:
-    """Whether it is the value of a variable, in any dtype."""
+    """Returns whether it is the value of a variable, in any dtype."""
     while tensor.op.type == "Cast" or tensor.op.type in IDENTITIES:
         tensor = tensor.op.inputs[0]
     return tensor.op.type == "ReadVariableOp"
 
 
 def static_shape(tensor: tf.Tensor) -> tuple[int, ...] | None:
-    """None unless it is fully known."""
+    """Returns the shape of a tensor; None unless it is fully known."""
     return tuple(tensor.shape) if tensor.shape.is_fully_defined() else None
 
 
 def copy_operation(
     op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
 ) -> tf.Operation:
-    """The same operation in the current graph, on other inputs."""
+    """Copies an operation into the current graph, with other inputs."""
     graph = tf.compat.v1.get_default_graph()
     attributes = {
         name: value
@@ -157,26 +149,29 @@ def copy_operation(
         if name not in ("_class", "_output_shapes")
     }
     for value in attributes.values():
-        for function in [value.func] if value.HasField("func") else value.list.func:
-            interface = _interface_of(op.graph, function.name)
-            for name in [
-                function.name,
-                *(
-                    n
-                    for n in op.graph._functions
-                    if interface and _interface_of(op.graph, n) == interface
-                ),
-            ]:
+        functions = [value.func] if value.HasField("func") else value.list.func
+        for function in functions:
+            for name in [function.name, *_implementations(op.graph, function.name)]:
                 graph._add_function_recursive(op.graph._get_function(name))
+
     with graph.device(op.device):
         new = graph._create_op_internal(
             op.type,
             list(inputs),
-            [each.dtype for each in op.outputs],
+            [output.dtype for output in op.outputs],
             name=op.name,
             attrs=attributes,
         )
-    for traced, output in () if on_shards else zip(op.outputs, new.outputs, strict=True):
-        output.set_shape(traced.shape)
-        copy_handle_data(traced, output)
+    if not on_shards:
+        for traced, output in zip(op.outputs, new.outputs, strict=True):
+            output.set_shape(traced.shape)
+            copy_handle_data(traced, output)
     return new
+
+
+def _implementations(graph: tf.Graph, function: str) -> list[str]:
+    """Returns the functions by which TensorFlow may replace a function."""
+    interface = _interface_of(graph, function)
+    if not interface:
+        return []
+    return [name for name in graph._functions if _interface_of(graph, name) == interface]

@@ -23,7 +23,7 @@ from tfdist.xla.scopes import Outside, outside_xla
 Value: TypeAlias = tf.Tensor | Lazy | Partial | Sharded
 """What stands for a tensor of the traced graph; a `Sharded` for a variable's handle."""
 Results: TypeAlias = tuple[Sequence[Value], list[tf.Operation]]
-"""Those of an operation, and the new operations that stand for its side effects."""
+"""The outputs of an operation, and the new operations that stand for its side effects."""
 
 
 class Partitioner:
@@ -34,7 +34,7 @@ class Partitioner:
     reading or assigning a sharded variable      the same on this rank's shard
     the all-reduce of its gradient               a reduce-scatter
     an elementwise operation                     the same on shards
-    a sum, norm or maximum of all elements       the same on shards, and one small all-gather for all that are ready
+    a sum, norm or maximum of all elements       the same on shards, and a shared small all-gather
     looking up or updating rows                  an exchange of those rows
     anything else                                an all-gather, and the operation as it was
     ```
@@ -42,8 +42,8 @@ class Partitioner:
     The last rule makes any model and any optimizer exact; the others only save memory and traffic.
 
     Args:
-        schedule: That of the current graph.
-        shapes: Those of the sharded variables.
+        schedule: The schedule of the current graph.
+        shapes: The shapes of the sharded variables.
         unsharded: Variables that are whole during the step, since each replica writes its own
             values to them.
 
@@ -74,9 +74,8 @@ class Partitioner:
     ) -> list[tf.Tensor]:
         """Returns the function's outputs."""
         with self._at_end:
-            return list(
-                map(self._schedule.whole, self._inline(graph, inputs, compiles_only_passes)[0])
-            )
+            outputs, _ = self._inline(graph, inputs, compiles_only_passes)
+            return [self._schedule.whole(output) for output in outputs]
 
     def _inline(
         self, graph: tf.Graph, inputs: Sequence[Value], compiles_only_passes: bool = False
@@ -89,10 +88,9 @@ class Partitioner:
             # layers travel together.
             waiting: dict[tf.Operation, None] = {}
             for op in remaining:
-                given = [values.get(tensor.name) for tensor in op.inputs]
-                if any(isinstance(each, Partial) for each in given) or (
-                    waiting and any(s in waiting for s in sources_of(op))
-                ):
+                operands = [values.get(tensor.name) for tensor in op.inputs]
+                needs_partial = any(isinstance(value, Partial) for value in operands)
+                if needs_partial or (waiting and not waiting.keys().isdisjoint(sources_of(op))):
                     waiting[op] = None
                     continue
                 after = [new for old in op.control_inputs for new in effects.get(old, ())]
@@ -100,40 +98,37 @@ class Partitioner:
                     compiles_only_passes and op.type != "Const" and not operations.is_pass(op)
                 )
                 with outside_xla() if is_outside else contextlib.nullcontext():
-                    results, effects[op] = self._copy(op, given, after)
-                values.update(
-                    (tensor.name, result)
-                    for tensor, result in zip(op.outputs, results, strict=False)
-                )
-            if partial := {
-                name: value for name, value in values.items() if isinstance(value, Partial)
-            }:
-                gathered = self._schedule.collectives.all_gather_numbers(
-                    [each.local for each in partial.values()]
-                )
-                values.update(
-                    (name, partial[name].finish(each))
-                    for name, each in zip(partial, gathered, strict=True)
-                )
+                    results, effects[op] = self._copy(op, operands, after)
+                for tensor, result in zip(op.outputs, results, strict=False):
+                    values[tensor.name] = result
+            self._finish_partials(values)
             remaining = list(waiting)
-        return [values[tensor.name] for tensor in graph.outputs], [
-            new for old in graph.control_outputs for new in effects[old]
-        ]
+
+        side_effects = []
+        for op in graph.control_outputs:
+            side_effects.extend(effects[op])
+        return [values[tensor.name] for tensor in graph.outputs], side_effects
+
+    def _finish_partials(self, values: dict[str, Value]) -> None:
+        """Replaces all partial reductions by their results, with one all-gather."""
+        partials = {name: value for name, value in values.items() if isinstance(value, Partial)}
+        if not partials:
+            return
+        local = [partial.local for partial in partials.values()]
+        gathered = self._schedule.collectives.all_gather_numbers(local)
+        for name, of_shards in zip(partials, gathered, strict=True):
+            values[name] = partials[name].finish(of_shards)
 
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        are_special = [isinstance(each, Lazy | Sharded) for each in inputs]
+        are_special = [isinstance(value, Lazy | Sharded) for value in inputs]
         if operations.is_marked_gradient(op):
             gradient = self._schedule.whole(inputs[0])
             number = operations.number_of_gradient(op)
-            return [
-                self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
-            ], after
+            total = self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
+            return [total], after
         if operations.mark_of(op) == operations.STASH:
-            return [
-                self._schedule.shard(
-                    inputs[0], Layout.of(op.inputs[0].shape, self._schedule.collectives.size)
-                )
-            ], after
+            layout = Layout.of(op.inputs[0].shape, self._schedule.collectives.size)
+            return [self._schedule.shard(inputs[0], layout)], after
         if operations.mark_of(op) == operations.UNSTASH:
             shape = tuple(op.outputs[0].shape)
             layout = Layout.of(shape, self._schedule.collectives.size)
@@ -149,27 +144,27 @@ class Partitioner:
             return inputs, after
         if any(are_special) and op.type in ("Shape", "ShapeN", "Size", "VariableShape"):
             with tf.device(op.device):
-                return [_size_or_shape(op, each) for each in inputs], after
-        if any(isinstance(each, Sharded) for each in inputs):
+                return [_size_or_shape(op, value) for value in inputs], after
+        if any(isinstance(value, Sharded) for value in inputs):
             return self._on_variables(op, inputs, [*after, *self._barrier])
         with tf.device(op.device) if any(are_special) else contextlib.nullcontext():
             result = self._rules.apply(op, inputs)
-        return self._on_wholes(op, inputs, after) if result is None else ([result], after)
+        if result is None:
+            return self._on_full_tensors(op, inputs, after)
+        return [result], after
 
-    def _on_wholes(
+    def _on_full_tensors(
         self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
     ) -> Results:
-        wholes = list(map(self._schedule.whole, inputs))
-        start = (
-            self._schedule.start_of_block()
-            if any(isinstance(each, Lazy) for each in inputs)
-            else []
-        )
+        tensors = list(map(self._schedule.whole, inputs))
+        start = []
+        if any(isinstance(value, Lazy) for value in inputs):
+            start = self._schedule.start_of_block()
         # A traced collective may have waited for a later pass than the read of the token that
         # orders it.
         sent = self._schedule.collectives.last_message() if operations.is_collective(op) else []
         with tf.control_dependencies([*after, *start, *sent]):
-            new = copy_operation(op, wholes)
+            new = copy_operation(op, tensors)
         self._schedule.add(new)
         if op.type == "PyFunc" and "tfdist_barrier" in op.name and not self._barrier:
             # Shards may be replaced until the step's barrier ends.
@@ -181,11 +176,12 @@ class Partitioner:
     def _on_variables(
         self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
     ) -> Results:
-        first, *_ = variables = [each for each in inputs if isinstance(each, Sharded)]
+        variables = [value for value in inputs if isinstance(value, Sharded)]
+        first = variables[0]
         written = [
-            each
-            for index, each in enumerate(inputs)
-            if isinstance(each, Sharded) and writes(op, index)
+            value
+            for index, value in enumerate(inputs)
+            if isinstance(value, Sharded) and writes(op, index)
         ]
         if op.type == "ReadVariableOp":
             return [self._read(first)], []
@@ -196,20 +192,17 @@ class Partitioner:
         ):
             indices = self._schedule.whole(inputs[1])
             with tf.device(first.device):
-                return [
-                    self._schedule.collectives.look_up(
-                        first.shard.sparse_read, first.layout, indices
-                    )
-                ], []
-        if op.type in operations.ELEMENTWISE_WRITES and len(variables) == sum(
-            each.dtype == tf.resource for each in op.inputs
-        ):
-            shards = [
-                x.shard.handle
-                if isinstance(x, Sharded)
-                else self._rules.operand(x, first.shape, first.layout)
-                for x in inputs
-            ]
+                collectives = self._schedule.collectives
+                return [collectives.look_up(first.shard.sparse_read, first.layout, indices)], []
+
+        num_resources = sum(tensor.dtype == tf.resource for tensor in op.inputs)
+        if op.type in operations.ELEMENTWISE_WRITES and len(variables) == num_resources:
+            shards = []
+            for value in inputs:
+                if isinstance(value, Sharded):
+                    shards.append(value.shard.handle)
+                else:
+                    shards.append(self._rules.operand(value, first.shape, first.layout))
             with tf.control_dependencies(after):
                 results: Results = [], [copy_operation(op, shards, on_shards=True)]
         elif (
@@ -220,12 +213,11 @@ class Partitioner:
             results = self._scatter(op, first, inputs[1:], after)
         elif op.type == "If" and written:
             results = self._branch(op, inputs, after)
-        # Such as the loop of a recurrent layer, which ranks may run a different number of times.
         else:
+            # For example the loop of a recurrent layer, whose length may differ between ranks.
             with self._materialized(variables, written):
-                outputs, effects = self._on_wholes(
-                    op, [x.handle if isinstance(x, Sharded) else x for x in inputs], after
-                )
+                handles = [x.handle if isinstance(x, Sharded) else x for x in inputs]
+                outputs, effects = self._on_full_tensors(op, handles, after)
             passed_on = {
                 index: x
                 for index, x in enumerate(inputs)
@@ -236,8 +228,8 @@ class Partitioner:
                 effects,
             )
         self.written.update(written)
-        for each in written:
-            self._reads.pop(each, None)
+        for variable in written:
+            self._reads.pop(variable, None)
         return results
 
     def _read(self, variable: Sharded) -> Lazy:
@@ -263,35 +255,34 @@ class Partitioner:
                 own = tf.reshape(tf.where((indices >= rows.start) & (indices < rows.stop)), [-1])
                 local = tf.gather(indices, own) - rows.start
             with tf.device(variable.device), tf.control_dependencies(after):
-                return [], [
-                    copy_operation(
-                        op, [variable.shard.handle, local, tf.gather(values, own)], on_shards=True
-                    )
-                ]
+                operands = [variable.shard.handle, local, tf.gather(values, own)]
+                return [], [copy_operation(op, operands, on_shards=True)]
 
     def _branch(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        """A condition on an update, as of loss scaling.
+        """Partitions both branches of a condition on an update, such as that of loss scaling.
 
         All ranks take the same branch, so it may communicate.
         """
-        for each in inputs:
-            if isinstance(each, Lazy) and each.is_replicated:
+        for value in inputs:
+            if isinstance(value, Lazy) and value.is_replicated:
                 # What one branch computes, nothing else could use.
-                self._schedule.shard(each, each.layout)
-        predicate, *given = (
-            x if not isinstance(x, Lazy) or x.is_replicated else self._schedule.whole(x)
-            for x in inputs
-        )
-        given = [
-            dataclasses.replace(each, compute_whole=None) if isinstance(each, Lazy) else each
-            for each in given
-        ]
+                self._schedule.shard(value, value.layout)
+
+        operands: list[Value] = []
+        for value in inputs:
+            if not isinstance(value, Lazy):
+                operands.append(value)
+            elif value.is_replicated:
+                operands.append(dataclasses.replace(value, compute_whole=None))
+            else:
+                operands.append(self._schedule.whole(value))
+        predicate = operands.pop(0)
 
         def branch(name: str) -> list[tf.Tensor]:
             inner = Partitioner(
                 Schedule(self._schedule.collectives, self._schedule.block_bytes), self._shapes
             )
-            return [tf.zeros([]), *inner.run(body_of(op, name), given)]
+            return [tf.zeros([]), *inner.run(body_of(op, name), operands)]
 
         barrier = graph_state()["barrier"]
         with tf.device(op.device), tf.control_dependencies(after):
@@ -305,19 +296,19 @@ class Partitioner:
     def _materialized(
         self, variables: Sequence[Sharded], written: Collection[Sharded]
     ) -> Iterator[None]:
-        """In here the variables themselves hold their whole values."""
-        copies = {each: first_copy(each.variable()) for each in variables}
-        for each, copy in copies.items():
-            whole = self._schedule.whole(self._read(each))
-            with tf.device(each.device), outside_xla():
-                fill(copy, whole)
+        """Returns a context in which the variables themselves hold their full values."""
+        copies = {sharded: first_copy(sharded.variable()) for sharded in variables}
+        for sharded, copy in copies.items():
+            full = self._schedule.whole(self._read(sharded))
+            with tf.device(sharded.device), outside_xla():
+                fill(copy, full)
         yield
         self.written.update(copies)
-        for each, copy in copies.items():
-            with tf.device(each.device), outside_xla():
-                if each in written:
-                    each.set_shard(self._schedule.shard(read_copy(copy), each.layout))
-                fill(copy, tf.zeros([0, *each.shape[1:]], each.dtype))
+        for sharded, copy in copies.items():
+            with tf.device(sharded.device), outside_xla():
+                if sharded in written:
+                    sharded.set_shard(self._schedule.shard(read_copy(copy), sharded.layout))
+                fill(copy, tf.zeros([0, *sharded.shape[1:]], sharded.dtype))
 
 
 def _size_or_shape(op: tf.Operation, value: Value) -> tf.Tensor:

@@ -14,16 +14,15 @@ from tfdist.xla.scopes import end_segment, is_compiled
 
 @dataclasses.dataclass(eq=False)
 class Lazy:
-    """A tensor of the size of a weight, which is computed when it is needed, and only this rank's
-    shard if that will do.
+    """A weight-sized tensor that is computed on demand, and only as a shard if that will do.
 
     Attributes:
         compute_shard: None if the shard must be cut out of the whole.
         compute_whole: None if the shards are gathered.
         is_replicated: Whether it is known to be equal on all ranks, so that their shards make up
             the whole.
-        is_update: Whether it comes from a reduced gradient or optimizer state, which only meet
-            replicated values.
+        is_update: Whether it comes from a reduced gradient or optimizer state, which are only
+            combined with replicated values.
     """
 
     shape: tuple[int, ...]
@@ -37,9 +36,7 @@ class Lazy:
 
 @dataclasses.dataclass
 class _Block:
-    """Consecutive operations of the step, with the weights that they need and the gradients that
-    they produce.
-    """
+    """Consecutive operations, with the weights that they need and the gradients they produce."""
 
     gathered_bytes: int = 0
     wholes: dict[Lazy, tf.Tensor] = dataclasses.field(default_factory=dict)
@@ -49,12 +46,11 @@ class _Block:
 
 
 class Schedule:
-    """Divides a graph into blocks that need about `block_bytes` of weights, and keeps those of two
-    blocks at a time.
+    """Divides a graph into blocks of about `block_bytes` of weights, and keeps two at a time.
 
     ```
-    device     compute k-2 | compute k-1                          | compute k
-    network                | reduce-scatter k-2, all-gather k     | reduce-scatter k-1, all-gather k+1
+    device    compute k-2 | compute k-1                      | compute k
+    network               | reduce-scatter k-2, all-gather k | reduce-scatter k-1, all-gather k+1
     ```
 
     TensorFlow frees a tensor after its last use. So a weight that is needed later, as by the
@@ -69,26 +65,29 @@ class Schedule:
         self._prefetch_after: list[tf.Operation] = []
 
     def whole(self, value: Lazy | tf.Tensor) -> tf.Tensor:
+        """Returns the full tensor, and gathers it unless one of the last two blocks has."""
         if not isinstance(value, Lazy):
             return value
         for block in (self._current, self._previous):
             if value in block.wholes:
                 return block.wholes[value]
-        whole = value.compute_whole() if value.compute_whole else self._gather(value)
-        self._current.wholes[value] = whole
-        return whole
+        full = value.compute_whole() if value.compute_whole else self._gather(value)
+        self._current.wholes[value] = full
+        return full
 
     def shard(self, value: Lazy | tf.Tensor, layout: Layout) -> tf.Tensor:
+        """Returns this rank's shard of a tensor."""
         if isinstance(value, Lazy) and value.layout == layout and value.compute_shard:
-            value.shard = value.compute_shard() if value.shard is None else value.shard
+            if value.shard is None:
+                value.shard = value.compute_shard()
             return value.shard
-        whole = self.whole(value)
+        full = self.whole(value)
         rows = layout.rows_of(self.collectives.place)
-        with tf.device(whole.device):  # a slice may be a view, which would keep the whole alive
-            return tf.gather(tf.reshape(whole, layout[:2]), tf.range(rows.start, rows.stop))
+        with tf.device(full.device):  # a slice may be a view, which would keep the whole alive
+            return tf.gather(tf.reshape(full, layout[:2]), tf.range(rows.start, rows.stop))
 
     def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...], number: int) -> Lazy:
-        """The sum over all ranks. It is sent with the next block's gathers at the latest."""
+        """Returns the sum over all ranks, sent with the next block's gathers at the latest."""
         layout = Layout.of(shape, self.collectives.size)
         gradient.set_shape(shape)
         total = Lazy(
@@ -107,8 +106,9 @@ class Schedule:
             self._current.operations.append(op)
 
     def start_of_block(self) -> list[tf.Operation]:
-        """What an operation on whole weights waits for; XLA would otherwise compile two blocks into
-        one, and not prefetch.
+        """Returns what an operation on full weights must wait for.
+
+        XLA would otherwise compile two blocks into one, and not prefetch.
         """
         return self._previous.end if is_compiled() else self._prefetch_after
 
@@ -131,8 +131,6 @@ class Schedule:
         ]
         with tf.device(self._current.operations[-1].device):
             self._current.end = [end_segment(last or self._current.operations[-1:])]
-        self._prefetch_after, self._previous, self._current = (
-            self._previous.end,
-            self._current,
-            _Block(),
-        )
+        self._prefetch_after = self._previous.end
+        self._previous = self._current
+        self._current = _Block()

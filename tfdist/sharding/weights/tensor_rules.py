@@ -23,21 +23,18 @@ Operand: TypeAlias = Lazy | tf.Tensor
 
 
 class Partial(NamedTuple):
-    """A reduction of this rank's shard, such as a squared norm; `finish` takes those of all
-    shards.
-    """
+    """A reduction of this rank's shard, such as a squared norm. `finish` combines all ranks'."""
 
     local: tf.Tensor
     finish: Callable[[tf.Tensor], tf.Tensor]
 
 
 class TensorRules:
-    """Computes on shards where that is exact, and defers what is cheaper to compute again than to
-    keep.
+    """Computes on shards where that is exact, and defers what is cheaper to recompute than to keep.
 
     Args:
-        schedule: That of the current graph.
-        shapes: Those of the sharded variables.
+        schedule: The schedule of the current graph.
+        shapes: The shapes of the sharded variables.
     """
 
     def __init__(self, schedule: Schedule, shapes: Collection[tuple[int, ...]]) -> None:
@@ -46,22 +43,20 @@ class TensorRules:
         self._shapes = shapes
 
     def apply(self, op: tf.Operation, inputs: Sequence[Operand]) -> Operand | Partial | None:
-        """The result of an operation that has one; None if it must run on whole tensors now."""
+        """Returns an operation's only result; None if it must run on full tensors now."""
         if not inputs or len(op.outputs) != 1:
             return None
         first = inputs[0]
         shape = static_shape(op.outputs[0])
         if op.type in ELEMENTWISE:
-            like = next(
-                (each for each in inputs if isinstance(each, Lazy) and each.shape == shape), None
-            )
-            return like and self._elementwise(op, inputs, like)
-        if (
-            shape in self._shapes
-            and shape is not None
-            and (source := self._source(op, inputs, shape))
-        ):
-            return source
+            for value in inputs:
+                if isinstance(value, Lazy) and value.shape == shape:
+                    return self._elementwise(op, inputs, value)
+            return None
+        if shape is not None and shape in self._shapes:
+            source = self._source(op, inputs, shape)
+            if source is not None:
+                return source
         if not isinstance(first, Lazy):
             return None
         if op.type in RESHAPES and shape is not None:
@@ -79,11 +74,9 @@ class TensorRules:
             and shape is not None
             and math.prod(shape) == 1
         ):
-            return (
-                self._reduction(op, first)
-                if op.outputs[0].dtype.is_floating or op.outputs[0].dtype.is_bool
-                else None
-            )
+            if op.outputs[0].dtype.is_floating or op.outputs[0].dtype.is_bool:
+                return self._reduction(op, first)
+            return None
         if (
             op.type == "GatherV2"
             and first.is_replicated
@@ -97,26 +90,25 @@ class TensorRules:
         return None
 
     def operand(self, value: Operand, shape: tuple[int, ...], layout: Layout) -> tf.Tensor:
-        """What an elementwise operation on shards takes in place of an input."""
-        given = value.shape if isinstance(value, Lazy) else static_shape(value)
-        if given == shape:
+        """Returns what an elementwise operation on shards takes in place of an input."""
+        value_shape = value.shape if isinstance(value, Lazy) else static_shape(value)
+        if value_shape == shape:
             return self._schedule.shard(value, layout)
-        whole = self._schedule.whole(value)
-        with tf.device(whole.device):
-            if given is not None and math.prod(given) == 1:
-                return tf.reshape(whole, []) if given else whole
-            return self._schedule.shard(tf.broadcast_to(whole, shape), layout)
+        full = self._schedule.whole(value)
+        with tf.device(full.device):
+            if value_shape is not None and math.prod(value_shape) == 1:
+                return tf.reshape(full, []) if value_shape else full
+            return self._schedule.shard(tf.broadcast_to(full, shape), layout)
 
     def _elementwise(self, op: tf.Operation, inputs: Sequence[Operand], like: Lazy) -> Lazy:
         def shard() -> tf.Tensor:
-            return copy_operation(
-                op, [self.operand(each, like.shape, like.layout) for each in inputs], on_shards=True
-            ).outputs[0]
+            operands = [self.operand(value, like.shape, like.layout) for value in inputs]
+            return copy_operation(op, operands, on_shards=True).outputs[0]
 
         # Any other operand may come from this rank's samples or random numbers.
-        is_update = any(isinstance(each, Lazy) and each.is_update for each in inputs)
+        is_update = any(isinstance(value, Lazy) and value.is_update for value in inputs)
         is_replicated = is_update or all(
-            isinstance(each, Lazy) and each.is_replicated for each in inputs
+            isinstance(value, Lazy) and value.is_replicated for value in inputs
         )
         dtype = op.outputs[0].dtype
         # So a weight travels in its compute dtype.
@@ -133,11 +125,12 @@ class TensorRules:
     def _source(
         self, op: tf.Operation, inputs: Sequence[Operand], shape: tuple[int, ...]
     ) -> Lazy | None:
-        """What has the size of a weight, and is computed from little: LoRA's product, a constant, a
-        densified gradient.
+        """Defers a tensor of the size of a weight that is computed from small inputs.
+
+        Examples are LoRA's product, a constant and a densified gradient.
         """
         result = self._deferred(op, inputs, shape)
-        whole = self._schedule.whole
+        full = self._schedule.whole
         rows = result.layout.rows_of(self._collectives.place)
         width = result.layout.width
 
@@ -145,22 +138,20 @@ class TensorRules:
             with tf.device(op.device):
                 if op.type == "Fill":
                     return tf.fill([len(rows), width], inputs[1])
-                indices = whole(inputs[1]) - rows.start
+                indices = full(inputs[1]) - rows.start
                 # -1 is dropped.
                 kept = tf.where(
                     (indices >= 0) & (indices < len(rows)), indices, -tf.ones_like(indices)
                 )
-                return tf.math.unsorted_segment_sum(whole(inputs[0]), kept, len(rows))
+                return tf.math.unsorted_segment_sum(full(inputs[0]), kept, len(rows))
 
         if op.type == "Fill" or (op.type == "UnsortedSegmentSum" and shape == result.layout[:2]):
             return dataclasses.replace(result, compute_shard=shard)
         # A regularizer's gradient.
         is_repeated = op.type in ("BroadcastTo", "Tile") and op.inputs[0].shape.num_elements() == 1
-        return (
-            result
-            if is_repeated or (op.type in PRODUCTS and all(map(is_weight, op.inputs)))
-            else None
-        )
+        if is_repeated or (op.type in PRODUCTS and all(map(is_weight, op.inputs))):
+            return result
+        return None
 
     def _deferred(
         self, op: tf.Operation, inputs: Sequence[Operand], shape: tuple[int, ...]
@@ -175,9 +166,9 @@ class TensorRules:
 
     def _again(self, op: tf.Operation, inputs: Sequence[Operand]) -> Callable[[], tf.Tensor]:
         def compute() -> tf.Tensor:
-            wholes = list(map(self._schedule.whole, inputs))
+            tensors = list(map(self._schedule.whole, inputs))
             with tf.control_dependencies(self._schedule.start_of_block()):
-                return copy_operation(op, wholes).outputs[0]
+                return copy_operation(op, tensors).outputs[0]
 
         return compute
 
@@ -188,19 +179,18 @@ class TensorRules:
 
         def finish(of_shards: tf.Tensor) -> tf.Tensor:
             with tf.device(op.device):
-                total = (
-                    combine(of_shards) / math.prod(value.shape)
-                    if op.type == "Mean"
-                    else combine(of_shards)
-                )
+                total = combine(of_shards)
+                if op.type == "Mean":
+                    total = total / math.prod(value.shape)
                 return tf.reshape(tf.cast(total, traced.dtype), traced.shape)
 
-        shard = tf.cast(shard, tf.float32) if shard.dtype.size == 2 else shard
+        if shard.dtype.size == 2:
+            shard = tf.cast(shard, tf.float32)
         return Partial(tf.nn.l2_loss(shard) if op.type == "L2Loss" else combine(shard), finish)
 
 
 def is_lookup(op: tf.Operation, shape: tuple[int, ...], layout: Layout) -> bool:
-    """Whether a gather takes rows of floats from a matrix that is sharded by rows."""
+    """Returns whether a gather takes rows of floats from a matrix that is sharded by rows."""
     is_by_rows = not op.get_attr("batch_dims") and (
         op.type == "ResourceGather" or tf.get_static_value(op.inputs[2]) == 0
     )
