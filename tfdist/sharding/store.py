@@ -187,7 +187,7 @@ class ShardStore:
         This is a collective: every rank must call it.
         """
         are_alive = [sharded.variable() is not None for sharded in self._registered.values()]
-        are_needed = self._all_gather_flags(are_alive, purpose).any(axis=0)
+        are_needed = self._all_gather_flags(are_alive, purpose).max(axis=0)
         for number, is_needed in zip(list(self._registered), are_needed, strict=True):
             if not is_needed:
                 del self._registered[number]
