@@ -126,7 +126,7 @@ class Coordinator:
         """
         lengths = self.gather(purpose, len(text))
         is_first = not any(lengths[: self._control.rank])
-        return max(self._gather_texts(text if is_first else ""))
+        return max(self.gather_texts(text if is_first else ""))
 
     def request(self, text: str) -> None:
         """Has all ranks call `serve` once.
@@ -148,7 +148,7 @@ class Coordinator:
         text = json.dumps(settings, sort_keys=True, default=str)
         if len(set(self.gather(f"compare settings: {purpose}", zlib.crc32(text.encode())))) == 1:
             return
-        lines = differences([json.loads(text) for text in self._gather_texts(text)])
+        lines = differences([json.loads(text) for text in self.gather_texts(text)])
         self._is_closed = True
         raise RankMismatchError(
             f"All ranks must run {purpose} with the same settings: check that every host has the "
@@ -156,9 +156,12 @@ class Coordinator:
             differences=lines,
         )
 
-    def leave(self, reason: str = "its script ended") -> None:
-        """Tells the other ranks that this one joins no further collective."""
-        if self._is_closed or self.is_elastic:  # elastic ranks continue without it
+    def leave(self, reason: str = "its script ended", *, is_needed: bool = False) -> None:
+        """Announces that this rank joins no further collective, and serves the others' requests.
+
+        Elastic ranks continue without it, so there it returns at once unless it `is_needed`.
+        """
+        if self._is_closed or (self.is_elastic and not is_needed):
             return
         self._is_closed = True
         try:
@@ -258,7 +261,7 @@ class Coordinator:
                 ).tolist()
                 if all_asks < _REQUEST or present >= _FAILED:
                     break
-                self.serve(self._gather_texts(text if is_request else ""))
+                self.serve(self.gather_texts(text if is_request else ""))
                 if is_request:
                     return 0
                 self.monitor.resume_barrier(wait)
@@ -274,17 +277,17 @@ class Coordinator:
         self.has_join_requests = bool(num_join_requests)
 
         if present >= _FAILED and not leaving:
-            interrupt.reason = max(self._gather_texts(interrupt.reason))
+            interrupt.reason = max(self.gather_texts(interrupt.reason))
             interrupt.check()
         if not are_equal(sums[:4], count) and leaving < count:
-            texts = self._gather_texts(text)
+            texts = self.gather_texts(text)
             left, stayed = self._communicate(np.array([[leaves, stays]]), text).T
             self._peer_has_left = bool(left.any()) and not stays
             if (left != stayed).any() or not left.any():
                 self._is_closed = True
             raise mismatch(texts, left)
         if not are_equal(sums[5:], sums[4]):
-            facts = self._gather_texts(self.data.facts())
+            facts = self.gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")
             self._is_closed = True
             raise RankMismatchError(self.data.explain(fingerprints.tolist(), facts))
@@ -304,7 +307,8 @@ class Coordinator:
                 cause=f"{type(error).__name__}: {error}",
             ) from error
 
-    def _gather_texts(self, text: str) -> list[str]:
+    def gather_texts(self, text: str) -> list[str]:
+        """Returns the texts of all ranks. This is a collective without a barrier of its own."""
         # One line of JSON for each rank, so that no lengths have to be sent first.
         line = np.frombuffer(f"{json.dumps(text)}\n".encode(), np.uint8)
         return [json.loads(line) for line in self._communicate(line, text).tobytes().splitlines()]

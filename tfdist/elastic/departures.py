@@ -162,8 +162,7 @@ class Departures:
         if self._coordinator.has_failed or self._mesh.is_broken:
             return
         if any(state.is_needed_at_exit() for state in self._recoverables):
-            self._coordinator.is_elastic = False  # `leave` then waits, as in any other job.
-            self._coordinator.leave()
+            self._coordinator.leave(is_needed=True)
 
     def _exit(self) -> None:
         try:

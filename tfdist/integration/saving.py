@@ -164,7 +164,10 @@ def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextMa
 
     All ranks must enter it.
     """
-    return runner_of(model.distribute_strategy).updater.gathered(getattr(model, "optimizer", None))
+    runner = runner_of(model.distribute_strategy)
+    for state in runner.state.recoverables:
+        state.before_save()
+    return runner.updater.gathered(getattr(model, "optimizer", None))
 
 
 def is_local(path: object) -> bool:

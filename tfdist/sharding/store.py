@@ -617,7 +617,7 @@ class ShardStore:
         It has no barrier, since requests are served within one.
         """
         own = json.dumps([_holding_of(sharded) for sharded in variables])
-        reports = [json.loads(text) for text in self._coordinator._gather_texts(own)]
+        reports = [json.loads(text) for text in self._coordinator.gather_texts(own)]
         holdings = {}
         for index, sharded in enumerate(variables):
             holdings[sharded] = [_Holding(*report[index]) for report in reports]

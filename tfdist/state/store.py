@@ -82,6 +82,9 @@ class Recoverable:
     def admit(self, model: keras.Model) -> None:
         """Gives joining workers the state that they need before their first step."""
 
+    def before_save(self) -> None:
+        """Fetches what this rank needs to finish saving a model if another is lost meanwhile."""
+
     def is_needed_at_exit(self) -> bool:
         """Returns whether other ranks may read this rank's state after its script has ended."""
         return False

@@ -288,17 +288,8 @@ class Updater(Component):
     def update(
         self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]
     ) -> _Result:
-        """See `StepRunner.update`."""
-        result = apply(self.select(optimizer, pairs))
-        self.publish([variable for _, variable in pairs])
-        return result
-
-    def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
-        """Returns what this rank updates."""
-        return pairs
-
-    def publish(self, variables: Sequence[tf.Variable]) -> None:
-        """Gives all ranks the updated variables."""
+        """Has `apply` update what this rank owns, and gives all ranks the new values."""
+        return apply(pairs)
 
     def from_owners(
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]

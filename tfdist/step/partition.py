@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
 
 import tensorflow as tf
 
@@ -21,9 +22,10 @@ from tfdist.state.placement import (
     set_placement,
     split_rows,
 )
-from tfdist.step.components import Updater
+from tfdist.step.components import Pairs, Updater
 from tfdist.step.runner import StepRunner
 
+_Result = TypeVar("_Result")
 SPLIT_BY_ROWS = -1
 """In place of an owner: each rank updates some rows."""
 _MIN_SHARED = 2**14  # elements; a smaller slot is not worth comparing
@@ -51,6 +53,20 @@ class PartitionedUpdater(Updater):
             list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks
         )
         self._initial = weakref.WeakValueDictionary[tuple[str, tf.DType, float, int], tf.Variable]()
+
+    def update(
+        self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]
+    ) -> _Result:
+        result = apply(self.select(optimizer, pairs))
+        self.publish([variable for _, variable in pairs])
+        return result
+
+    def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
+        """Returns what this rank updates."""
+        return pairs
+
+    def publish(self, variables: Sequence[tf.Variable]) -> None:
+        """Gives all ranks the updated variables."""
 
     def on_variable_created(self, variable: tf.Variable) -> None:
         """Lets new slots share one buffer of their initial value, which TensorFlow copies on write.

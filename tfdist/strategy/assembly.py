@@ -32,7 +32,7 @@ from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.sharding.redundant import RedundantSharding
 from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.stages import StageWeightSharding
-from tfdist.sharding.weights.weight_sharding import KeepingUpdater, TableSharding, WeightSharding
+from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
@@ -272,7 +272,6 @@ def _shard_weights(
     if backend.members is not None:
         store = ShardStore(runner, coordinator, redundancy=2, members=backend.members)
         runner.weights = WeightSharding(runner, store, options.fusion_bytes)
-        runner.updater = KeepingUpdater(store)
     elif options.pipelined > 1:
         store = ShardStore(runner, coordinator)
         runner.weights = StageWeightSharding(runner, store, options.pipelined, options.fusion_bytes)

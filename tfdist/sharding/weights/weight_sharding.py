@@ -38,7 +38,6 @@ from tfdist.sharding.weights.schedule import Schedule
 from tfdist.sharding.weights.variable import Sharded
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.state.store import Recoverable
-from tfdist.step.components import Updater
 from tfdist.step.features import optimizer_features
 from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step
@@ -155,6 +154,10 @@ class WeightSharding(Weights, Recoverable):
 
     def admit(self, model: keras.Model) -> None:
         self._store.admit(sharded_among(training_variables_of(model)))
+
+    def before_save(self) -> None:
+        if self._store.redundancy > 1:
+            self._store.keep_all()
 
     def is_needed_at_exit(self) -> bool:
         return self._store.is_needed_at_exit
@@ -305,19 +308,6 @@ class WeightSharding(Weights, Recoverable):
                     sharded.release()
             self._store.register(used)
         return used
-
-
-class KeepingUpdater(Updater):
-    """Keeps full values before a model is saved, so that any rank can finish saving it alone."""
-
-    def __init__(self, store: ShardStore) -> None:
-        self._store = store
-
-    def gathered(
-        self, optimizer: keras.optimizers.Optimizer | None
-    ) -> contextlib.AbstractContextManager[None]:
-        self._store.keep_all()
-        return contextlib.nullcontext()
 
 
 class TableSharding(WeightSharding):
