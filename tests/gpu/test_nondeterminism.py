@@ -1,12 +1,15 @@
 """What varies on hardware: when a stream runs its work, and the order in which a kernel adds."""
 
+import contextlib
 import dataclasses
 import logging
+import threading
 from unittest import mock
 
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 from tests.gpu.cases import CASES
 from tests.gpu.emulator import control
@@ -83,3 +86,31 @@ def test_weights_that_drift_apart_are_reported_and_made_equal(layout):
     assert 0 < np.ptp(drifted, axis=0).max() < 1e-5
     assert_equal_replicas([replica for _, replicas, _ in results for replica in replicas])
     assert any("continue with" in message for message in results[0][2])
+
+
+def train_while_other_data_ends(name, layout):
+    """Reading ahead finds the end of the data during an epoch's last step; here, all the time."""
+    from tfdist.data.datasets.iterator import ReadAhead
+
+    tfdist = distribute(CASES[name], layout)
+    read = ReadAhead(iter(tf.data.Dataset.range(0)), ["GPU:0"], has_fingerprint=False)
+    is_done = threading.Event()
+
+    def read_to_the_end():
+        while not is_done.wait(0.002):
+            with contextlib.suppress(tf.errors.OutOfRangeError):
+                read()
+
+    thread = threading.Thread(target=read_to_the_end)
+    thread.start()
+    try:
+        return train(CASES[name], tfdist).values
+    finally:
+        is_done.set()
+        thread.join()
+
+
+def test_the_end_of_the_data_in_a_background_thread_drops_no_step():
+    layout = layout_of("2x2")
+    for values in on_gpus(layout, train_while_other_data_ends, "accumulation", layout):
+        assert_close(values, reference_values("accumulation"), CASES["accumulation"].tolerance)

@@ -314,9 +314,9 @@ class ReadAhead:
         return self.pending
 
     def _batch(self) -> object:
-        # No operation of this thread may fail, as `get_next` does at the end. Eager operations
-        # share a rendezvous, so one of the main thread could get the same OutOfRangeError, and
-        # Keras would end the epoch without its last step.
+        # No operation of this thread may fail, as `get_next` does at the end. On GPUs, TensorFlow
+        # can raise the same OutOfRangeError in the main thread, and Keras would then end the epoch
+        # without its last step.
         with tf.device("CPU:0"):
             optional = self._iterator.get_next_as_optional()
             if not optional.has_value():
