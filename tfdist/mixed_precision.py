@@ -144,19 +144,19 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         local = wants_local(self.inner_optimizer) and not summed
         strategy = tf.distribute.get_strategy()
         # In a local step, the sync policy may delay the gradients or add to them.
-        is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
-        if is_isolated:
+        in_local_step = is_ours(strategy) and group_of(strategy).in_local_step
+        if in_local_step:
             gradients = [self.unscale(gradient) for gradient in gradients]
         apply = apply_local if local else apply_reduced
 
         def step(values: list[Gradient]) -> None:
-            if not is_isolated:
+            if not in_local_step:
                 values = [self.unscale(value) for value in values]
             apply(self.inner_optimizer, values, variables)
 
         if (
             local
-            and is_isolated
+            and in_local_step
             and Feature.STALE_GRADIENTS in runner_of(strategy).features
             and accumulates(self)
         ):
@@ -176,8 +176,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         summed: bool = False,
     ) -> None:
         strategy = tf.distribute.get_strategy()
-        is_isolated = is_ours(strategy) and group_of(strategy).is_isolated
-        staleness = runner_of(strategy).sync.staleness if is_isolated else 0
+        in_local_step = is_ours(strategy) and group_of(strategy).in_local_step
+        staleness = runner_of(strategy).sync.staleness if in_local_step else 0
         values = gradients
         if not (local or summed):
             values = all_reduce_gradients(gradients, variables)
@@ -201,7 +201,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         ) -> None:
             first = [distribution.experimental_local_results(value)[0] for value in values]
             total = distribution.experimental_local_results(flag)[0]
-            if local and is_isolated:
+            if local and in_local_step:
                 total = runner_of(strategy).sync.sum_over_peers(total)
             good = total < 0.5 if local else _finite(first) > 0.5
             scale = self.scale_variable.read_value()
@@ -215,7 +215,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 lambda: self._skip(staleness),
             )
             # Residuals carry the loss scale, unless gradients were unscaled before the all-reduce.
-            if KERAS_3 and not (local or is_isolated):
+            if KERAS_3 and not (local or in_local_step):
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))

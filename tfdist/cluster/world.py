@@ -21,7 +21,7 @@ class World:
         topology: Where each rank is, and how many replicas it has.
         is_elastic: Whether ranks may leave and join while a traced graph is in use. Defaults to
             `False`.
-        is_isolated: Whether this is a local step, during which the job's other ranks are hidden.
+        in_local_step: Whether this is a local step, during which the job's other ranks are hidden.
             Defaults to `False`.
 
     Example:
@@ -33,7 +33,7 @@ class World:
     rank: int
     topology: Topology
     is_elastic: bool = False
-    is_isolated: bool = False
+    in_local_step: bool = False
 
     @property
     def size(self) -> int:
@@ -43,18 +43,18 @@ class World:
     @property
     def has_peers(self) -> bool:
         """Whether there are other processes, or may be."""
-        return self.size > 1 or self.is_elastic or self.is_isolated
+        return self.size > 1 or self.is_elastic or self.in_local_step
 
     @property
     def has_other_replicas(self) -> bool:
         """Whether there is more than one replica, or may be."""
-        return self.num_replicas > 1 or self.is_elastic or self.is_isolated
+        return self.num_replicas > 1 or self.is_elastic or self.in_local_step
 
     @property
     def alone(self) -> World:
         """This rank alone, for a local step."""
         here = Topology((self.topology.hosts[self.rank],), (self.num_local,))
-        return World(0, here, is_isolated=True)
+        return World(0, here, in_local_step=True)
 
     @property
     def num_local(self) -> int:

@@ -41,8 +41,8 @@ class ProcessGroup:
     All ranks must call the same methods in the same order; each barrier checks that they do.
 
     Attributes:
-        global_world: All ranks, also while this one is isolated.
-        is_isolated: Whether tensor collectives stay within this rank, as in the local step of a
+        global_world: All ranks, also during a local step.
+        in_local_step: Whether tensor collectives stay within this rank, as in the local step of a
             sync policy.
         has_constants: Whether a graph was built with the numbers of `world`, and must be traced
             again when they change.
@@ -52,7 +52,7 @@ class ProcessGroup:
             those of a pipeline.
     """
 
-    is_isolated = False
+    in_local_step = False
     has_constants = False
     ranks_per_model = 1
 
@@ -68,14 +68,14 @@ class ProcessGroup:
     @property
     def active_world(self) -> World:
         """The ranks that collectives reach now; for decisions that stay right when ranks change."""
-        if self.is_isolated:
+        if self.in_local_step:
             return self.global_world.alone
         return self.global_world
 
     @property
     def world(self) -> World:
         """The active world, for numbers that may become constants of a graph."""
-        if not tf.executing_eagerly() and not self.is_isolated:
+        if not tf.executing_eagerly() and not self.in_local_step:
             self.has_constants = True
         return self.active_world
 
@@ -89,7 +89,7 @@ class ProcessGroup:
 
     @property
     def _executor(self) -> Executor:
-        if self.is_isolated:
+        if self.in_local_step:
             return self._local_executor
         return self._global_executor
 
@@ -175,7 +175,7 @@ class ProcessGroup:
                 self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
             # Without this entry, a collective within a host would add a barrier of all ranks.
-            if self.is_isolated and not tf.executing_eagerly():
+            if self.in_local_step and not tf.executing_eagerly():
                 graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():
                 return total

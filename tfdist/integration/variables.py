@@ -153,14 +153,14 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
         # In local steps a teacher follows its own student, though its weights look as if an
         # optimizer updated them.
         # A scalar that a step stores in a `tf.Variable` is trainable by default.
-        is_isolated = self._distribute_strategy.extended.group.is_isolated
-        may_differ = is_isolated or not self.trainable or self.shape.rank == 0
+        in_local_step = self._distribute_strategy.extended.group.in_local_step
+        may_differ = in_local_step or not self.trainable or self.shape.rank == 0
         if may_differ or (
             is_local is None and not self._distribute_strategy.pipelined and _is_random(value)
         ):
             step.written.setdefault(id(self), self)
             # No other rank's samples make up for an empty shard.
-            if is_isolated and not self.trainable:
+            if in_local_step and not self.trainable:
                 return _update_unless_empty(
                     step, self._get_on_device_or_primary(), update_fn, value, **kwargs
                 )

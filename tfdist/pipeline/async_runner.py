@@ -155,7 +155,7 @@ class AsyncRunner:
         # earlier step.
         runner = runner_of(tf.distribute.get_strategy())
         (earlier,) = state["samples"]
-        local_step = runner.context.step if runner.group.is_isolated else None
+        local_step = runner.context.step if runner.group.in_local_step else None
         samples = [*earlier, *(count_samples(batch) for batch, _ in shards)] if local_step else []
         state["samples"] = [samples[max(len(samples) - math.ceil(last / self._count), 0) :]]
         for number, active in enumerate(passes):

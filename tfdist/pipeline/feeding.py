@@ -56,7 +56,7 @@ class BatchReader:
             batch = join_batches(batch, owners, strategy.extended.group)
         if (
             owners is not None
-            and owners.place == 0
+            and owners.group_rank == 0
             and not self.has_own_data
             and strategy.check_input != "off"
         ):

@@ -91,7 +91,7 @@ class Neighbors:
 
     def _send(self, link: Link | None, tensors: list[tf.Tensor]) -> tf.Operation:
         def put(*arrays: np.ndarray) -> np.int64:
-            link.outbox.put(self._owners.epoch, arrays)  # type: ignore[union-attr]
+            link.send_queue.put(self._owners.epoch, arrays)  # type: ignore[union-attr]
             return np.int64(0)
 
         return tf.numpy_function(put, tensors, tf.int64, name="to_a_stage").op

@@ -50,7 +50,7 @@ def _join(tensor: tf.Tensor, shapes: np.ndarray, owners: StageRanks) -> tf.Tenso
         return tf.concat([part for part in _all_gather(tensor, owners.along) if len(part)], 0)
     if not own[0, 0]:  # an empty batch has 0 for each unknown length, which a layer may refuse
         return tf.zeros([0, *shapes[shapes[:, 0].argmax(), 1:].tolist()], tensor.dtype)
-    return tf.zeros(own[0], tensor.dtype) if owners.place else tensor
+    return tf.zeros(own[0], tensor.dtype) if owners.group_rank else tensor
 
 
 def _all_gather(tensor: tf.Tensor, ranks: Subgroup) -> list[tf.Tensor]:

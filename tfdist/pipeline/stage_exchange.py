@@ -19,7 +19,7 @@ class ReplicaExchange:
         self._runner = runner
         self._owners = owners
         self._variables = list(map(unwrap, variables))
-        self.size = 1 if runner.group.is_isolated else len(owners.pipelines)
+        self.size = 1 if runner.group.in_local_step else len(owners.pipelines)
         self._reductions = 0
 
     def exchange(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
@@ -58,7 +58,7 @@ class ReplicaExchange:
         sums = [totals[index] for index in range(len(gradients))]
         runner = self._runner
         step = self._runner.context.step
-        if not (runner.group.is_isolated and sums and step):
+        if not (runner.group.in_local_step and sums and step):
             return sums
         exchanged = runner.sync.exchange(
             sums, self._variables, None if step.is_accumulated else step.samples

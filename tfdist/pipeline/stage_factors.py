@@ -121,7 +121,7 @@ class StageFactors:
             for index in layers
             if self._runner.group.global_world.rank in self._kernels[index].tfdist_updaters
         ]
-        group_rank = None if owners.is_sharded and owners.shards.rank else owners.place
+        group_rank = None if owners.is_sharded and owners.shards.rank else owners.group_rank
         uncounted = [
             index
             for index in owned

@@ -13,7 +13,7 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import accumulators_of, check_slots, index_of
 from tfdist._compat.variables import fill, first_copy, unwrap
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.backends.p2p.channels import Inbox, Outbox
+from tfdist.comm.backends.p2p.channels import Inbox, SendQueue
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.packing import join, split
 from tfdist.compatibility import Feature, Features
@@ -40,7 +40,7 @@ _AVERAGES = "_model_variables_moving_average"
 class Link(NamedTuple):
     """The channels to and from a neighboring rank."""
 
-    outbox: Outbox
+    send_queue: SendQueue
     inbox: Inbox
 
 
@@ -111,9 +111,9 @@ class StageRanks(PartitionedUpdater):
             there = transport.among(pairs)
             back = transport.among(pairs)
             if there.size == 2 and there.rank == 0:
-                self.after = Link(Outbox(there), Inbox(back))
+                self.after = Link(SendQueue(there), Inbox(back))
             elif there.size == 2:
-                self.before = Link(Outbox(back), Inbox(there))
+                self.before = Link(SendQueue(back), Inbox(there))
         self.epoch = 0
         # And their averages, as in `_held`.
         self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}
@@ -125,7 +125,7 @@ class StageRanks(PartitionedUpdater):
     @property
     def tied(self) -> dict[tuple[int, ...], Subgroup]:
         """The groups that sum tied gradients in this step, by their ranks within a pipeline."""
-        return self.tied_in_pipeline if self._group.is_isolated else self._tied
+        return self.tied_in_pipeline if self._group.in_local_step else self._tied
 
     @property
     def features(self) -> Features:
@@ -160,7 +160,7 @@ class StageRanks(PartitionedUpdater):
     def stages(self, count: int) -> range:
         """Returns this rank's stages, out of `count`."""
         per_rank = count // len(self.pipelines[0])
-        return range(self.place * per_rank, (self.place + 1) * per_rank)
+        return range(self.group_rank * per_rank, (self.group_rank + 1) * per_rank)
 
     def assign(self, stages: Sequence[Sequence[tf.Variable]]) -> None:
         """Gives each variable to the ranks whose stages use it, and connects those that share one.
@@ -258,12 +258,13 @@ class StageRanks(PartitionedUpdater):
         them. This is a collective: every rank must call it.
         """
         copy = first_copy(slot)
-        is_mine = self.place in variable.tfdist_places
+        is_mine = self.group_rank in variable.tfdist_places
         is_stray = not is_mine and bool(tf.reduce_any(view_of(copy) != 0))
         if int(self._group.barrier(lambda: "find the pending gradients of a stage", int(is_stray))):
             (total,) = self._runner.exchange_dense([view_of(copy) * float(not is_mine)], self.along)
             copy.assign(
-                view_of(copy) * float(is_mine) + total * float(self.place == variable.tfdist_owner)
+                view_of(copy) * float(is_mine)
+                + total * float(self.group_rank == variable.tfdist_owner)
             )
 
     def end_epoch(self) -> None:
@@ -367,7 +368,7 @@ class StageRanks(PartitionedUpdater):
 
         This is a collective: every rank with the same stages must call it.
         """
-        if len(self.pipelines) == 1 or self._group.is_isolated or not tensors:
+        if len(self.pipelines) == 1 or self._group.in_local_step or not tensors:
             return list(tensors)
         return self._runner.exchange_dense(tensors, within=self.peers)
 

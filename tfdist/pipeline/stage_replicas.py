@@ -48,7 +48,7 @@ class StageReplicas(DataParallelGroup):
         weight = getattr(variable, "tfdist_slot_of", None)
         if weight is None:
             weight = variable
-        if self._owners.place in getattr(weight, "tfdist_places", [self._owners.place]):
+        if self._owners.group_rank in getattr(weight, "tfdist_places", [self._owners.group_rank]):
             return variable
         axes = max(variable.shape.rank, 1)
         dtype = variable.dtype
@@ -89,7 +89,7 @@ class StageReplicas(DataParallelGroup):
         updates = list(updates)
         for index, variable in sorted(enumerate(variables), key=lambda item: item[1].tfdist_order):
             if is_tied(variable) and self.held(variable) is variable:
-                own = updates[index] * float(self._owners.place == variable.tfdist_owner)
+                own = updates[index] * float(self._owners.group_rank == variable.tfdist_owner)
                 (updates[index],) = self._runner.exchange_dense(
                     [own], self._owners.tied_in_pipeline[variable.tfdist_places]
                 )

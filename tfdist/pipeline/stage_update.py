@@ -90,20 +90,22 @@ def _update_over_ranks(
         gradients = [
             runner.context.weighted(gradient, may_branch=False)[0] for gradient, _ in pairs
         ]
-        is_isolated = runner.group.is_isolated
+        in_local_step = runner.group.in_local_step
         if is_local:
-            gradients = _spread_overflow(optimizer, gradients, owners) if is_isolated else gradients
+            gradients = (
+                _spread_overflow(optimizer, gradients, owners) if in_local_step else gradients
+            )
             # Of the noise that a callback may add.
             with runner.context.having_share(tf.constant(1 / exchange.size)):
                 optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return
-        if is_isolated and KERAS_3:  # the sync policy may delay the gradients or add to them
+        if in_local_step and KERAS_3:  # the sync policy may delay the gradients or add to them
             gradients = rescale(optimizer, gradients, loss_scale(optimizer))
         totals = tf.distribute.get_replica_context().merge_call(
             lambda _: exchange.exchange(gradients)
         )
         totals = _spread_overflow(
-            optimizer, rescale(optimizer, totals) if is_isolated else totals, owners
+            optimizer, rescale(optimizer, totals) if in_local_step else totals, owners
         )
         if pairs:
             apply_reduced(optimizer, totals, variables)
@@ -124,7 +126,7 @@ def _spread_overflow(
         ~tf.reduce_all([tf.reduce_all(tf.math.is_finite(gradient)) for gradient in gradients]),
         tf.float32,
     )
-    if runner.group.is_isolated:
+    if runner.group.in_local_step:
         flags = owners.along.all_gather(own[None], "tfdist.stage.flag")
     else:
         flags = context.all_reduce("SUM", own)

@@ -134,7 +134,7 @@ class Stages:
         mine = [
             slot
             for slot in plan(len(self) // len(self.own), minibatches)
-            if slot.stage == self._owners.place
+            if slot.stage == self._owners.group_rank
         ]
         slots: list[Slot] = []
         for slot in mine:
@@ -379,11 +379,11 @@ class Stages:
         if self._owners is not None and len(self._owners.pipelines) > 1 and not self._has_own_data:
             position = self._owners.pipeline, len(self._owners.pipelines)
             shards = [shard_of(batch, *position) for batch in batches]
-            if not self._runner.group.is_isolated:
+            if not self._runner.group.in_local_step:
                 return shards
             batches = [batch for batch, _ in shards]
         # A local step, which has one batch.
-        if self._runner.group.is_isolated and (step := self._runner.context.step):
+        if self._runner.group.in_local_step and (step := self._runner.context.step):
             step.samples = samples = count_samples(batches[0])
             self._runner.sync.record_samples(samples)
             return [(batches[0], tf.cast(samples > 0, tf.float32))]
@@ -421,7 +421,7 @@ class Stages:
         """
         variables = [variable for stage in self._compiled.values() for variable in stage.statistics]
         pipelines = self._replicas if self._owners is None else len(self._owners.pipelines)
-        if pipelines == 1 or not variables or self._runner.group.is_isolated:
+        if pipelines == 1 or not variables or self._runner.group.in_local_step:
             return
         totals = self._all_reduce([variable.read_value() / pipelines for variable in variables])
         for variable, total in zip(variables, totals, strict=True):

@@ -46,7 +46,7 @@ class OptimizerSharding(PartitionedUpdater):
 
     A variable that is larger than a rank's fair share is split by rows, if the optimizer is
     elementwise. Each group of ranks shards all variables in the same way; an owner is a rank's
-    `place` in its group.
+    `group_rank`.
 
     Reference:
         Rajbhandari et al. 2019, arXiv 1910.02054, section 5.1. There each rank owns a slice of all
@@ -66,7 +66,7 @@ class OptimizerSharding(PartitionedUpdater):
         if any(not hasattr(variable, "tfdist_owner") for variable in _unsharded(variables)):
             self._assign_owners(variables)
         return [
-            self.place if placement_of(variable).is_sharded else variable.tfdist_owner
+            self.group_rank if placement_of(variable).is_sharded else variable.tfdist_owner
             for variable in variables
         ]
 
@@ -101,7 +101,7 @@ class OptimizerSharding(PartitionedUpdater):
             if owner == SPLIT_BY_ROWS and not self._needs_slices(gradient):
                 # All its new values are sent anyway, whichever rows were looked up.
                 dense = _each_copy(gradient, tf.convert_to_tensor)
-                own.append(len(values) + self.place)
+                own.append(len(values) + self.group_rank)
                 for group_rank, rows in enumerate(self._rows(variable)):
                     values.append(_each_copy(dense, lambda copy, rows=rows: copy[rows]))
                     destinations.append(group_rank)
@@ -130,7 +130,7 @@ class OptimizerSharding(PartitionedUpdater):
         selected = []
         for (gradient, variable), owner in zip(pairs, owners, strict=True):
             if owner == SPLIT_BY_ROWS:
-                rows = self._rows(variable)[self.place]
+                rows = self._rows(variable)[self.group_rank]
                 gradient = _each_copy(
                     gradient,
                     lambda copy, rows=rows, variable=variable: _take(copy, rows, variable.shape[0]),
@@ -138,7 +138,7 @@ class OptimizerSharding(PartitionedUpdater):
                 for copy in copies(variable):
                     with tf.device(copy.device):
                         fill(copy, copy.read_value()[rows])
-            if owner in (SPLIT_BY_ROWS, self.place):
+            if owner in (SPLIT_BY_ROWS, self.group_rank):
                 selected.append((gradient, variable))
         return selected
 
@@ -162,7 +162,7 @@ class OptimizerSharding(PartitionedUpdater):
         changed = [
             index
             for index, part in enumerate(parts)
-            if are_split[index] or roots[part.start] != self.place
+            if are_split[index] or roots[part.start] != self.group_rank
         ]
         mirrored = self._group.mirror(
             [tf.concat(received[parts[index]], 0) for index in changed],
@@ -182,11 +182,11 @@ class OptimizerSharding(PartitionedUpdater):
         """Returns this rank's rows, and placeholders for those of the other ranks."""
         shapes = [[rows.stop - rows.start, *variable.shape[1:]] for rows in self._rows(variable)]
         own = tf.ensure_shape(
-            hide_batch_size(first_copy(variable).read_value()), shapes[self.place]
+            hide_batch_size(first_copy(variable).read_value()), shapes[self.group_rank]
         )
         # Only the shapes of others are used.
         pieces = [tf.fill(shape, tf.reshape(own, [-1])[0]) for shape in shapes]
-        pieces[self.place] = own
+        pieces[self.group_rank] = own
         return pieces
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:

@@ -85,7 +85,7 @@ class RedundantSharding(Updater, Recoverable):
             ]
         weights = [weight for _, weight in sharded]
         if weights:
-            if self._group.is_isolated:
+            if self._group.in_local_step:
                 totals = self._mean_over_peers(weights, shards)
             else:
                 totals = self._runner.all_reduce(terms)

@@ -27,7 +27,7 @@ def shard_batch(
     if batch and isinstance(batch[0], LocalShards):
         return (batch[0].distributed(), *batch[1:])
     call = current_call()
-    is_client = group.is_isolated and sync.has_client_data
+    is_client = group.in_local_step and sync.has_client_data
     if not (batch and (passes_whole_batch(call) or is_client or inputs.reads_global_batches(call))):
         return batch
     batch = tf.nest.map_structure(
@@ -65,7 +65,7 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
             is_last_read = is_running() and not step.is_prediction
             total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
         # A pipeline records its samples itself.
-        if group.is_isolated and not hasattr(step.model, "tfdist_features"):
+        if group.in_local_step and not hasattr(step.model, "tfdist_features"):
             sync.record_samples(total if is_known else 1)
 
         step.samples = total if is_known else None

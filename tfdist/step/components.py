@@ -271,11 +271,11 @@ class Updater(Component):
 
     Attributes:
         is_partitioned: Whether variables have owners.
-        place: This rank's index among the owners of variables.
+        group_rank: This rank's index among the owners of variables.
     """
 
     is_partitioned = False
-    place = 0
+    group_rank = 0
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int] | None:
         """Returns the group rank that updates each variable; None if every rank updates all."""

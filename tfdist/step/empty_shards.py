@@ -33,7 +33,7 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
     # A pipeline fills its own micro-batches.
-    if group.is_isolated and hasattr(step.model, "tfdist_features"):
+    if group.in_local_step and hasattr(step.model, "tfdist_features"):
         return False
     call = current_call()
     if call is not None and is_per_rank(call.arguments.get("x")) and has_user_code(call.model):
@@ -46,7 +46,7 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     may_grow = world.is_elastic and world.has_peers
     is_full = all(counts) and sum(counts) >= world.num_replicas and not may_grow
     # A full local step keeps a sample for later ones, in which no other rank can send any.
-    if is_full and not group.is_isolated:
+    if is_full and not group.in_local_step:
         return False
     # A step that finds its samples in the global batch by the replica's id would look for the dummy
     # beyond the end.
@@ -57,17 +57,19 @@ def fill_empty_shards(
     step: Step, batch: Batch, group: ProcessGroup, dummies: DummySamples
 ) -> Batch:
     """Replaces each empty shard by a dummy sample, after the samples have been counted."""
-    is_local = group.is_isolated
+    is_local = group.in_local_step
     if step.counts is None or (step.shards is None and not is_local):
         return batch
     shards = of_replicas(batch, group)
     devices = tf.distribute.get_strategy().extended.worker_devices
     with outside_xla(), tf.device("CPU:0"):
         are_empty = [tf.equal(count, 0) for count in step.counts]
-        is_short = group.active_world.has_peers and tf.less(step.samples, group.local_shards()[1])
         is_needed = tf.reduce_any(are_empty)
+        is_short = False
         if is_local:
             is_needed |= dummies.lacks_sample(step.model, shards[0])
+        elif group.active_world.has_peers:
+            is_short = tf.less(step.samples, group.local_shards()[1])
         offered = dummies.offer(shards[0], devices[0], to_ranks=is_short, to_devices=is_needed)
     for replica, shard in enumerate(step.shards or ()):
         if shard.has_samples is not True:

@@ -83,7 +83,7 @@ def _number(value: tf.Tensor | tf.Variable) -> tf.Tensor:
 def pending_metrics(step: Step, context: StepContext) -> tuple[list[tf.Variable], list[Copies]]:
     """Returns the updated metric variables that can be reduced now, and this rank's values."""
     # A branch may not be taken.
-    if context.group.is_isolated or step.graph is not tf.compat.v1.get_default_graph():
+    if context.group.in_local_step or step.graph is not tf.compat.v1.get_default_graph():
         return [], []
     variables = [variable for variable in step.written.values() if variable.aggregation == _SUM]
     # Like gradients, they have one copy per local replica.
@@ -127,7 +127,7 @@ def _weighted_copies(variable: tf.Variable, context: StepContext) -> Copies:
         return [copy.read_value() for copy in variable.values]
     weights = context.shares()
     copies = []
-    if context.group.is_isolated:  # the whole rank may be without samples
+    if context.group.in_local_step:  # the whole rank may be without samples
         weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
     for copy, weight in zip(variable.values, weights, strict=True):
         with tf.device(copy.device):  # a replica without samples has weight 0, and may hold NaN

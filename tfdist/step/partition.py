@@ -49,7 +49,7 @@ class PartitionedUpdater(Updater):
         self._group = runner.group
         self._first = list(groups[0])
         self._copies = len(groups)
-        self.place = next(
+        self.group_rank = next(
             list(ranks).index(self._group.rank) for ranks in groups if self._group.rank in ranks
         )
         self._initial = weakref.WeakValueDictionary[tuple[str, tf.DType, float, int], tf.Variable]()
@@ -114,12 +114,12 @@ class PartitionedUpdater(Updater):
             else:
                 by_rank = {owner: like}
 
-            if self.place in by_rank:
+            if self.group_rank in by_rank:
                 local = compute(variable)
                 if owner == SPLIT_BY_ROWS:
                     local = hide_batch_size(local)
                 local = tf.cast(local, like.dtype)
-                by_rank[self.place] = tf.ensure_shape(local, by_rank[self.place].shape)
+                by_rank[self.group_rank] = tf.ensure_shape(local, by_rank[self.group_rank].shape)
             parts.append(by_rank)
 
         values = [value for part in parts for value in part.values()]
@@ -128,7 +128,7 @@ class PartitionedUpdater(Updater):
         return [tf.concat([next(received) for _ in part], 0) for part in parts]
 
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:
-        if self._group.is_isolated:
+        if self._group.in_local_step:
             return self._runner.sync.sum_over_peers(value)
         return self._runner.all_reduce([[value]])[0] / self._copies
 
@@ -176,9 +176,9 @@ class PartitionedUpdater(Updater):
         if isinstance(placement_of(held), Owned) or placement_of(variable).is_sharded:
             return
         (owner,) = self.owners([variable])
-        is_mine = owner == self.place
+        is_mine = owner == self.group_rank
         if owner == SPLIT_BY_ROWS:
-            rows = self._rows(held)[self.place]
+            rows = self._rows(held)[self.group_rank]
         elif is_mine:
             rows = slice(None)
         else:

@@ -47,6 +47,8 @@ _Result = TypeVar("_Result")
 Keywords: TypeAlias = dict[str, object] | None
 Replicas: TypeAlias = Callable[[Callable[..., object], Batch, Keywords], object]
 """Calls a function on each of this rank's replicas."""
+StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
+"""What the replicas return, and for a custom step the global mean of each number in its logs."""
 
 
 class StepOptions(NamedTuple):
@@ -58,26 +60,44 @@ class StepOptions(NamedTuple):
 
 
 class StepRunner:
-    """Runs each step, and starts every reduction of gradients.
+    """Runs the steps of a strategy, and starts every reduction of gradients.
+
+    Each rank (process) has one runner, and one replica of the model on each of its devices. A step
+    has five phases. Four components supply them; by default these do synchronous data parallelism,
+    and a feature such as sharding replaces one of them.
 
     ```
-    phase      method       supplied by
-    compute    `run`        `weights`    the model's step, on each replica's shard of the batch
-    exchange   `exchange`   `sync`       called from the optimizer, so a custom step may enter it several times
-    update     `update`     `updater`    the optimizer's own step, on what this rank owns
-    publish    `run`        `updater`    new weights; then metrics and statistics
-    commit     `commit`     `recovery`   around the whole step: it updates first and is undone if a rank was lost,
-                                         which saves a round trip
+    phase     method      component   what happens
+    compute   `run`       `weights`   each replica runs the model on its shard of the batch
+    exchange  `exchange`  `sync`      the gradients become those of the global batch
+    update    `update`    `updater`   the optimizer steps the variables that this rank owns
+    publish   `update`    `updater`   owners send their new weights to the other ranks
+              `run`                   metrics and moving statistics are reduced
+    commit    `commit`    `recovery`  the step is kept, or undone and repeated if a rank was lost
     ```
+
+    `Strategy.run` calls `run`, usually just while a `tf.function` is traced. `run` calls the user's
+    step, whose optimizer calls back into `exchange` and `update`: several times in a step with
+    several optimizers, and never in `evaluate` or `predict`. The commit encloses the whole traced
+    function. Updating first and undoing after a failure saves a round trip in each step.
+
+    A step begins with a barrier, which sums the ranks' batch sizes, and raises `RankMismatchError`
+    on all ranks unless they are about to run the same step on the same data. The exception is a
+    local step of a sync policy such as local SGD. While `group.in_local_step` is set, the group's
+    collectives reach only this rank's devices, and the policy decides what is sent and when.
 
     Attributes:
         group: The process group.
-        data_parallel: The ranks among which `sync` acts.
+        options: The strategy's arguments that concern the step.
         context: The step that runs, and each replica's share of its batch.
-        inputs: The dataset that is read.
+        inputs: Tracks the dataset that is being read.
+        state: What checkpoints and snapshots hold.
+        initial_values: Broadcasts rank 0's values of new variables.
         dummies: Supplies a sample to replicas that have none.
-        state: The state store.
-        noise_scale_meter: Measures reduced gradients while it is set.
+        compression_state: The residuals of gradient compression.
+        noise_scale_meter: Measures the gradients during the exchange, while a callback sets it.
+        stage: Takes over the exchange while a pipeline updates a stage that only some ranks hold.
+        data_parallel: The ranks that hold the same weights as this one, among which `sync` acts.
     """
 
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
@@ -91,22 +111,24 @@ class StepRunner:
         self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
+
         self.recovery = Recovery()
         self.sync = SyncPolicy()
         self.weights = Weights()
         self.updater = Updater()
+
         self.noise_scale_meter: NoiseScaleMeter | None = None
         self.stage: StageExchange | None = None
         self.data_parallel = DataParallelGroup(group)
 
     @property
     def components(self) -> Sequence[Component]:
-        """In the order in which they are told of a Keras method."""
+        """The components, in the order in which their hooks such as `on_fit_begin` are called."""
         return self.recovery, self.sync, self.weights, self.updater
 
     @property
     def features(self) -> Features:
-        """What the components are in the table of `tfdist.compatibility`."""
+        """The features in use, as the table of `tfdist.compatibility` names them."""
         return {
             feature: value
             for component in self.components
@@ -120,158 +142,208 @@ class StepRunner:
         kwargs: Keywords,
         replicas: Replicas,
         jit: Jit = False,
-    ) -> tuple[object, dict[str, tf.Tensor]]:
-        """Traces or runs one step.
+    ) -> StepResults:
+        """Traces one step, or runs it eagerly.
 
-        Returns what the replicas return, and the global means of the numbers among that.
+        This is a collective: every rank must call it.
+
+        Args:
+            fn: The step of one replica, such as `Model.train_step`.
+            batch: Its positional arguments: the replicas' shards, or a global batch to divide.
+            kwargs: Its keyword arguments.
+            replicas: Calls a function on each of this rank's replicas.
+            jit: Whether XLA compiles the parts between collectives.
         """
         call = current_call()
         group = self.group
-        # A pipeline's step is ours.
-        model = None if call is None or self.options.is_pipeline else call.model
-        # A custom `train_step` is written for one process, where a loss is the mean over its
-        # samples.
-        is_custom = model is not None and has_custom_step(model)
-        step = self.context.step = Step(
-            fn, averages=is_custom and self.options.loss_reduction != "sum"
-        )
-        group.has_constants |= group.active_world.is_elastic and mentions_replicas(call)
-
-        def phases(
-            function: Callable[..., object], shards: Batch
-        ) -> tuple[object, dict[str, tf.Tensor]]:
-            count_shards(step, (shards, kwargs), group, self.sync)  # the step's barrier
-            if needs_dummies:
-                shards = fill_empty_shards(step, shards, group, self.dummies)
-                function = without_dummy_outputs(function, step, self.context)
-            arguments = of_replicas((shards, kwargs), group)
-            step.static_counts = list(map(static_count, arguments))
-            if not step.is_analyzed and not tf.executing_eagerly():
-                # For lookups.
-                label_samples(
-                    [value for value in tf.nest.flatten(arguments) if tf.is_symbolic_tensor(value)]
-                )
-            # compute; the optimizer calls `exchange` and `update`.
-            outputs = replicas(function, shards, kwargs)
-            publish_variables(step, self.context, self.all_reduce)
-            return outputs, mean_outputs(
-                outputs, self.context, self.all_reduce
-            ) if is_custom and not step.is_prediction else {}
-
-        def run_phases() -> tuple[object, dict[str, tf.Tensor]]:
-            if not self.analyzes(model):
-                return phases(fn, shards)
-            replica = StepReplica(
-                self.context, step, self.inputs, self.replica_count_reads, self.all_reduce
-            )
-            analyzed = functools.partial(phases, corrected(fn, step, replica))
-            return run_analyzed(step, analyzed, tuple(shards), group.active_world.num_local)
+        # A pipeline's step is tfdist's own, so nothing in it needs correcting.
+        user_model = None
+        if call is not None and not self.options.is_pipeline:
+            user_model = call.model
+        # A custom `train_step` is written for one process, where a loss is a mean over the batch.
+        is_custom = user_model is not None and has_custom_step(user_model)
+        step = Step(fn, averages=is_custom and self.options.loss_reduction != "sum")
+        self.context.step = step
+        if group.active_world.is_elastic and mentions_replicas(call):
+            # The user's code may bake in the number of replicas: trace again when that changes.
+            group.has_constants = True
 
         try:
             self.initial_values.broadcast_new()
-            group.is_isolated = self.sync.is_local_step(call)
-            if not group.is_isolated:
+            group.in_local_step = self.sync.is_local_step(call)
+            if not group.in_local_step:
                 self.sync.before_synchronous_step()
+
             shards = shard_batch(
                 batch, group, self.sync, self.inputs, checks_input=self.options.checks_input
             )
-            step.are_nonempty = [is_nonempty(each) for each in of_replicas((shards, kwargs), group)]
-            needs_dummies = may_need_dummies(step, shards, group)
+            arguments = of_replicas((shards, kwargs), group)
+            step.are_nonempty = [is_nonempty(values) for values in arguments]
+            phases = functools.partial(
+                self._run_phases,
+                step=step,
+                kwargs=kwargs,
+                replicas=replicas,
+                needs_dummies=may_need_dummies(step, shards, group),
+                averages_outputs=is_custom and not step.is_prediction,
+            )
+
+            # Up to three transformations enclose the phases: the analysis, weight sharding and XLA.
+            if self.analyzes(user_model):
+                run_step = functools.partial(self._run_analyzed, step, phases, fn, shards)
+            else:
+                run_step = functools.partial(phases, fn, shards)
             is_sharded = self.weights.begin_step()
-            traced = (
-                functools.partial(self.weights.partition, step, run_phases)
-                if is_sharded
-                else run_phases
-            )
-            compiles = jit and not tf.executing_eagerly()
-            results = (
-                run_with_xla(self.context, step, traced, jit, is_repeatable=not is_sharded)
-                if compiles
-                else traced()
-            )
-            if group.is_isolated:
+            if is_sharded:
+                run_step = functools.partial(self.weights.partition, step, run_step)
+            if jit and not tf.executing_eagerly():
+                results = run_with_xla(
+                    self.context, step, run_step, jit, is_repeatable=not is_sharded
+                )
+            else:
+                results = run_step()
+
+            if group.in_local_step:
                 self.sync.record_written(list(step.written.values()))
                 self.data_parallel.publish_metrics(list(step.written.values()))
-            group.is_isolated = False
+            group.in_local_step = False
+            # The step may have created variables, such as the optimizer's.
             self.initial_values.broadcast_new()
         finally:
-            self.context.step, group.is_isolated = None, False
+            self.context.step = None
+            group.in_local_step = False
         return results
 
+    def _run_phases(
+        self,
+        fn: Callable[..., object],
+        shards: Batch,
+        *,
+        step: Step,
+        kwargs: Keywords,
+        replicas: Replicas,
+        needs_dummies: bool,
+        averages_outputs: bool,
+    ) -> StepResults:
+        count_shards(step, (shards, kwargs), self.group, self.sync)  # the step's barrier
+        if needs_dummies:
+            shards = fill_empty_shards(step, shards, self.group, self.dummies)
+            fn = without_dummy_outputs(fn, step, self.context)
+        arguments = of_replicas((shards, kwargs), self.group)
+        step.static_counts = [static_count(values) for values in arguments]
+        if not step.is_analyzed and not tf.executing_eagerly():
+            # Sparse gradients are combined by whether their indices come from the samples.
+            label_samples(list(filter(tf.is_symbolic_tensor, tf.nest.flatten(arguments))))
+
+        # Compute. The optimizer calls `exchange` and `update` from in here.
+        outputs = replicas(fn, shards, kwargs)
+
+        publish_variables(step, self.context, self.all_reduce)
+        if not averages_outputs:
+            return outputs, {}
+        return outputs, mean_outputs(outputs, self.context, self.all_reduce)
+
+    def _run_analyzed(
+        self,
+        step: Step,
+        phases: Callable[[Callable[..., object], Batch], StepResults],
+        fn: Callable[..., object],
+        shards: Batch,
+    ) -> StepResults:
+        replica = StepReplica(
+            self.context, step, self.inputs, self.replica_count_reads, self.all_reduce
+        )
+        run_corrected = functools.partial(phases, corrected(fn, step, replica))
+        return run_analyzed(step, run_corrected, tuple(shards), self.group.active_world.num_local)
+
     def analyzes(self, model: keras.Model | None) -> bool:
-        """Whether the steps of a model run under `tfdist.dataflow`."""
-        is_open = model is not None and not self.options.is_pipeline
-        return is_open and self.options.loss_reduction == "auto" and has_user_code(model)
+        """Returns whether a model's steps run under the analysis of `tfdist.dataflow`.
+
+        The analysis makes reductions over a shard in the user's code act on the global batch.
+        """
+        if model is None or self.options.is_pipeline:
+            return False
+        return self.options.loss_reduction == "auto" and has_user_code(model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
-        """Reduces the replicas' gradients to those of the global batch; called across replicas.
+        """Reduces the replicas' gradients to those of the global batch.
+
+        This is a collective: every rank must call it, in a cross-replica context. Gradients of
+        sharded weights are reduce-scattered. The others are all-reduced, or sent to their owners.
 
         Args:
-            pairs: The gradients of each variable.
-            to_owners: Whether each is needed only where `updater` updates its variable; other ranks
-                may then get None.
+            pairs: For each variable, the gradients of this rank's replicas, and the variable.
+            to_owners: Whether a gradient is needed only on the rank that updates its variable.
+                Other ranks may then get None for it.
         """
-        # Buckets are laid out by static shapes, which TensorFlow cannot always infer, or infers
-        # differently on different ranks.
-        for gradient, variable in pairs:
-            for copy in (
-                gradient.values
-                if isinstance(gradient, tf.distribute.DistributedValues)
-                else (gradient,)
-            ):
-                if isinstance(copy, tf.Tensor):
-                    copy.set_shape(variable.shape)
+        _set_static_shapes(pairs)
         if self.stage is not None:
             return self.stage.exchange([self.context.copies(gradient)[0] for gradient, _ in pairs])
-        sharded = {
-            index: pair for index, pair in enumerate(pairs) if placement_of(pair[1]).is_sharded
-        }
-        totals: dict[int, Gradient | None] = {}
+
         step = self.context.step
         if step is not None and pairs:
+            # This variable identifies the optimizer whose compression residuals are used.
             step.first_reduced = pairs[0][1]
-        for index, (gradient, variable) in (
-            sharded.items() if self.noise_scale_meter is None else ()
-        ):
-            state = None if step is None else self._reducer_state(step).within(f"sharded {index}")
+
+        totals: dict[int, Gradient | None] = {}
+        # Measuring the noise scale needs unsharded gradients.
+        if self.noise_scale_meter is None:
+            totals.update(self._reduce_scatter_sharded(pairs))
+
+        # In a local step, the sync policy needs all gradients.
+        has_owners = to_owners and not self.group.in_local_step
+        owned = {}
+        replicated = {}
+        for index, (gradient, variable) in enumerate(pairs):
+            if has_owners and not placement_of(variable).is_sharded:
+                owned[index] = (gradient, variable)
+            elif index not in totals:
+                replicated[index] = (gradient, variable)
+
+        if replicated:
+            sums = self._exchange_replicated(list(replicated.values()))
+            totals.update(zip(replicated, sums, strict=True))
+        if owned:
+            owned_sums = self.updater.reduce(list(owned.values()), self._reduce)
+            totals.update(zip(owned, owned_sums, strict=True))
+        return [totals[index] for index in range(len(pairs))]
+
+    def _reduce_scatter_sharded(self, pairs: Pairs) -> dict[int, Gradient]:
+        """Returns, by index, the gradients that the `weights` component has reduce-scattered."""
+        step = self.context.step
+        totals = {}
+        for index, (gradient, variable) in enumerate(pairs):
+            if not placement_of(variable).is_sharded:
+                continue
+            state = None
+            if step is not None:
+                state = self._reducer_state(step).within(f"sharded {index}")
             total = self.weights.reduce_scatter(gradient, state)
             if total is not None and step is not None:
                 totals[index] = total
                 step.reduced.add(id(variable))
-                # The next exchange has residuals of its own.
-                step.num_reductions += len(totals) == len(pairs)
-        to_owners = to_owners and not self.group.is_isolated  # a sync policy takes all gradients
-        owned = {
-            index: pair for index, pair in enumerate(pairs) if to_owners and index not in sharded
-        }
-        rest = {
-            index: pair
-            for index, pair in enumerate(pairs)
-            if index not in totals and index not in owned
-        }
-        if rest:
-            totals.update(zip(rest, self._exchange_whole(list(rest.values())), strict=True))
-        if owned:
-            totals.update(
-                zip(owned, self.updater.reduce(list(owned.values()), self._reduce), strict=True)
-            )
-        return [totals[index] for index in range(len(pairs))]
 
-    def _exchange_whole(self, pairs: Pairs) -> list[Gradient]:
+        if step is not None and totals and len(totals) == len(pairs):
+            # No all-reduce will count this exchange, yet the next needs residuals of its own.
+            step.num_reductions += 1
+        return totals
+
+    def _exchange_replicated(self, pairs: Pairs) -> list[Gradient]:
         step = self.context.step
+        gradients = [gradient for gradient, _ in pairs]
         variables = [variable for _, variable in pairs]
         if step is None:
-            return self._reduce([gradient for gradient, _ in pairs])
+            return self._reduce(gradients)
+
         step.reduced = step.reduced | set(map(id, variables))
-        totals = self._reduce_with_metrics(step, [gradient for gradient, _ in pairs])
-        if not self.group.is_isolated:
+        totals = self._reduce_with_metrics(step, gradients)
+        if not self.group.in_local_step:
             return totals
-        return self.sync.exchange(totals, variables, None if step.is_accumulated else step.samples)
+        samples = None if step.is_accumulated else step.samples
+        return self.sync.exchange(totals, variables, samples)
 
     def _reduce_with_metrics(self, step: Step, gradients: list[Gradient]) -> list[Gradient]:
-        """The metrics travel with the gradients, unless those are compressed, which saves a
-        collective.
-        """
+        """Sends the metrics with uncompressed gradients, which saves a collective."""
         variables, values = pending_metrics(step, self.context)
         if not values or self.group.compresses or not self.group.active_world.has_peers:
             return self._reduce(gradients)
@@ -285,34 +357,33 @@ class StepRunner:
         owners: Sequence[int] | None = None,
         extra: Sequence[Copies] = (),
     ) -> list[Gradient]:
-        local = [self.context.weighted(each) for each in gradients]
+        """Weights gradients by their replica's share of the batch, and sums them and `extra`."""
+        weighted = [self.context.weighted(gradient) for gradient in gradients]
         step = self.context.step
         meter = self.noise_scale_meter
-        if (
-            meter is None
-            or self.group.is_low_rank
-            or step is None
-            or step.samples is None
-            or not meter.is_for(local)
-        ):
-            return self.all_reduce([*local, *extra], owners, may_compress=True)
-        norms = meter.measure(local, self.context.shares())
+        samples = None if step is None else step.samples
+        if meter is None or self.group.is_low_rank or samples is None or not meter.is_for(weighted):
+            return self.all_reduce([*weighted, *extra], owners, may_compress=True)
+
+        norms = meter.measure(weighted, self.context.shares())
         if self.group.compresses:  # compression would distort the norms
-            totals = self.all_reduce([*local, *extra], may_compress=True)
-            (sums,) = self.all_reduce([norms])
+            totals = self.all_reduce([*weighted, *extra], may_compress=True)
+            (summed_norms,) = self.all_reduce([norms])
         else:
-            *totals, sums = self.all_reduce([*local, *extra, norms], may_compress=True)
-        meter.update(totals[: len(local)], sums, step.samples)
+            *totals, summed_norms = self.all_reduce([*weighted, *extra, norms], may_compress=True)
+        meter.update(totals[: len(weighted)], summed_norms, samples)
         return totals
 
     def exchange_dense(
         self, gradients: Sequence[tf.Tensor], within: Subgroup | None = None
     ) -> list[tf.Tensor]:
-        """All-reduces one tensor a rank, for DGC's dense layers; or within a host, or the ranks
-        that hold one pipeline stage.
+        """All-reduces gradients that are already summed over this rank's devices, as DGC's are.
+
+        This is a collective of the ranks `within` a subgroup, such as a host. Without one, it is a
+        collective of the ranks that hold the current pipeline stage, or else of all ranks.
         """
         if within is not None:
-            # Horovod matches by name.
+            # Horovod matches collectives by name.
             number = self.context.step.num_reductions if self.context.step else 0
             joined = join(gradients)
             with outside_xla():
@@ -323,24 +394,27 @@ class StepRunner:
         return self.all_reduce([[gradient] for gradient in gradients], may_compress=True)
 
     def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
-        """All-gathers the elements that each rank has selected of its gradients."""
-        return (
-            self.group.all_gather(selected)
-            if self.stage is None
-            else self.stage.exchange_sparse(selected)
-        )
+        """All-gathers the gradient elements that DGC has selected on each rank.
+
+        This is a collective of the ranks that hold the current pipeline stage, or else of all.
+        """
+        if self.stage is not None:
+            return self.stage.exchange_sparse(selected)
+        return self.group.all_gather(selected)
 
     def exchange_deltas(
         self, deltas: Sequence[tf.Tensor], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        """All-reduces what local steps have changed, after `round_barrier`; compressed if a state
-        holds the residuals.
+        """All-reduces what local steps have changed; compressed if `state` holds the residuals.
+
+        This is a collective: every rank must call it, after `group.round_barrier`.
         """
         return self.data_parallel.all_reduce(deltas, state)
 
     def begin_exchange(self, packed: np.ndarray) -> Future[np.ndarray]:
-        """Starts an all-reduce over all ranks that runs beside local steps, and may overwrite the
-        array.
+        """Starts an all-reduce that runs beside local steps, and may overwrite the array.
+
+        This is a collective: every rank must call it.
         """
         return self.group.begin_all_reduce(packed)
 
@@ -351,61 +425,87 @@ class StepRunner:
         *,
         may_compress: bool = False,
     ) -> list[Gradient]:
-        """Sums values as they are, as part of the step whose barrier checks that all ranks do so;
-        see `ProcessGroup.all_reduce`.
+        """Sums values over all replicas, unweighted.
+
+        This is a collective: every rank must call it. The step's barrier checks that they all do,
+        with equal shapes.
+
+        Args:
+            values: The copies of each value, one for each device of this rank.
+            owners: The only rank that needs each sum; by default all do.
+            may_compress: Whether the strategy's compression applies, within a step.
         """
         step = self.context.step
+        if step is None:
+            if self.group.active_world.has_peers and tf.executing_eagerly():
+                self.group.barrier(lambda: f"all-reduce {len(values)} values")
+            return self.group.all_reduce(values, None, owners, merges_slices=True)
+
         state = None
-        if step is not None and may_compress:
+        if may_compress:
             state = self._reducer_state(step)
-        if step is not None:
-            step.record_reduction([copies[0] for copies in values])
-        elif self.group.active_world.has_peers and tf.executing_eagerly():
-            self.group.barrier(lambda: f"all-reduce {len(values)} values")
-        return self.group.all_reduce(
-            values, state, owners, merges_slices=step is None or step.merges_slices
-        )
+        step.record_reduction([copies[0] for copies in values])
+        return self.group.all_reduce(values, state, owners, merges_slices=step.merges_slices)
 
     def _reducer_state(self, step: Step) -> ReducerState:
-        step.reducer_state = self.compression_state.current(step.first_reduced).within(
-            str(step.num_reductions)
-        )
+        """Returns the compression residuals of the step's next reduction."""
+        of_optimizer = self.compression_state.current(step.first_reduced)
+        step.reducer_state = of_optimizer.within(str(step.num_reductions))
         return step.reducer_state
 
     def rescale_residuals(self, factor: tf.Tensor) -> None:
-        """Multiplies the residuals that compression holds of the last exchange, whose loss scale
-        has changed.
-        """
-        if self.context.step is not None and self.context.step.reducer_state is not None:
-            self.context.step.reducer_state.rescale(factor)
+        """Multiplies the last exchange's compression residuals, when the loss scale changes."""
+        step = self.context.step
+        if step is not None and step.reducer_state is not None:
+            step.reducer_state.rescale(factor)
 
     def update(
         self, optimizer: keras.optimizers.Optimizer, pairs: Pairs, apply: Callable[[Pairs], _Result]
     ) -> _Result:
-        """Has `apply` update what this rank owns, and publishes it; an optimizer that updates
-        everything need not call this.
+        """Has `apply` update the variables that this rank owns, and sends them to the others.
+
+        This is a collective if variables have owners. An optimizer that updates every variable on
+        every rank need not call it.
         """
         return self.updater.update(optimizer, pairs, apply)
 
     def commit(
         self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]
     ) -> None:
-        """Runs a collective operation on variables, which takes effect on all ranks that remain, or
-        on none.
+        """Runs a collective operation that changes variables; every rank must call this.
+
+        If an elastic job loses a rank meanwhile, the remaining ranks restore the variables and run
+        the operation again. Any other job fails.
         """
         self.recovery.commit(operation, variables)
 
     def compare_weights(self, model: keras.Model) -> None:
-        """Restores equal weights, if a callback or a step has changed them on one rank, or GPUs
-        have rounded differently.
+        """Makes all replicas' weights equal to those of rank 0's first, where they differ.
+
+        A callback may have changed them on one rank, or GPUs may have rounded differently. This is
+        a collective: every rank must call it.
         """
         self.initial_values.compare_local_copies(training_variables_of(model))
         if self.group.active_world.size > 1 and not self.recovery.has_just_joined:
             self.initial_values.compare(model, is_thorough=True)
 
 
-def runner_of(strategy: tf.distribute.Strategy) -> StepRunner:
-    """The step runner of any strategy; under one that is not ours, its reductions stay in this
-    process.
+def _set_static_shapes(pairs: Pairs) -> None:
+    """Gives dense gradients the static shapes of their variables, by which buckets are laid out.
+
+    TensorFlow cannot always infer them, or infers them differently on different ranks.
     """
-    return strategy.extended.runner if is_ours(strategy) else StepRunner(group_of(strategy))
+    for gradient, variable in pairs:
+        copies = [gradient]
+        if isinstance(gradient, tf.distribute.DistributedValues):
+            copies = gradient.values
+        for copy in copies:
+            if isinstance(copy, tf.Tensor):
+                copy.set_shape(variable.shape)
+
+
+def runner_of(strategy: tf.distribute.Strategy) -> StepRunner:
+    """Returns a strategy's runner; for TensorFlow's strategies, one that stays in this process."""
+    if is_ours(strategy):
+        return strategy.extended.runner
+    return StepRunner(group_of(strategy))

@@ -195,7 +195,7 @@ def assemble(options: Options) -> Assembly:
         control.rank,
         topology,
         backend.is_elastic,
-        is_isolated=sync is not None and topology.size == 1,
+        in_local_step=sync is not None and topology.size == 1,
     )
     step_options = StepOptions(
         options.loss_reduction, options.check_input != "off", bool(options.pipelined)

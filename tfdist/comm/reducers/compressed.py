@@ -48,6 +48,7 @@ class CompressedCollectives:
         width = self._width(length)
         padded = _widened(tf.reshape(flat, [1, length]), hosts * width)
         total = yield from self._sum_rows(tf.reshape(padded, [hosts, width]), state)
+        del padded  # eagerly, this generator would keep it until the bucket is done
 
         wire = tf.reshape(self._encode(total, state, "total"), [-1])
         gathered = yield Message(lambda name: self.across.all_gather(wire, name))

@@ -92,7 +92,7 @@ class Curvature:
             self._owned = [
                 block
                 for block, owner in zip(seen, _owners(seen, updater), strict=True)
-                if owner in (None, updater.place)
+                if owner in (None, updater.group_rank)
             ]
         else:
             self._owned = [block for block in seen if block.kernel in staged.owned]
@@ -227,7 +227,7 @@ class Curvature:
         for owner in _owners(blocks, _updater(distribution)):
             if owner is not None:
                 owners.extend([owner] * 3)
-        if owners and not runner.group.is_isolated:
+        if owners and not runner.group.in_local_step:
             return [*runner.all_reduce(sums, owners), *runner.all_reduce([counts])]
         return runner.all_reduce([*sums, counts])
 
@@ -241,7 +241,7 @@ class Curvature:
             total * totals[-1] ** 2 if index % 3 == 1 and total is not None else total
             for index, total in enumerate(totals)
         ]
-        if runner.group.is_isolated:
+        if runner.group.in_local_step:
             totals = split(runner.sync.sum_over_peers(join(totals)), totals)
         for number, block in enumerate(decays):
             inputs, gradients, locations = totals[3 * number : 3 * number + 3]

@@ -38,7 +38,7 @@ class ShardCollectives:
         if len(groups) > 1:
             self._across = self._group.split_on_devices(across) or self._group.split(across)
         self.size = self._inside.size
-        self.place = self._inside.rank
+        self.group_rank = self._inside.rank
         self.is_global = bool(self._holders)
         self._compressed = None if inside else self._group.reducers.reduce_scatter(groups)
         # The reducer state of each gradient of the traced step; None for an exact sum.
@@ -80,7 +80,7 @@ class ShardCollectives:
         Half precision is summed as float32, since it could overflow.
         """
         length = layout.padded_rows * layout.width
-        rows = len(layout.rows_of(self.place))
+        rows = len(layout.rows_of(self.group_rank))
 
         def reduce(flat: tf.Tensor, name: str) -> tf.Tensor:
             # The host backends add in place. A snapshot copies only a buffer that something else
@@ -146,7 +146,7 @@ class ShardCollectives:
                     )
                 positions = tf.unique(tf.concat([*by_rank, own], 0)).idx[tf.size(wanted) :]
                 lengths = tf.stack([tf.size(part, tf.int64) for part in by_rank])
-                local = by_rank[self._group.rank] - layout.rows_of(self.place).start
+                local = by_rank[self._group.rank] - layout.rows_of(self.group_rank).start
             rows = read_rows(local)
             rows.set_shape([None, layout.width])
             gathered = self._group.all_gather(

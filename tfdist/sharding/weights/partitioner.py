@@ -133,7 +133,9 @@ class Partitioner:
             shape = tuple(op.outputs[0].shape)
             layout = Layout.of(shape, self._schedule.collectives.size)
             shard = self._schedule.whole(inputs[0])
-            shard.set_shape([len(layout.rows_of(self._schedule.collectives.place)), layout.width])
+            shard.set_shape(
+                [len(layout.rows_of(self._schedule.collectives.group_rank)), layout.width]
+            )
             return [Lazy(shape, layout, lambda: shard)], after
         if operations.may_inline(op) and (
             any(are_special) or not op.node_def.attr["_XlaMustCompile"].b

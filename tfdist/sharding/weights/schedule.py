@@ -82,7 +82,7 @@ class Schedule:
                 value.shard = value.compute_shard()
             return value.shard
         full = self.whole(value)
-        rows = layout.rows_of(self.collectives.place)
+        rows = layout.rows_of(self.collectives.group_rank)
         with tf.device(full.device):  # a slice may be a view, which would keep the whole alive
             return tf.gather(tf.reshape(full, layout[:2]), tf.range(rows.start, rows.stop))
 

@@ -110,7 +110,7 @@ class StageWeightSharding(WeightSharding):
         arrangement = []
         for sharded in variables:
             is_held = self._pipeline is None or _stage_of(sharded) == self._stage
-            index = self._collectives.place if is_held else size
+            index = self._collectives.group_rank if is_held else size
             arrangement.append((sharded, size, index))
         return arrangement
 

@@ -131,7 +131,7 @@ class TensorRules:
         """
         result = self._deferred(op, inputs, shape)
         full = self._schedule.whole
-        rows = result.layout.rows_of(self._collectives.place)
+        rows = result.layout.rows_of(self._collectives.group_rank)
         width = result.layout.width
 
         def shard() -> tf.Tensor:

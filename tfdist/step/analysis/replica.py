@@ -41,7 +41,7 @@ class StepReplica:
     @property
     def index(self) -> int | tf.Tensor:
         group = self._context.group
-        if group.is_isolated:
+        if group.in_local_step:
             return self._context.replica
         shard_indices, _ = group.local_shards()
         return shard_indices[self._context.replica]

@@ -20,7 +20,7 @@ class Kind(NamedTuple):
     dtype: npt.DTypeLike
 
 
-class Outbox:
+class SendQueue:
     """A send queue to the only other rank of a transport.
 
     A background thread sends the queued lists of arrays in order.
@@ -30,7 +30,7 @@ class Outbox:
         self._transport = transport
         self._waiting: queue.SimpleQueue[tuple[int, np.ndarray]] = queue.SimpleQueue()
         self._error: Exception | None = None
-        threading.Thread(target=self._work, daemon=True, name="tfdist-outbox").start()
+        threading.Thread(target=self._work, daemon=True, name="tfdist-send-queue").start()
 
     def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
         """Queues arrays, or raises the error of an earlier send.
@@ -54,7 +54,7 @@ class Outbox:
 
 
 class Inbox:
-    """A receive queue, which a thread fills from an `Outbox` over a dedicated transport."""
+    """A receive queue, which a thread fills from an `SendQueue` over a dedicated transport."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
