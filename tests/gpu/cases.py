@@ -6,7 +6,7 @@ tfdist takes the package as its argument, which is None in a plain Keras referen
 
 import dataclasses
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import keras
 import tensorflow as tf
@@ -46,6 +46,7 @@ class Case:
             is compressed.
         tolerance: Of the relative error of each result.
         uses_host: Whether docs/gpus.md says that tensors of this feature pass through host memory.
+        host_bytes: The sizes of other tensors than gradients that it says are copied to the host.
         compiles: Whether plain Keras can compile the model.
         draws_noise: Whether the reference must be compiled alike, since XLA draws other numbers.
     """
@@ -65,6 +66,7 @@ class Case:
     reference: Reference = Reference.KERAS
     tolerance: float = 1e-4
     uses_host: bool = False
+    host_bytes: Container[int] = ()
     compiles: bool = True
     draws_noise: bool = False
 
@@ -167,6 +169,7 @@ def between_hosts(strategy, layouts=("2x1", "2x2"), **fields):
     )
 
 
+INPUT_BYTES = range(128, 2048 + 1, 128)  # up to 8 samples of 32 or 64 floats
 GPIPE = {"schedule": "gpipe", "microbatches": 2}
 
 # A lossy format turns a difference in the last bit into one of its own precision, so these cases
@@ -183,7 +186,7 @@ CASES = {
     "lstm": Case(first_layers=lstm, evaluates=True, compiles=False),
     "sync_batch_norm": Case(first_layers=batch_norm(synchronized=True)),
     "batch_norm": Case(first_layers=batch_norm(), reference=Reference.SAME_LAYOUT),
-    "steps_per_execution": Case(steps_per_execution=2, uses_host=True),
+    "steps_per_execution": Case(steps_per_execution=2, host_bytes=INPUT_BYTES),
     "custom_step": Case(step="custom"),
     "custom_loop": Case(step="loop"),
     "float16": Case(optimizer=growing_loss_scale, policy="mixed_float16", tolerance=5e-3),
@@ -215,7 +218,7 @@ CASES = {
             0.05, damping=0.3, factor_update_steps=1, inverse_update_steps=2
         ),
         reference=Reference.ONE_DEVICE,
-        uses_host=True,
+        host_bytes=[4 * width**2 for width in (65, 72, 73, 32)],  # the factors to invert
     ),
     "dgc": Case(optimizer=dgc(rampup=(0.75,), rampup_steps=2), reference=Reference.SAME_LAYOUT),
     "dgc_lars": between_hosts(

@@ -1,6 +1,8 @@
 """A collective that does not finish is an error, and its step changes nothing."""
 
+import os
 import threading
+from unittest import mock
 
 import keras
 import numpy as np
@@ -9,8 +11,9 @@ import tensorflow as tf
 
 import tfdist
 from tests.gpu.emulator import control
-from tests.gpu.launch import needs_emulator, on_gpus
+from tests.gpu.launch import needs_emulator, on_gpus, visible_gpus
 from tests.harness import Layout, RanksFailed
+from tests.strategy import test_tensorflow_cluster as on_cpus
 from tfdist.comm.backends.device import watchdog
 
 pytestmark = needs_emulator
@@ -124,3 +127,8 @@ def abort_in_last_step():
 
 def test_a_step_that_tensorflow_aborts_is_not_applied():
     assert on_gpus(Layout(1, 2), abort_in_last_step) == [STEPS - 1]
+
+
+def test_a_killed_rank_ends_one_that_waits_in_nccl(tmp_path):
+    with mock.patch.dict(os.environ, visible_gpus(2)):
+        on_cpus.test_a_killed_rank_ends_one_that_waits_in_a_collective(tmp_path, victim=0)

@@ -22,6 +22,7 @@ GRADIENT_BYTES = 4 * OUTPUTS
 
 Scalars and indices are smaller.
 """
+SAMPLE_BYTES = {4 * 64, 4 * OUTPUTS}
 HOROVOD_CASES = (
     "plain",
     "embeddings",
@@ -79,10 +80,13 @@ def assert_gradients_stay_on_gpus(case, steps):
     print("copies to the host in each step:", [sizes(step, "d2h") for step in steps])
     print("copies between GPUs:", sorted(set(sizes(events, "p2p"))))
     assert sizes(events, "launch")
-    if not case.uses_host:
-        assert max(sizes(events, "d2h"), default=0) < GRADIENT_BYTES, (
-            "a gradient was copied to the host"
-        )
+    if case.uses_host:
+        return
+    for step in steps:
+        large = {size for size in sizes(step, "d2h") if size >= GRADIENT_BYTES}
+        if step is steps[-1]:  # its one sample is the dummy of the other replicas
+            large -= SAMPLE_BYTES
+        assert all(size in case.host_bytes for size in large), f"copied to the host: {large}"
 
 
 @pytest.mark.smoke(
@@ -101,10 +105,11 @@ def test_equals_its_cpu_reference(name, layout, mode):
     for result in results:
         assert_close(result.values, reference_values(name, layout, mode), case.tolerance)
     assert_equal_replicas([replica for result in results for replica in result.replicas])
+    assert_equal_replicas([result.values["change of weights"] for result in results])
     if control.is_active():
         for result in results:
             assert_gradients_stay_on_gpus(case, result.steps)
             if layout.launcher == "horovod":
                 assert any(sizes(step, "nccl") for step in result.steps)
             if name == "plain":  # as in plain Keras: the loss and the metric, for the logs
-                assert max(len(sizes(step, "d2h")) for step in result.steps) == 2
+                assert max(len(sizes(step, "d2h")) for step in result.steps[:-1]) == 2

@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.gpu import tracing
 from tests.gpu.cases import Case, CASES, options
 from tests.gpu.launch import in_plain_process, on_cpus, on_gpus
-from tests.gpu.test_features import layout_of, reference_values
+from tests.gpu.test_features import assert_gradients_stay_on_gpus, layout_of, reference_values
 from tests.gpu.training import (
     assert_close,
     BATCH,
@@ -89,10 +90,12 @@ def train_and_lose_a_rank(name, layout, communicator, mode):
     strategy = tf.distribute.get_strategy()
     group = strategy.extended.group
     with mock.patch.object(group, "reconfigure", wraps=group.reconfigure) as reconfigure:
-        values = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer]).values
+        values, _, steps = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer])
     if (name, mode) == ("adamw", "xla"):
         # Before the loss, the step was precompiled for the largest and smallest shard of two ranks.
         assert [call.args[0].size for call in reconfigure.call_args_list] == [2, 3, 2, 3, 2]
+        if tracing.is_traced():
+            assert_gradients_stay_on_gpus(CASES[name], steps)
     assert strategy.size == layout.processes - 1
     assert ("Horovod's collectives (NCCL)" in strategy.gradient_path) == (communicator == "auto")
     return values

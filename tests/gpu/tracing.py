@@ -11,6 +11,7 @@ from tests.gpu.emulator.trace import Event, read_trace
 
 _EPOCH = Event("mark", -1, 0, "epoch")
 _STEP = Event("mark", -1, 0, "step")
+_END = Event("mark", -1, 0, "end")
 
 
 def is_traced():
@@ -31,22 +32,28 @@ def begin_step():
         control.mark(_STEP.detail)
 
 
-def last_epoch():
-    """The events from the start of each step to that of the next.
+def end_epoch():
+    if is_traced():
+        control.mark(_END.detail)
 
-    The last step is left out: the epoch's end follows it.
-    """
+
+def last_epoch():
+    """Returns the events of each step, up to the next step or to `on_epoch_end`."""
     if not is_traced():
         return []
     steps = []
+    current = []
     for event in events():
         if event == _EPOCH:
             steps = []
         elif event == _STEP:
-            steps.append([])
-        elif steps:
-            steps[-1].append(event)
-    return steps[:-1]
+            current = []
+            steps.append(current)
+        elif event == _END:
+            current = []
+        else:
+            current.append(event)
+    return steps
 
 
 def sizes(step, kind):

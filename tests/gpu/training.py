@@ -71,6 +71,7 @@ class Recorder(keras.callbacks.Callback):
         tracing.begin_step()
 
     def on_epoch_end(self, epoch, logs=None):
+        tracing.end_epoch()
         if self.reads_replicas:
             self.replicas = replica_weights(self.model)
 

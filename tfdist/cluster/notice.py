@@ -6,7 +6,7 @@ import logging
 def notice(log: logging.Logger, message: str, *args: object) -> None:
     """Logs at INFO level, or to standard error if logging is not configured.
 
-    Call it on rank 0 only.
+    What all ranks know should be logged by rank 0 only.
     """
     if log.hasHandlers() or logging.lastResort is None:
         log.info(message, *args)

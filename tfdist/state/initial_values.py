@@ -129,11 +129,12 @@ class InitialValues:
                 drifted.append(variable)
                 for copy in others:
                     copy.assign(view_of(first))
-        if drifted and self._group.rank == 0:
+        if drifted:  # logged on any rank, since rank 0 does not learn of it
             notice(
                 _log,
-                "All GPUs continue with the first GPU's values of %d variables, which had "
-                "drifted apart.",
+                "The GPUs of rank %d continue with its first GPU's values of %d variables, which "
+                "had drifted apart.",
+                self._group.rank,
                 len(drifted),
             )
 
