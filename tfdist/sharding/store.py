@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import json
 import math
 import threading
@@ -60,6 +61,15 @@ class ShardStore:
     - Redundant optimizer sharding stores *slots*: the optimizer state of one weight, unsplit.
       Two ranks hold and update them, so a step needs no backup.
 
+    The arguments give three modes:
+
+    ```
+    job        groups   redundancy   shards move
+    plain      given    1            never (`is_fixed`)
+    pipeline   none     1            to the ranks of their stage, by `synchronize` alone
+    elastic    none     2            when ranks change; its steps run within `replayable`
+    ```
+
     No table of holders is kept, since a rollback or a lost rank would outdate it. In every move
     the ranks first report what they hold. Then one holder broadcasts each part, and each rank
     keeps the elements that it needs (`_transfer`).
@@ -69,7 +79,7 @@ class ShardStore:
     ```
                        split variables                         slots
     first use          register, synchronize                   add_slots
-    each step          prepare_step (within replayable)
+    each step          prepare_step; back_up with redundancy
     reading, saving    gather, keep_all                        replicate_slots
     ranks will leave   hand_over                               rebalance_slots
     ranks changed      admit (if any joined), synchronize      rebalance_slots
@@ -77,7 +87,8 @@ class ShardStore:
 
     Scripts save, inspect and load weights on one rank alone. So `gather`, `keep_all` and `scatter`
     are requests, not collectives: the other ranks serve them in their next barrier, or when they
-    exit. Of the values that a script assigns, those of rank 0 count.
+    exit (elastic ranks only if `is_needed_at_exit`). Of the values that a script assigns, those of
+    rank 0 count.
 
     Failures: without redundancy, a lost rank ends the job. With it, moves run within
     `StepRunner.commit`, which undoes and repeats them among the remaining ranks. Each move changes
@@ -312,7 +323,8 @@ class ShardStore:
                 variable=sharded.name,
                 thread=threading.current_thread().name,
             )
-        received: list[np.ndarray] = []
+        # A read that is repeated after a lost rank replaces the first attempt's value.
+        received: collections.deque[np.ndarray] = collections.deque(maxlen=1)
         with self._read_lock:
             self._request_values({sharded: received.append})
         return received.pop().reshape(sharded.shape)
@@ -682,7 +694,7 @@ def _all_elements(variable: Sharded | tf.Variable) -> range:
 
 def _holding_of(sharded: Sharded) -> _Holding:
     # A deleted variable has taken its full value along, and no longer needs it.
-    if sharded.variable() is None and sharded.is_on_device:
+    if sharded.variable() is None and sharded.is_on_device and not sharded.store.is_fixed:
         sharded.assign(tf.zeros(sharded.shape, sharded.dtype))
     return _Holding(
         shard=[sharded.span.start, sharded.span.stop],
