@@ -187,6 +187,36 @@ def test_predictions_match_the_labels_of_a_cached_shuffle():
             predicted = model.predict(part, verbose=0)
             np.testing.assert_array_equal(predicted, np.concatenate([y for _, y in part]))
 
+    # An earlier run has left a file, in another order, on one host only.
+    if rank == 0:
+        list(Dataset.from_tensor_slices(values).cache("stale0"))
+    data = Dataset.from_tensor_slices(values).shuffle(15, seed=1).cache(f"stale{rank}").batch(4)
+    np.testing.assert_array_equal(model.predict(data, verbose=0), np.concatenate(list(data)))
+
+
+def digits(dataset):
+    return dataset.reduce(np.int64(0), lambda number, digit: 10 * number + digit)
+
+
+READERS = {
+    "unbatch": lambda data: list(data.batch(3).unbatch()),
+    "unbatch after map": lambda data: list(data.batch(3).map(abs).unbatch()),
+    "filter": lambda data: list(data.filter(lambda digit: digit > 0)),
+    "zip": lambda data: [pair["a"] for pair in Dataset.zip({"b": Dataset.range(9), "a": data})],
+    "reduce": lambda data: str(int(digits(data))),
+    "captured": lambda data: str(int(tf.function(lambda: digits(data), autograph=False)())),
+    "argument": lambda data: str(int(tf.function(digits)(data))),
+    "get_single_element": lambda data: data.batch(9).get_single_element(),
+}
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_every_way_to_read_a_file_cache_has_the_order_of_fit(name, tmp_path):
+    redirect_cached_reads()
+    dataset = Dataset.range(1, 10).shuffle(9, seed=1).cache(str(tmp_path / "cache"))
+    order = list(map(int, rewrite_for_ranks(dataset, 0)))
+    assert list(map(int, READERS[name](dataset))) == order
+
 
 def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     tmp_path, monkeypatch, caplog
@@ -196,5 +226,5 @@ def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)
     assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))
     assert "reshuffle it independently" in caplog.text
-    assert sorted(map(int, dataset.filter(lambda number: number < 3))) == [0, 1, 2]
-    assert "Through `filter`" in caplog.text
+    assert sorted(map(int, dataset.take_while(lambda number: number < 8))) == list(range(8))
+    assert "Through `take_while`" in caplog.text

@@ -313,8 +313,8 @@ def _element_bytes(spec: object) -> int | None:
 
 
 def call_mapped(dataset: tf.data.Dataset, element: object) -> object:
-    """Calls the traced function of a `map` on an element of its input."""
-    wrapper = dataset._map_func
+    """Calls the traced function of a `map` or `filter` on an element of its input."""
+    wrapper = dataset._predicate if _kind(dataset) == "filter" else dataset._map_func
     tensors = structure.to_tensor_list(wrapper._input_structure, element)
     return structure.from_compatible_tensor_list(
         wrapper.output_structure, wrapper.function(*tensors)

@@ -61,8 +61,14 @@ def distribute_dataset(
         )
         return RankDataset(per_rank, strategy)
 
+    def on_all_ranks(condition: bool) -> bool:
+        if world.is_elastic:  # a joining worker gets here alone
+            return condition
+        with tf.init_scope():
+            return int(group.barrier(lambda: "look for a cache file", int(condition))) == world.size
+
     if world.has_peers:
-        dataset = rewrite_for_ranks(dataset, world.rank)
+        dataset = rewrite_for_ranks(dataset, world.rank, on_all_ranks)
     reads_ahead = world.size == 1 or not forbids_reading_ahead(call)
     shards_maps = policy != _POLICY.DATA
     source = GlobalInput(

@@ -6,17 +6,22 @@ from collections.abc import Callable
 
 import tensorflow as tf
 from tensorflow.python.data.ops import dataset_ops
+from tensorflow.python.data.util import nest
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.iteration_count import count_iterators
-from tfdist.data.datasets.rebuild import Batching, on_element, reapply, remap
+from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, reapply, remap
 from tfdist.data.datasets.resources import resource_of
 from tfdist.data.sharding_plan import Node
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
+_OTHER_CACHE = (
+    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its order and random "
+    "values may differ from those of `fit` and `predict`. Use `cache()` in memory."
+)
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
 """Takes a user's cache and its rebuilt input.
 
@@ -24,7 +29,9 @@ Returns the replacement, or None if there can be none.
 """
 
 
-def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
+def rewrite_for_ranks(
+    dataset: tf.data.Dataset, rank: int, on_all_ranks: Callable[[bool], bool] = bool
+) -> tf.data.Dataset:
     """Rewrites a dataset so that all ranks read the same order, and no two write the same file.
 
     ```
@@ -34,6 +41,12 @@ def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
 
     The dataset is returned as it is if it needs no rewrite, or if a later transformation cannot be
     reapplied; then the comparison of fingerprints shows whether it mattered.
+
+    Args:
+        dataset: The user's dataset.
+        rank: This rank.
+        on_all_ranks: A collective that returns whether a condition holds on every rank. By default
+            this rank decides alone.
     """
     if any(map(is_unordered, sources(dataset))) and rank == 0:
         _log.info(
@@ -42,7 +55,13 @@ def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
         )
     for cache in filter(_is_cache, sources(dataset)):
         file = _file_of(cache)
-        if file and not _has_rank_file(cache) and not tf.io.gfile.exists(f"{file}.index"):
+        if not file or _has_rank_file(cache):
+            continue
+        is_complete = tf.io.gfile.exists(f"{file}.index")
+        if not is_repeatable(cache):
+            # A file that only some hosts have would give them another order than the others.
+            is_complete = on_all_ranks(is_complete)
+        if not is_complete:
             cache.tfdist_rank_file = f"{file}.rank{rank}"
     return _rewritten(dataset)
 
@@ -54,30 +73,48 @@ def rewrite_for_ranks(dataset: tf.data.Dataset, rank: int) -> tf.data.Dataset:
 def redirect_cached_reads(patch: Patch) -> None:
     """Makes the script's own loops over a cached dataset read the rewritten one."""
     count_iterators()
-    create = tf.data.Dataset.__iter__
+    for name in ("__iter__", "reduce", "get_single_element"):
+        patch.set(tf.data.Dataset, name, _redirected(getattr(tf.data.Dataset, name)))
+    to_components = tf.data.DatasetSpec._to_components
 
-    @functools.wraps(create)
-    def create_rewritten(self: tf.data.Dataset) -> tf.data.Iterator:
-        caches = list(filter(_is_cache, sources(self))) if tf.executing_eagerly() else []
-        dataset = self
-        if any(
-            any(map(_needs_rewrite, sources(cache))) and not is_repeatable(cache)
-            for cache in caches
-        ):
+    def pass_to_function(self: tf.data.DatasetSpec, value: tf.data.Dataset) -> tf.Tensor:
+        # Inside the `tf.function`, an argument's transformations can no longer be seen.
+        if tf.executing_eagerly():
+            value = _as_fit_reads(value)
+        return to_components(self, value)
+
+    patch.set(tf.data.DatasetSpec, "_to_components", pass_to_function)
+
+
+def _redirected(read: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(read)
+    def read_rewritten(self: tf.data.Dataset, *args: object, **kwargs: object) -> object:
+        return read(_as_fit_reads(self), *args, **kwargs)
+
+    return read_rewritten
+
+
+@no_autograph
+def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Returns a dataset that reads and fills the caches of this one as `fit` does."""
+    caches = list(filter(_is_cache, sources(dataset)))
+    if not caches:
+        return dataset
+    if tf.is_symbolic_tensor(dataset._variant_tensor):
+        if any(map(_has_rank_file, caches)):
+            _log.warning(_OTHER_CACHE, "tf.function")
+        return dataset
+
+    with tf.init_scope():  # a `tf.function` may have captured the dataset
+        rewritten = [cache for cache in caches if any(map(_needs_rewrite, sources(cache)))]
+        if not all(map(is_repeatable, rewritten)):
             try:
                 dataset = _rewritten(dataset)
             except UnsupportedError as error:
-                _log.warning(
-                    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its "
-                    "order and random values may differ from those of `fit` and `predict`. Use "
-                    "`cache()` in memory.",
-                    error.received["transformation"],
-                )
-        if caches and dataset.options().deterministic is False:
+                _log.warning(_OTHER_CACHE, error.received["transformation"])
+        if dataset.options().deterministic is False:
             dataset = in_order(dataset)
-        return create(dataset)
-
-    patch.set(tf.data.Dataset, "__iter__", create_rewritten)
+    return dataset
 
 
 def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
@@ -208,6 +245,16 @@ def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
             return upstream.apply(tf.data.experimental.assert_cardinality(original.cardinality()))
         case "batch":
             return Batching(node).global_batches(upstream)
+        case "filter":
+            return upstream.filter(call)
+        case "zip":
+            return tf.data.Dataset.zip(nest.pack_sequence_as(original._datasets, inputs))
+        case "restructured":  # TensorFlow puts one before each `unbatch`
+            return type(original)(upstream, original.element_spec)
+        case "unbatch" if node.inputs[0].dataset is original._inputs()[0]:
+            return type(original)(upstream)
+        case "unbatch":  # `read_chain` has left out the `batch` that it undoes
+            return upstream.with_options(original.options())
         case "repeat" | "shard" | "shuffle" | "skip" | "take":
             return reapply(node, upstream)
     return None
