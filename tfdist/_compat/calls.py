@@ -157,14 +157,14 @@ def mentions_replicas(call: Call | None) -> bool:
     return bool(_names_in_classes(user_classes(call.model)) & _REPLICA_API)
 
 
-def mentions_replica_id(call: Call | None) -> bool:
-    """Returns whether the code of a model or of its layers mentions the id of its replica."""
+def mentions(call: Call | None, name: str) -> bool:
+    """Returns whether the code of a model or of its layers uses a name or attribute."""
     if call is None:
         return False
     classes: set[type] = set()
     for layer in call.model._flatten_layers():
         classes.update(user_classes(layer))
-    return "replica_id_in_sync_group" in _names_in_classes(classes)
+    return name in _names_in_classes(classes)
 
 
 def _names_in_classes(classes: Iterable[type]) -> set[str]:

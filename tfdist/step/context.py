@@ -98,7 +98,7 @@ class StepContext:
 
     def warn_of_slices(self, reason: str) -> None:
         """Warns about the slices of a sparse gradient, unless the update is linear in them."""
-        if self.step is not None and self.step.is_keras_step and not self.step.merges_slices:
+        if self.step is not None and not self.step.merges_slices:
             self.warn(reason)
 
     def log_loss(self, decision: str) -> None:

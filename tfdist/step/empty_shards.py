@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.calls import current_call, mentions_replica_id
+from tfdist._compat.calls import current_call, mentions
 from tfdist._compat.user_code import has_user_code
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import static_count
@@ -28,7 +28,7 @@ from tfdist.step.step import Step
 from tfdist.xla.scopes import outside_xla
 
 
-def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
+def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup, *, is_analyzed: bool) -> bool:
     """Returns whether static shapes allow that this rank sends or needs a dummy sample."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
@@ -48,9 +48,12 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     # A full local step keeps a sample for later ones, in which no other rank can send any.
     if is_full and not group.in_local_step:
         return False
+    # Only the analysis of a graph knows whether a gathered value has the dummy in it.
+    if (not is_analyzed or tf.executing_eagerly()) and mentions(call, "all_gather"):
+        return False
     # A step that finds its samples in the global batch by the replica's id would look for the dummy
     # beyond the end.
-    return can_copy(shards[0]) and not mentions_replica_id(call)
+    return can_copy(shards[0]) and not mentions(call, "replica_id_in_sync_group")
 
 
 def fill_empty_shards(

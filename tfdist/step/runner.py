@@ -179,17 +179,18 @@ class StepRunner:
             )
             arguments = of_replicas((shards, kwargs), group)
             step.are_nonempty = [is_nonempty(values) for values in arguments]
+            is_analyzed = self.analyzes(user_model)
             phases = functools.partial(
                 self._run_phases,
                 step=step,
                 kwargs=kwargs,
                 replicas=replicas,
-                needs_dummies=may_need_dummies(step, shards, group),
+                needs_dummies=may_need_dummies(step, shards, group, is_analyzed=is_analyzed),
                 averages_outputs=is_custom and not step.is_prediction,
             )
 
             # Up to three transformations enclose the phases: the analysis, weight sharding and XLA.
-            if self.analyzes(user_model):
+            if is_analyzed:
                 run_step = functools.partial(self._run_analyzed, step, phases, fn, shards)
             else:
                 run_step = functools.partial(phases, fn, shards)
