@@ -39,7 +39,7 @@ CASES = ("step", *ALLREDUCE_CASES)
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times the working tree against a git revision.")
     parser.add_argument("--revision", default="HEAD")
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     options = parser.parse_args()
     if options.rounds < 1:

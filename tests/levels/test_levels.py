@@ -4,7 +4,8 @@ import ast
 import subprocess
 import sys
 
-from tests.harness import launch_environ
+from tests.harness import launch_environ, ROOT
+from tests.levels.faults import FAULTS
 from tests.levels.markers import set_marker
 from tests.levels.recording import read_branches
 from tests.levels.selection import choose
@@ -40,3 +41,8 @@ def test_a_marker_is_replaced_and_removed():
     marked = set_marker(set_marker(source, "slow", {"test_a": "(x=1)"}), "slow", {"test_a": ""})
     assert marked == source.replace("@other", "@pytest.mark.slow\n@other")
     assert set_marker(marked, "slow", {"test_a": None}) == source
+
+
+def test_each_planted_fault_still_fits_its_file():
+    for name, fault in FAULTS.items():
+        assert (ROOT / fault.file).read_text().count(fault.correct) == 1, name

@@ -78,13 +78,15 @@ class StepRunner:
 
     `Strategy.run` calls `run`, usually just while a `tf.function` is traced. `run` calls the user's
     step, whose optimizer calls back into `exchange` and `update`: several times in a step with
-    several optimizers, and never in `evaluate` or `predict`. The commit encloses the whole traced
-    function. Updating first and undoing after a failure saves a round trip in each step.
+    several optimizers, and never in `evaluate` or `predict`. `recovery` wraps the whole traced
+    function in a commit; features call `commit` for their collectives between steps. Updating first
+    and undoing after a failure saves a round trip in each step.
 
     A step begins with a barrier, which sums the ranks' batch sizes, and raises `RankMismatchError`
-    on all ranks unless they are about to run the same step on the same data. The exception is a
-    local step of a sync policy such as local SGD. While `group.in_local_step` is set, the group's
-    collectives reach only this rank's devices, and the policy decides what is sent and when.
+    on all ranks unless they are about to run the same step on the same global batch. The exception
+    is a local step of a sync policy such as local SGD. While `group.in_local_step` is set, the
+    group's collectives reach only this rank's devices, and the policy decides what is sent and
+    when.
 
     Attributes:
         group: The process group.
@@ -93,6 +95,7 @@ class StepRunner:
         inputs: Tracks the dataset that is being read.
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
+        replica_count_reads: Tracks where the user's code has read the number of replicas.
         dummies: Supplies a sample to replicas that have none.
         compression_state: The residuals of gradient compression.
         noise_scale_meter: Measures the gradients during the exchange, while a callback sets it.
@@ -429,7 +432,7 @@ class StepRunner:
         """Sums values over all replicas, unweighted.
 
         This is a collective: every rank must call it. The step's barrier checks that they all do,
-        with equal shapes.
+        with equal shapes: tracing has recorded these before the barrier first runs.
 
         Args:
             values: The copies of each value, one for each device of this rank.
