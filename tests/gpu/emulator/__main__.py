@@ -13,6 +13,7 @@ def main(command: list[str]) -> None:
         variables = os.environ | environment()
     except BuildError as error:
         sys.exit(str(error))
+    print("Running on EMULATED GPUs, which shows correctness, not speed.", file=sys.stderr)
     try:
         os.execvpe(command[0], command, variables)
     except OSError as error:
