@@ -1,5 +1,7 @@
 """Each feature on GPUs equals its CPU reference, and keeps its gradients on the GPUs."""
 
+import dataclasses
+
 import pytest
 
 from tests.gpu.cases import CASES, Reference
@@ -101,6 +103,9 @@ def assert_gradients_stay_on_gpus(case, steps):
 @pytest.mark.parametrize(("name", "layout", "mode"), list(combinations()), ids=str)
 def test_equals_its_cpu_reference(name, layout, mode):
     case = CASES[name]
+    if (name, layout.launcher) == ("shard_weights", "horovod"):
+        # Horovod gathers a sharded table's indices on the GPU: 8 samples of two int64 tokens.
+        case = dataclasses.replace(case, host_bytes=[8 * 2 * 8])
     results = on_gpus(layout, train_on_rank, name, layout, mode)
     for result in results:
         assert_close(result.values, reference_values(name, layout, mode), case.tolerance)

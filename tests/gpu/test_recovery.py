@@ -91,9 +91,10 @@ def train_and_lose_a_rank(name, layout, communicator, mode):
     group = strategy.extended.group
     with mock.patch.object(group, "reconfigure", wraps=group.reconfigure) as reconfigure:
         values, _, steps = train(case, tfdist, jit_compile=mode == "xla", callbacks=[killer])
-    if (name, mode) == ("adamw", "xla"):
+    if (name, mode) == ("plain", "xla"):
         # Before the loss, the step was precompiled for the largest and smallest shard of two ranks.
-        assert [call.args[0].size for call in reconfigure.call_args_list] == [2, 3, 2, 3, 2]
+        sizes = [call.args[0].size for call in reconfigure.call_args_list]
+        assert sizes == [2, 3, 2, 3, 2], sizes
         if tracing.is_traced():
             assert_gradients_stay_on_gpus(CASES[name], steps)
     assert strategy.size == layout.processes - 1
@@ -104,7 +105,7 @@ def train_and_lose_a_rank(name, layout, communicator, mode):
 @pytest.mark.parametrize(
     ("name", "processes", "devices", "communicator", "mode"),
     [
-        ("adamw", 3, 1, "auto", "xla"),
+        ("plain", 3, 1, "auto", "xla"),
         ("adamw", 2, 2, "tcp", "graph"),
         ("shard_optimizer", 2, 1, "auto", "graph"),
         ("shard_weights", 2, 1, "tcp", "xla"),

@@ -198,7 +198,7 @@ def distribute(case, layout):
             gethostname=lambda: f"127.0.0.{1 + host}"
         )
         # Else the launcher's local rank decides.
-        if gpus and layout.launcher != "horovod" and not layout.lost:
+        if gpus and layout.launcher != "horovod":
             per_host = len(gpus) // 2
             tf.config.set_visible_devices(gpus[host * per_host : (host + 1) * per_host], "GPU")
     strategy = tfdist.distribute(**case.strategy(tfdist))

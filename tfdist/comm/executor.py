@@ -194,8 +194,13 @@ class Sequencer:
             result = send(f"tfdist.{kind}.{number}")
         # A backend's operation may not be stateful: a rank that ignores its result would prune it,
         # and the others would hang.
+        length = 1
+        if self._backend is not self._backend.host:
+            # No element is copied from the GPU. A constant zero would be optimized away.
+            with outside_xla(), tf.device("CPU:0"):
+                length = tf.cast(self._token.read_value() < 0, tf.int32)  # int32 stays on the host
         with outside_xla():
-            used = [tf.reshape(tensor, [-1])[:1] for tensor in tf.nest.flatten(result)]
+            used = [tf.reshape(tensor, [-1])[:length] for tensor in tf.nest.flatten(result)]
         with outside_xla(), tf.device("CPU:0"):
             keep_alive = tf.raw_ops.Assert(condition=self._token.read_value() >= 0, data=used)
             # The next graph, or the next run of this one, may use the same names: its barrier must
