@@ -5,6 +5,7 @@ import tarfile
 
 import keras
 import numpy as np
+import pytest
 
 from tests.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
@@ -20,6 +21,7 @@ def archive():
         file.add("made/flowers", "flowers")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_nobody_sees_a_part_of_a_file():
     strategy = HierarchicalStrategy()

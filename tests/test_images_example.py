@@ -6,9 +6,12 @@ import io
 import os
 import sys
 
+import pytest
+
 from tests.harness import Layout, on_ranks, ROOT
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_it_trains_and_tells_its_speed():
     sys.path.insert(0, str(ROOT / "examples"))

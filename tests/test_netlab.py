@@ -19,6 +19,7 @@ WHY_NOT = why_not()
 pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_hosts_have_names_addresses_and_links_of_the_chosen_rate():
     with Lab(hosts=2, rate_mbit=80) as lab:
@@ -50,6 +51,7 @@ def test_hosts_have_names_addresses_and_links_of_the_chosen_rate():
         assert 0.36 < float(seconds) < 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_nothing_is_left_behind():
     with Lab(hosts=2) as lab:
@@ -69,6 +71,7 @@ def test_nothing_is_left_behind():
     assert not lab._folder.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_nothing_is_left_behind_by_a_program_that_is_ended():
     program = (
@@ -89,6 +92,7 @@ def test_nothing_is_left_behind_by_a_program_that_is_ended():
     assert not pathlib.Path("/etc/netns", host).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_a_command_that_fails_or_hangs_is_an_error():
     with Lab(hosts=1) as lab:
@@ -98,6 +102,7 @@ def test_a_command_that_fails_or_hangs_is_an_error():
             lab.run(["sleep", "600"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("launcher", ["mpi", "horovod"])

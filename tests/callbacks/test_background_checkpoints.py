@@ -65,6 +65,7 @@ def preempted(folder, moments, **kwargs):
     np.testing.assert_allclose(history.history["loss"], expected.history["loss"][1:], rtol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_shards_resume_from_a_folder_that_only_rank_0_has_after_its_disk_was_full():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -87,6 +88,7 @@ def test_shards_resume_from_a_folder_that_only_rank_0_has_after_its_disk_was_ful
     assert_same_weights(parts, whole)
 
 
+@pytest.mark.slow
 def test_a_slow_write_is_committed_when_fit_raises(tmp_path, monkeypatch):
     write = Folder.write
     monkeypatch.setattr(Folder, "write", lambda *args: time.sleep(0.5) or write(*args))
@@ -95,6 +97,7 @@ def test_a_slow_write_is_committed_when_fit_raises(tmp_path, monkeypatch):
     assert [path.name for path in files(tmp_path)] == ["epoch-000001.tfdist"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "moments"),
     [
@@ -108,6 +111,7 @@ def test_a_preempted_run_equals_an_undisturbed_one(data, moments, tmp_path):
     preempted(tmp_path, moments, data=data)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_preemption_keeps_pending_gradients_and_local_weights():
     preempted(
@@ -119,6 +123,7 @@ def test_preemption_keeps_pending_gradients_and_local_weights():
     preempted("local", [6], strategy=HierarchicalStrategy(sync=LocalSGD(3)))
 
 
+@pytest.mark.slow
 def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
     if not all(map(importlib.util.find_spec, ("s3fs", "moto"))):
         pytest.skip("s3fs or moto is not installed in this environment")
@@ -137,6 +142,7 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
     assert_same_weights(parts, run(tmp_path, 3)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_ranks_that_are_lost_while_they_write_are_replaced():
@@ -157,6 +163,7 @@ def test_ranks_that_are_lost_while_they_write_are_replaced():
     np.testing.assert_array_equal(arrays["v0"], model.get_weights()[0])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_only_rank_0_writes_to_a_url():
     """TensorFlow's file system in memory stands for a bucket, and shows what each process has

@@ -75,6 +75,7 @@ def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs)
     return model, history, seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -92,6 +93,7 @@ def test_split_batch(arguments, expected):
     assert split_batch(*arguments) == expected
 
 
+@pytest.mark.slow
 def test_steps_progress_and_logs_follow(capsys):
     data = rampable(dataset_of(), 4).map(lambda x, y: (x, y)).prefetch(2)
     _, history, seen = fit(
@@ -108,6 +110,7 @@ def test_steps_progress_and_logs_follow(capsys):
     assert "/12" not in text.split("Epoch 2/5")[1]
 
 
+@pytest.mark.slow
 def test_all_modes_train_alike():
     """Also across several updates: what the data give at once, or several batches one after the
     other.
@@ -134,12 +137,14 @@ def test_all_modes_train_alike():
     assert int(accumulating.steps.numpy()) == 1  # as it was
 
 
+@pytest.mark.slow
 def test_the_first_epoch_has_the_first_size_and_a_resumed_one_its_own():
     """Keras's own hook for data raised the batch before the first epoch."""
     assert fit(BatchSizeRamp({2: 2}), epochs=3)[1]["batch_size"] == [4, 4, 8]
     assert fit(BatchSizeRamp({2: 2, 4: 2}), initial_epoch=3)[1]["batch_size"] == [8, 16]
 
 
+@pytest.mark.slow
 def test_where_a_schedule_would_have_cut_the_rate():
     history = fit(BatchSizeRamp(StepDecay({1: 0.5, 3: 0.25}), max_batch_size=16))[1]
     assert history["batch_size"] == [4, 8, 8, 16, 16]
@@ -161,6 +166,7 @@ def test_where_a_schedule_would_have_cut_the_rate():
     )
 
 
+@pytest.mark.slow
 def test_plateau():
     plateau = Plateau("loss", 2)
     assert [plateau.is_reached({"loss": x}) for x in (3, 2, 2, 2, 2, 1, 1, np.nan)] == [
@@ -185,11 +191,13 @@ def test_plateau():
         fit(BatchSizeRamp("plateau", monitor="val_loss"))
 
 
+@pytest.mark.slow
 def test_scaling_follows():
     history = fit(BatchSizeRamp({1: 2}), LearningRateScaling(base_batch_size=2), epochs=2)[1]
     assert history["learning_rate"] == pytest.approx([0.2, 0.4])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     """All callbacks together equal one process; a rank with other settings is named."""
@@ -231,6 +239,7 @@ def test_on_ranks():
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [
@@ -248,6 +257,7 @@ def test_wrong_arguments(make, facts):
         make()
 
 
+@pytest.mark.slow
 def test_batches_that_cannot_grow():
     x, y = some_data()
     with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):
@@ -262,6 +272,7 @@ def test_batches_that_cannot_grow():
         fit(BatchSizeRamp(PolynomialDecay(epochs=2)))
 
 
+@pytest.mark.slow
 def test_the_batch_asks_for_ranks():
     asked = []
     fit(BatchSizeRamp({1: 2, 3: 1.5}, ask_for=asked.append))

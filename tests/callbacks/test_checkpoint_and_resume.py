@@ -80,6 +80,7 @@ def assert_same_weights(first, second):
         np.testing.assert_array_equal(mine, other)
 
 
+@pytest.mark.slow
 def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path):
     for epochs in (1, 2):
         with HierarchicalStrategy().scope():
@@ -114,6 +115,7 @@ def growing():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "data", "dropout"),
     [
@@ -168,6 +170,7 @@ def all_callbacks():
     ]
 
 
+@pytest.mark.slow
 def test_callback_state_resumes(tmp_path):
     whole, whole_history = run(tmp_path / "whole", 7, *all_callbacks(), data=growing)
     histories = []
@@ -180,6 +183,7 @@ def test_callback_state_resumes(tmp_path):
     assert whole_history.history["batch_size"][-1] > 4
 
 
+@pytest.mark.slow
 def test_a_batch_stays_grown_where_its_callback_stands_first(tmp_path):
     def batch_sizes(folder, epochs):
         callbacks = [
@@ -225,6 +229,7 @@ def crashed(folder, epochs, positions, make, **kwargs):
     return run(folder, epochs, *make(), **kwargs)
 
 
+@pytest.mark.slow
 def test_in_the_middle_of_an_epoch(tmp_path):
     """8 steps an epoch, saved before steps 3 and 6; with callbacks that act where an epoch begins,
     which is not said twice.
@@ -266,6 +271,7 @@ def test_in_the_middle_of_an_epoch(tmp_path):
         assert names == ["epoch-000003-step-00000006.tfdist", "epoch-000004.tfdist"]
 
 
+@pytest.mark.slow
 def test_nothing_is_saved_during_accumulation(tmp_path):
     def optimizer():
         return GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), 3)
@@ -283,6 +289,7 @@ def test_nothing_is_saved_during_accumulation(tmp_path):
     assert_same_weights(parts, whole)
 
 
+@pytest.mark.slow
 def test_steps_per_epoch_that_differ_from_the_data(tmp_path):
     """Keras 3 reads on where an epoch ends."""
 
@@ -316,6 +323,7 @@ class Break(keras.callbacks.Callback):
         self.epoch = None
 
 
+@pytest.mark.slow
 @on_ranks(Layout(), Layout(2, launcher="mpi"))
 def test_a_state_with_nan_is_not_written():
     strategy = HierarchicalStrategy()
@@ -326,6 +334,7 @@ def test_a_state_with_nan_is_not_written():
     assert np.isfinite(model.get_weights()[0]).all()
 
 
+@pytest.mark.slow
 def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
     whole, _ = run(tmp_path / "whole", 4)
     run(tmp_path / "parts", 3)
@@ -346,6 +355,7 @@ def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
     assert older not in before
 
 
+@pytest.mark.slow
 def test_checkpoints_of_another_model_are_refused(tmp_path):
     run(tmp_path, 1)
     with pytest.raises(CheckpointError, match="SGD in the file, Adam here"):
@@ -361,6 +371,7 @@ def test_checkpoints_of_another_model_are_refused(tmp_path):
         run(tmp_path, 2)
 
 
+@pytest.mark.slow
 def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
     caplog.set_level(logging.INFO, "tfdist")
 
@@ -381,6 +392,7 @@ def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
     assert "optimizer.momentum was 0.9, is 0.8. The checkpoint's learning rate is kept" in line
 
 
+@pytest.mark.slow
 def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
     """EarlyStopping restores the best weights, which are not those that training would resume
     from.
@@ -405,6 +417,7 @@ def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
         assert_same_weights(run(tmp_path / "runs", 4)[0], whole)
 
 
+@pytest.mark.slow
 def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
     def stop():
         return keras.callbacks.EarlyStopping(
@@ -418,6 +431,7 @@ def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
     class Forgetful(keras.callbacks.Callback):
         def __init__(self):
@@ -431,6 +445,7 @@ def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
     assert len(caught) == 1
 
 
+@pytest.mark.slow
 def test_every_epochs_and_wrong_arguments(tmp_path):
     x, y = some_data()
     model_of(sgd).fit(
@@ -446,6 +461,7 @@ def test_every_epochs_and_wrong_arguments(tmp_path):
         CheckpointAndResume(tmp_path, every_steps=0)
 
 
+@pytest.mark.slow
 def test_the_folder_must_be_local_or_a_bucket():
     with refused(InvalidArgumentError, directory="ftp://bucket/run"):
         CheckpointAndResume("ftp://bucket/run")
@@ -457,6 +473,7 @@ def shared_folder(strategy, name):
     return pathlib.Path(os.getcwd()) / name
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     strategy = HierarchicalStrategy()
@@ -520,6 +537,7 @@ def test_on_ranks():
         np.testing.assert_allclose(resumed.sum(0), total + 1.0, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [Layout(1), Layout(2, 1, "mpi")], ids=str)
 def test_killed_at_any_moment(layout, tmp_path):
     """SIGKILL of all processes at moments that differ from start to start; `make soak` has more of

@@ -35,6 +35,7 @@ def as_1_0_0_wrote(array):
     return unpack(buffer.getvalue())["v0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [*DTYPES, "int4"])
 def test_a_file_keeps_the_dtype(dtype, tmp_path):
     arrays = {"matrix": values(dtype).T, "scalar": values(dtype)[0, :1].reshape(())}
@@ -48,12 +49,14 @@ def test_a_file_keeps_the_dtype(dtype, tmp_path):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_file_that_names_no_dtype_takes_that_of_the_variable(dtype):
     read = with_dtype(as_1_0_0_wrote(values(dtype)), tf.Variable(values(dtype), trainable=False))
     assert (read.dtype, read.tobytes()) == (values(dtype).dtype, values(dtype).tobytes())
 
 
+@pytest.mark.slow
 def test_bytes_are_never_taken_for_another_dtype():
     half = tf.Variable(np.zeros((2, 2), np.float16))
     np.testing.assert_array_equal(
@@ -63,6 +66,7 @@ def test_bytes_are_never_taken_for_another_dtype():
         with_dtype(as_1_0_0_wrote(values("float8_e4m3fn")), tf.Variable(np.zeros((2, 2), np.int8)))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_bfloat16_training_resumes_exactly():
     """Each rank writes its part of a sharded optimizer's state."""

@@ -23,6 +23,7 @@ def moved(model, before):
     return (model.get_weights()[0] - before).ravel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrap", "batches"),
     [
@@ -50,6 +51,7 @@ def test_variance_of_one_update(wrap, batches):
     np.testing.assert_array_equal(model.get_weights()[0], after)
 
 
+@pytest.mark.slow
 def test_noise_decays_with_the_optimizers_iterations_across_fits():
     def train_for(epochs, parts):
         keras.utils.set_random_seed(1)
@@ -78,6 +80,7 @@ def test_noise_decays_with_the_optimizers_iterations_across_fits():
     assert abs(np.corrcoef(whole[0].ravel(), whole[1].ravel())[0, 1]) < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(KERAS_3, reason="Keras 3 has no legacy optimizers")
 def test_a_legacy_optimizer_is_refused():
     model = mlp()
@@ -86,6 +89,7 @@ def test_a_legacy_optimizer_is_refused():
         model.fit(*some_data(), verbose=0, callbacks=[GradientNoise()])
 
 
+@pytest.mark.slow
 def test_wrong_arguments():
     for argument, value in (("eta", -1.0), ("gamma", -0.1), ("seed", 0.5)):
         with refused(InvalidArgumentError, **{argument: value}):
@@ -96,6 +100,7 @@ def test_wrong_arguments():
         model.fit(*some_data(), verbose=0, callbacks=[GradientNoise(), GradientNoise()])
 
 
+@pytest.mark.slow
 def test_after_a_fit_that_was_interrupted():
     class Interrupt(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):
@@ -114,6 +119,7 @@ def test_after_a_fit_that_was_interrupted():
     np.testing.assert_array_equal(model.get_weights()[0], after)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_same_on_every_replica_as_of_one_device():
     strategy = HierarchicalStrategy()

@@ -58,6 +58,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
 def test_matches_the_reference_and_the_covariance():
     strategy = HierarchicalStrategy()
@@ -108,6 +109,7 @@ def test_matches_the_reference_and_the_covariance():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_it_changes_no_compressed_gradient():
     x = np.random.default_rng(0).normal(size=(16, 200)).astype("float32")
@@ -127,6 +129,7 @@ def test_it_changes_no_compressed_gradient():
         np.testing.assert_array_equal(with_monitor, without)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_batch_follows_it():
     strategy = HierarchicalStrategy()
@@ -149,6 +152,7 @@ def test_the_batch_follows_it():
         model.fit(rampable(samples, 4), callbacks=[BatchSizeRamp("noise_scale")], **fit)
 
 
+@pytest.mark.slow
 def test_state_and_wrong_use():
     model = mlp()
     model.compile("sgd", "mse")

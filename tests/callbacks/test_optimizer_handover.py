@@ -15,6 +15,7 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
 
 
+@pytest.mark.slow
 def test_the_share_at_whole_epochs_does_not_overshoot():
     """As printed in the paper it is 0.5, 0.9, 1.3 and then 1."""
     assert [OptimizerHandover(10, 5).share(e) for e in (10, 11, 12, 13, 14)] == pytest.approx(
@@ -22,6 +23,7 @@ def test_the_share_at_whole_epochs_does_not_overshoot():
     )
 
 
+@pytest.mark.slow
 @given(st.floats(0, 50), st.floats(0.1, 20))
 def test_the_share_rises_without_jumps_or_kinks(center, period):
     positions = np.linspace(0, center + period, 2001)
@@ -60,6 +62,7 @@ def fit(optimizer, callbacks, **kwargs):
     return shares.seen, history.history
 
 
+@pytest.mark.slow
 def test_the_share_of_each_step():
     positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     expected = [OptimizerHandover(2, 2).share(e) for e in positions]
@@ -74,6 +77,7 @@ def test_the_share_of_each_step():
     np.testing.assert_allclose(history["sgd_share"], expected[15::4], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_restart_keeps_the_share():
     optimizer = RMSpropToSGD(0.1)
     optimizer.build([tf.Variable(1.0)])
@@ -82,6 +86,7 @@ def test_a_restart_keeps_the_share():
     assert float(optimizer.sgd_share.numpy()) == 0.5
 
 
+@pytest.mark.slow
 def test_it_ends_as_momentum_sgd():
     weights = []
     for optimizer in (RMSpropToSGD(0.1), keras.optimizers.SGD(0.1, momentum=0.9)):
@@ -113,6 +118,7 @@ def test_it_ends_as_momentum_sgd():
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_another_optimizer_and_wrong_numbers_are_refused():
     with refused(UnsupportedError, optimizer="SGD"):
         fit(keras.optimizers.SGD(0.1), [OptimizerHandover()])
@@ -125,6 +131,7 @@ def test_another_optimizer_and_wrong_numbers_are_refused():
             OptimizerHandover(interval_epochs=interval)
 
 
+@pytest.mark.slow
 def test_any_two_over_an_interval():
     positions = [epoch + batch / 4 for epoch in range(5) for batch in range(4)]
     seen = []

@@ -46,6 +46,7 @@ def build(optimizer):
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_it_continues_like_a_new_optimizer(name):
     restarted, new = (build(OPTIMIZERS[name]) for _ in range(2))
@@ -58,6 +59,7 @@ def test_it_continues_like_a_new_optimizer(name):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 averages weights by another count")
 def test_settings_that_depend_on_the_iterations_are_refused():
     schedule = keras.optimizers.schedules.ExponentialDecay(0.01, 10, 0.5)
@@ -88,12 +90,14 @@ def restarts(callback, epochs, **kwargs):
     return found
 
 
+@pytest.mark.slow
 def test_restart_epochs():
     assert restarts(OptimizerRestart(epochs=[1, 3]), 5) == [1, 3]
     assert restarts(OptimizerRestart(every_epochs=2), 6) == [2, 4]
     assert restarts(OptimizerRestart(every_epochs=2), 6, initial_epoch=3) == [4]
 
 
+@pytest.mark.slow
 def test_when_the_loss_stops_falling():
     model = build(lambda: keras.optimizers.SGD(0.0, momentum=0.9))
     callback = OptimizerRestart(monitor="loss", patience=2)
@@ -108,6 +112,7 @@ def test_when_the_loss_stops_falling():
     assert cleared == [4]
 
 
+@pytest.mark.slow
 def test_selected_state_and_residuals():
     model = fit(build(OPTIMIZERS["DGC"]))
     kernel = model.trainable_variables[0]
@@ -130,6 +135,7 @@ def test_selected_state_and_residuals():
         unknown.on_epoch_begin(0)
 
 
+@pytest.mark.slow
 def test_state():
     callback, again = (OptimizerRestart(monitor="loss", patience=2) for _ in range(2))
     for loss in (1.0, 2.0):
@@ -139,6 +145,7 @@ def test_state():
     assert again.get_state()["is_due"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

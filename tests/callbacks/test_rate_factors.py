@@ -62,6 +62,7 @@ def fit(model, callbacks, epochs=6, steps=4, **kwargs):
     return rates.seen, history.history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("callback", "expected"),
     [
@@ -101,6 +102,7 @@ def two():
     return [LearningRateWarmup(epochs=2), CosineAnnealing(T_0=6)]
 
 
+@pytest.mark.slow
 def test_the_rate_is_the_product_in_any_order():
     for callbacks in itertools.permutations(two()):
         rates, history = fit(build(), callbacks)
@@ -110,6 +112,7 @@ def test_the_rate_is_the_product_in_any_order():
         )
 
 
+@pytest.mark.slow
 def test_the_rate_follows_initial_epoch_not_the_iterations():
     """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115,
     horovod#1921).
@@ -124,11 +127,13 @@ def test_the_rate_follows_initial_epoch_not_the_iterations():
     np.testing.assert_allclose(fit(whole, two(), epochs=2)[0], closed_form(range(2), 4), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_several_steps_at_once_have_the_rate_of_the_first():
     rates, _ = fit(build(steps_per_execution=2), two())
     np.testing.assert_allclose(rates, closed_form(range(6), 4)[::2], rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_keras", [False, True])
 def test_batches_of_one_update_have_one_rate(by_keras):
     """Also where an epoch ends between two updates: 5 batches an epoch, 3 an update."""
@@ -154,6 +159,7 @@ def optimizers_with_rates_in_their_velocity():
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", optimizers_with_rates_in_their_velocity())
 @pytest.mark.parametrize("corrects", [True, False])
 def test_momentum_correction(name, corrects):
@@ -172,6 +178,7 @@ def test_momentum_correction(name, corrects):
     np.testing.assert_allclose(model.get_weights()[0], w, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_velocity_without_rates_is_left_alone():
     model = build(keras.optimizers.Adam(0.4))
     fit(model, [StepDecay({1: 0.1})], epochs=2)
@@ -182,6 +189,7 @@ def test_velocity_without_rates_is_left_alone():
     np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_between_epochs_the_optimizer_holds_the_base(tmp_path):
     class Between(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
@@ -195,6 +203,7 @@ def test_between_epochs_the_optimizer_holds_the_base(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_keras_callbacks_change_the_base():
     class Halve(keras.callbacks.Callback):
         """As ReduceLROnPlateau does."""
@@ -211,6 +220,7 @@ def test_keras_callbacks_change_the_base():
     assert rates == pytest.approx([0.02, 0.02, 0.01, 0.01])
 
 
+@pytest.mark.slow
 def test_a_fit_that_was_interrupted_leaves_nothing_behind():
     class Interrupt(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):
@@ -222,12 +232,14 @@ def test_a_fit_that_was_interrupted_leaves_nothing_behind():
     np.testing.assert_allclose(fit(model, two())[0], closed_form(range(6), 4), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_warm_up_starts_at_the_unscaled_rate():
     callbacks = [LearningRateWarmup(epochs=1), LearningRateScaling(base_batch_size=4)]
     rates, _ = fit(build(), callbacks, epochs=2)
     assert rates == pytest.approx([0.4, 0.7, 1.0, 1.3, 1.6, 1.6, 1.6, 1.6])
 
 
+@pytest.mark.slow
 def test_the_batch_that_the_rate_is_scaled_by():
     x = np.ones((32, 2), "float32")
     dataset = tf.data.Dataset.from_tensor_slices((x, x[:, :1]))
@@ -255,6 +267,7 @@ class Batches(keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence):
         return np.ones((16, 2), "float32"), np.ones((16, 1), "float32")
 
 
+@pytest.mark.slow
 def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     class Halving(RateFactor):
         def __init__(self, every):
@@ -267,6 +280,7 @@ def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     assert Halving(2).get_config() == {"every": 2}
 
 
+@pytest.mark.slow
 def test_schedules_duplicates_and_unknown_steps_are_refused():
     schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.9)
     with refused(UnsupportedError, learning_rate="ExponentialDecay", optimizer="SGD"):
@@ -279,6 +293,7 @@ def test_schedules_duplicates_and_unknown_steps_are_refused():
         build().fit(unknown, shuffle=False, verbose=0, callbacks=two())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [

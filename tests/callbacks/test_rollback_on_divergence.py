@@ -57,6 +57,7 @@ def assert_same(first, second):
         np.testing.assert_array_equal(mine, other)
 
 
+@pytest.mark.slow
 def test_rolls_back_and_replays_the_data():
     """Snapshots are at 0, 2, 4, 6.
 
@@ -74,6 +75,7 @@ def test_rolls_back_and_replays_the_data():
     assert np.isfinite(model.get_weights()[0]).all()
 
 
+@pytest.mark.slow
 def test_logs_are_means_but_it_looks_at_each_batch():
     rollback = RollbackOnDivergence()
     losses = [1.0, 2.0, 9.0, 0.5]
@@ -84,6 +86,7 @@ def test_logs_are_means_but_it_looks_at_each_batch():
         rollback._loss_of_batch(4, {"mae": 1.0})
 
 
+@pytest.mark.slow
 def test_a_loss_far_above_the_best_has_diverged():
     rollback = RollbackOnDivergence(threshold=5.0, every_steps=3)
     model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, kernel_initializer="ones")])
@@ -97,6 +100,7 @@ def test_a_loss_far_above_the_best_has_diverged():
     assert np.abs(model.get_weights()[0] - before).max() < 1
 
 
+@pytest.mark.slow
 def test_batches_may_be_skipped():
     rollback = RollbackOnDivergence(every_steps=2, skip_batches=True)
     model, history = fit(rollback, Poison(5))
@@ -105,6 +109,7 @@ def test_batches_may_be_skipped():
     assert_same(model, expected)
 
 
+@pytest.mark.slow
 def test_bad_data_end_training_unless_they_are_skipped():
     broken = X.copy()
     broken[22] = np.nan
@@ -120,6 +125,7 @@ def test_bad_data_end_training_unless_they_are_skipped():
     assert_same(model, expected)
 
 
+@pytest.mark.slow
 def test_the_rate_is_lowered_with_momentum_correction():
     def sgd():
         return keras.optimizers.SGD(0.1, momentum=0.9)
@@ -168,6 +174,7 @@ def test_the_rate_is_lowered_with_momentum_correction():
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_all_state_is_restored():
     def optimizer():
         return LossScaleOptimizer(GradientAccumulation(keras.optimizers.Adam(0.01), 2), 64.0, 3)
@@ -181,6 +188,7 @@ def test_all_state_is_restored():
     assert model.optimizer.scale == expected.optimizer.scale
 
 
+@pytest.mark.slow
 def test_wrong_arguments_and_divergence():
     for argument, value in (
         ("threshold", 1.0),
@@ -210,6 +218,7 @@ def test_wrong_arguments_and_divergence():
     assert not Divergence(None).is_reached(1e30)
 
 
+@pytest.mark.slow
 def test_a_joining_worker_rolls_back_with_the_others():
     """It comes in batch 3; the others take snapshots at 0, 2 and 4."""
     ranks = [RollbackOnDivergence(every_steps=2) for _ in range(2)]
@@ -231,6 +240,7 @@ def test_a_joining_worker_rolls_back_with_the_others():
     assert [each._good.batch for each in ranks] == [4, 4]
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_all_ranks_go_back():
     """NaN on the last replica only, which the others see in the loss."""

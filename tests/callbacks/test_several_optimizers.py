@@ -63,6 +63,7 @@ def train(strategy, *callbacks, x=X, y=Y, epochs=1, kind=Pair):
     return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_all_resume_from_a_checkpoint():
     strategy = tfdist.HierarchicalStrategy()
@@ -74,6 +75,7 @@ def test_all_resume_from_a_checkpoint():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrap",
     [lambda inner: inner, lambda inner: GlobalClip(inner, clipnorm=1.0)],
@@ -91,6 +93,7 @@ def test_the_compiled_one_may_train_a_part(wrap, tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Partly, epochs=2))
 
 
+@pytest.mark.slow
 def test_one_may_scale_the_loss(tmp_path):
     class Scaled(Pair):
         def compiled_with(self):
@@ -103,6 +106,7 @@ def test_one_may_scale_the_loss(tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Scaled, epochs=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"]
 )
@@ -115,6 +119,7 @@ def test_all_roll_back(every_steps, good_samples):
     np.testing.assert_allclose(found, train(strategy, x=X[indices], y=Y[indices]), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
     outside = tf.Variable(1.0, name="temperature")
 

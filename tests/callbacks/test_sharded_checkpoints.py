@@ -4,6 +4,7 @@ import pathlib
 
 import keras
 import numpy as np
+import pytest
 
 from tests.callbacks.snapshot import snapshot
 from tests.callbacks.test_background_checkpoints import preempted
@@ -23,6 +24,7 @@ class Shrink(keras.callbacks.Callback):
         self.model.set_weights([0.9 * weight for weight in self.model.get_weights()])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_sharded_weights_resume_replicated_and_the_reverse():
     modes = {"sharded": {"shard_weights": True, "fusion_bytes": 0}, "replicated": {}}
@@ -48,6 +50,7 @@ def test_sharded_weights_resume_replicated_and_the_reverse():
             np.testing.assert_allclose(mine, theirs, atol=1e-6, err_msg=saver)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_accumulated_gradients_resume_with_sharded_weights():
     """Preempted at an epoch's end with gradients pending, and then after an update that resuming
@@ -62,6 +65,7 @@ def test_accumulated_gradients_resume_with_sharded_weights():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pipeline_over_ranks_resumes():
     def train():

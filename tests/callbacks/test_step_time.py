@@ -3,10 +3,12 @@ import types
 
 import keras
 import numpy as np
+import pytest
 
 from tfdist.callbacks import StepTime
 
 
+@pytest.mark.slow
 def test_median_time_of_a_step_is_logged_without_the_first():
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
@@ -23,6 +25,7 @@ def test_median_time_of_a_step_is_logged_without_the_first():
     assert all(0 < time_s < 1 for time_s in times_s)
 
 
+@pytest.mark.slow
 def test_an_epoch_of_one_step_has_no_time():
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
@@ -32,6 +35,7 @@ def test_an_epoch_of_one_step_has_no_time():
     assert np.isnan(history.history["step_time_s"][0])
 
 
+@pytest.mark.slow
 def test_steps_that_are_taken_at_once_are_counted(monkeypatch):
     monkeypatch.setattr(
         "tfdist.callbacks.step_time.time",

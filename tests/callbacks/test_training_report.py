@@ -68,6 +68,7 @@ def slow_batches(seconds):
     )
 
 
+@pytest.mark.slow
 def test_all_outputs_agree(tmp_path):
     optimizer = GradientAccumulation(keras.optimizers.SGD(0.1), 2)
     report, _, history = fit(
@@ -95,6 +96,7 @@ def test_all_outputs_agree(tmp_path):
     assert [row["epoch"] for row in again.get_state()["rows"]] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_schedule_and_other_strategies(tmp_path):
     optimizer = keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.1, 4, 0.5))
     fit(
@@ -121,6 +123,7 @@ class SlowStart(keras.callbacks.Callback):
         self.steps += 1
 
 
+@pytest.mark.slow
 def test_the_first_step_is_not_counted(tmp_path):
     fit(tmp_path, callbacks=[SlowStart()], validation_data=None)
     assert max(scalars(tmp_path)["step_s"]) < 0.15
@@ -136,6 +139,7 @@ class Asking(keras.callbacks.Callback):
             )
 
 
+@pytest.mark.slow
 def test_prometheus_is_served_while_training(tmp_path):
     (port,) = free_ports(1)
     asking = Asking()
@@ -157,6 +161,7 @@ def test_prometheus_is_served_while_training(tmp_path):
         urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics")
 
 
+@pytest.mark.slow
 def test_panels():
     assert panels_of(["a", "val_a", "wire_s", "b"]) == [
         ("a", ["a", "val_a"]),
@@ -165,6 +170,7 @@ def test_panels():
     ]
 
 
+@pytest.mark.slow
 def test_without_matplotlib(tmp_path, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(ImportError, match=r"pip install 'tfdist\[report\]'"):
@@ -185,6 +191,7 @@ class LateAfterEpoch(keras.callbacks.Callback):
         strategy.extended.group.barrier(lambda: "end an epoch")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
 def test_parts_of_a_step():
     strategy = HierarchicalStrategy()
@@ -220,6 +227,7 @@ def fit_batches(strategy, data, callbacks, **kwargs):
     model.fit(data, epochs=2, shuffle=False, verbose=0, callbacks=callbacks, **kwargs)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1), Layout(1, 2))
 def test_slow_input_is_reported():
     lines = []
@@ -251,6 +259,7 @@ def test_slow_input_is_reported():
     assert "waits for its input" not in pathlib.Path("fast", "report.html").read_text()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_rank_with_slow_input_is_named():
     strategy = HierarchicalStrategy()
@@ -272,15 +281,18 @@ def test_the_rank_with_slow_input_is_named():
         assert "input_rank" not in last
 
 
+@pytest.mark.slow
 def test_an_epoch_of_one_step_says_nothing():
     assert not input_advice({"epoch": 0, "step_s": math.nan, "input_s": math.nan})
 
 
+@pytest.mark.slow
 def test_fetch_overhead_is_not_reported():
     assert not input_advice({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
     assert input_advice({"epoch": 0, "step_s": 0.03, "input_s": 0.01})
 
 
+@pytest.mark.slow
 def test_names_are_drawn_as_text(tmp_path):
     from callbacks._parts.report_writers import draw
 

@@ -31,6 +31,7 @@ def run(*argv):
     return CliRunner().invoke(app, [str(argument) for argument in argv])
 
 
+@pytest.mark.slow
 def test_a_table(files):
     result = run(
         "plan", files / "model.json", "--network", files / "network.json", "--max-devices", 16
@@ -40,6 +41,7 @@ def test_a_table(files):
     assert "across hosts: 100 us, 100 MB/s" in result.output
 
 
+@pytest.mark.slow
 def test_json_and_a_plot(files):
     argv = [
         "--network",
@@ -60,6 +62,7 @@ def test_json_and_a_plot(files):
     assert json.loads((files / "again.json").read_text())["across"] == NETWORK["across"]
 
 
+@pytest.mark.slow
 def test_the_cost_of_failures(files):
     argv = [
         "plan",
@@ -78,6 +81,7 @@ def test_the_cost_of_failures(files):
     assert list(restarts) == ["4", "16", "64"]
 
 
+@pytest.mark.slow
 def test_sync_policies(files):
     argv = [
         "plan",
@@ -101,6 +105,7 @@ def test_sync_policies(files):
     assert found["DiLoCo(50)"]["step_s"] < found["every step"]["step_s"]
 
 
+@pytest.mark.slow
 def test_advice(files):
     argv = [
         "plan",
@@ -126,6 +131,7 @@ def test_advice(files):
     assert named[""]["memory_bytes"] == 4 * 8_004_400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -166,6 +172,7 @@ def test_errors(files, monkeypatch, argv, message):
     assert message in " ".join(result.output.replace("│", " ").split())
 
 
+@pytest.mark.slow
 def test_a_single_process_reports_its_assumed_network(files):
     result = run("plan", files / "model.json", "--max-devices", 16, "--gbit-per-s", 1)
     assert result.exit_code == 0, result.output
@@ -174,6 +181,7 @@ def test_a_single_process_reports_its_assumed_network(files):
     assert "No network was measured: 1 Gbit/s between hosts is assumed." in text
 
 
+@pytest.mark.slow
 def test_layouts_of_pipelines(files):
     import keras
 
@@ -209,10 +217,12 @@ def test_layouts_of_pipelines(files):
         assert message in " ".join(result.output.replace("│", "").split())
 
 
+@pytest.mark.slow
 def test_model_names_are_case_insensitive():
     assert gradient_shapes("mobilenet") == gradient_shapes("MobileNet")
 
 
+@pytest.mark.slow
 def test_the_gradients_of_a_model(tmp_path):
     import keras
 
@@ -223,6 +233,7 @@ def test_the_gradients_of_a_model(tmp_path):
     assert gradient_bytes(gradient_shapes(str(tmp_path / "model.keras"))) == [60, 20, 20, 20]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, launcher="mpi"))
 def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     communicator = create_communicator()
@@ -237,6 +248,7 @@ def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     assert (np.diff(communicator.control.all_gather_array(values), axis=0) == 0).all()
 
 
+@pytest.mark.slow
 def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(files):
     argv = ["plan", files / "model.json", "--max-devices", 4]
     run(*argv, "--save-network", files / "ours.json")
@@ -248,6 +260,7 @@ def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(fil
     assert "is assumed" not in text
 
 
+@pytest.mark.slow
 def test_settings_that_exceed_the_memory_are_listed(files):
     argv = [
         "plan",
@@ -267,6 +280,7 @@ def test_settings_that_exceed_the_memory_are_listed(files):
     assert "PowerSGD is left out" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "number"), [("model.json", "4000"), ("network.json", "0.0001")])
 def test_encodings_and_wrong_numbers(files, name, number):
     argv = [
@@ -288,6 +302,7 @@ def test_encodings_and_wrong_numbers(files, name, number):
         assert run(*argv).exit_code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrong", [-1, "1", float("nan"), True, 10**400], ids=lambda value: repr(value)[:5]
 )
@@ -298,6 +313,7 @@ def test_a_wrong_overhead_in_a_saved_network(files, wrong):
     assert "exchange_s" in result.output
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, launcher="mpi"))
 def test_a_job_times_the_codecs_and_saves_its_overhead():
     import keras
@@ -341,6 +357,7 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
             assert "…" not in text
 
 
+@pytest.mark.slow
 def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infinitely_fast(
     monkeypatch,
 ):

@@ -1,6 +1,8 @@
 import re
 import threading
 
+import pytest
+
 import tfdist
 from tests.errors import refused
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, UsageError
@@ -20,6 +22,7 @@ def train(samples):
     return strategy.rank, strategy.size, model.get_weights()[0].tolist()
 
 
+@pytest.mark.slow
 def test_results_are_returned_by_rank_and_the_output_of_rank_0_is_shown(capfd):
     (first, second) = tfdist.run(train, 8, np=2)
     assert (first[:2], second[:2]) == ((0, 2), (1, 2))
@@ -27,12 +30,14 @@ def test_results_are_returned_by_rank_and_the_output_of_rank_0_is_shown(capfd):
     assert len(re.findall("loss: ", capfd.readouterr().out)) == 1
 
 
+@pytest.mark.slow
 def test_a_function_that_fails(capsys):
     with refused(LaunchError, np=1, exit_code=...):
         tfdist.run(lambda: 1 / 0, np=1)
     assert "ZeroDivisionError" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_unpicklable_objects_are_named(capsys):
     lock = threading.Lock()
     with refused(ArgumentTypeError, unpicklable="lock (lock)"):
@@ -44,6 +49,7 @@ def test_unpicklable_objects_are_named(capsys):
     assert "result='lock'" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_it_is_called_by_one_process(monkeypatch):
     with refused(InvalidArgumentError, np=0):
         tfdist.run(print, np=0)

@@ -67,6 +67,7 @@ def draw(rng, depth=3):
     return rng.choice([dict, collections.OrderedDict])((rng.choice(KEYS), item) for item in items)
 
 
+@pytest.mark.slow
 def test_values_keep_their_types_and_contents():
     for value in [*LEAVES, *(draw(random.Random(seed)) for seed in range(500))]:
         found = loads(dumps(value))
@@ -75,6 +76,7 @@ def test_values_keep_their_types_and_contents():
     assert loads(dumps(np.ones(2))).flags.writeable
 
 
+@pytest.mark.slow
 def test_damaged_messages_raise_one_type_of_error():
     rng = random.Random(0)
     refused = 0
@@ -90,6 +92,7 @@ def test_damaged_messages_raise_one_type_of_error():
     assert refused > 2000
 
 
+@pytest.mark.slow
 def test_a_message_chooses_neither_code_nor_an_allocation():
     nodes = [
         ["namedtuple", "builtins", "print"],
@@ -105,6 +108,7 @@ def test_a_message_chooses_neither_code_nor_an_allocation():
             loads(data)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_sent_is_named(monkeypatch):
     cycle = []
     large = dumps(bytes(100))
@@ -131,6 +135,7 @@ class Zone(datetime.tzinfo):
         return datetime.timedelta(hours=when.month > 3)
 
 
+@pytest.mark.slow
 def test_what_would_arrive_changed_is_refused():
     best = Best(0.5)
     assert type(loads(dumps(best))) is Best

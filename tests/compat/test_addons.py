@@ -52,6 +52,7 @@ def step(optimizer, weights, gradient):
     optimizer.minimize(loss, weights, tape=tape)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
     kernel = tf.Variable([[3.0, 4.0]], name="dense/kernel")
@@ -69,6 +70,7 @@ def test_decoupled_decay_of_lars_comes_first_and_replaces_its_own():
     np.testing.assert_allclose(bias.numpy(), [2.0, -2.0], rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_decoupled_decay_of_dgc():
     kernel = tf.Variable([[3.0, 4.0]], name="dense/kernel")
@@ -76,6 +78,7 @@ def test_decoupled_decay_of_dgc():
     np.testing.assert_allclose(kernel.numpy(), [[2.7, 3.6 - 2.0]], rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_decoupled_decay_follows_a_schedule_and_is_saved():
     decay = keras.optimizers.schedules.PiecewiseConstantDecay([0], [0.5, 0.0])
@@ -88,12 +91,14 @@ def test_decoupled_decay_follows_a_schedule_and_is_saved():
     np.testing.assert_allclose(kernel.numpy(), [[1.0, 2.0]])
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_what_keras_2_cannot_do_is_refused():
     with pytest.raises(TypeError, match="multiply the loss"):
         decoupled(LARS)(0.1, learning_rate=0.0).minimize(tf.constant(0.0), [], grad_loss=1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_addons_and_legacy_optimizers():
@@ -129,6 +134,7 @@ def test_addons_and_legacy_optimizers():
     assert_same_training(results)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovods_own_way_is_left_alone():

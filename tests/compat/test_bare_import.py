@@ -29,6 +29,7 @@ assert type(keras.models.load_model("pipeline.keras")) is tfdist.pipeline.Pipeli
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "imports", [TFDIST_FIRST, KERAS_FIRST], ids=["tfdist first", "keras first"]
 )
@@ -41,6 +42,7 @@ def test_models_load(imports, tmp_path):
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 def test_each_registered_class_has_a_placeholder_and_replaces_it():
     real = {
         f"tfdist>{name}": getattr(importlib.import_module(module), name)

@@ -37,6 +37,7 @@ def plain_weights():
     return frozen_pipeline.weights(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.1.0", "1.0.0"])
 def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
     model = frozen_pipeline.train(unpack(f"frozen_pipeline/{release}", tmp_path), 3)
@@ -45,6 +46,7 @@ def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
     assert "may have trained frozen weights" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 ignores what is frozen after `compile`")
 def test_a_change_after_compile_is_ignored(tmp_path, caplog):
     folder = unpack("frozen_pipeline/1.0.0", tmp_path)
@@ -54,6 +56,7 @@ def test_a_change_after_compile_is_ignored(tmp_path, caplog):
     assert "may have trained frozen weights" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_path):
     (path,) = unpack("frozen_pipeline/1.0.0", tmp_path).glob("*.tfdist")
     last = [
@@ -115,6 +118,7 @@ def after_updates(model):
     return np.concatenate([weight.ravel() for layer in layers for weight in layer.get_weights()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_state_of_any_optimizer_is_renumbered(name):
     def built(network):
@@ -146,6 +150,7 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         assert isinstance(new.optimizer._learning_rate, Constant)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeated", [(), (0,), (3,), (0, 3)])
 def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
     """Part 0 is frozen and part 3 unfrozen, so that the file need not show which were trained."""
@@ -189,6 +194,7 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_assignments_to_the_copy_act_as_they_did_on_a_plain_clone(seed):
     changed = frozen_pipeline.with_changes(frozen_pipeline.network())
@@ -229,6 +235,7 @@ class Nested(keras.layers.Layer):
         return self.inner(x)
 
 
+@pytest.mark.slow
 def test_unfreezing_what_a_plain_clone_had_not_frozen():
     """Keras 3 skips that assignment, so a sublayer that its constructor froze stayed frozen."""
     counts = []
@@ -245,6 +252,7 @@ def test_unfreezing_what_a_plain_clone_had_not_frozen():
     assert counts[0] == counts[1]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(KERAS_3), reason="only Keras 2 allows it")
 def test_another_layer_may_set_trainable_before_it_is_initialized():
     class Early(keras.layers.Layer):
@@ -262,6 +270,7 @@ def test_another_layer_may_set_trainable_before_it_is_initialized():
     assert not Early().trainable
 
 
+@pytest.mark.slow
 def test_it_is_refused_for_another_optimizer(tmp_path):
     with pytest.raises(CheckpointError, match="another model or optimizer"):
         frozen_pipeline.train(unpack("frozen_pipeline/1.0.0", tmp_path), 3, cases.sgd)

@@ -12,6 +12,7 @@ from tfdist.strategy import assembly
 SETUP = (pathlib.Path(__file__).parents[2] / "setup.cfg").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tensorflow", "keras", "stack"),
     [
@@ -30,10 +31,12 @@ def test_stack(tensorflow, keras, stack):
     assert name_stack({"tensorflow": tensorflow, "keras": keras}) == stack
 
 
+@pytest.mark.slow
 def test_nothing_installed():
     assert name_stack({}) == "unknown"
 
 
+@pytest.mark.slow
 def test_what_is_installed_is_what_is_tested():
     for package, (oldest, newest) in STACKS["current"].items():
         above = ".".join([*newest.split(".")[:-1], str(int(newest.split(".")[-1]) + 1)])
@@ -41,6 +44,7 @@ def test_what_is_installed_is_what_is_tested():
         assert f"{package}=={oldest}." in SETUP or f"{package}-cpu=={oldest}." in SETUP
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1))
 def test_newer_versions_are_warned_of_and_work():
     newer = {"tensorflow": "2.99.0", "keras": "3.99.0"}

@@ -13,6 +13,7 @@ from tfdist.compression import COMPRESSORS
 from tfdist.errors import InvalidArgumentError
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_strategy_uses_a_registered_compressor():
     with refused(InvalidArgumentError, compression="rounding"):

@@ -141,6 +141,7 @@ WAYS = {
 }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_differing_data_is_found_in_the_first_step():
     for way, (make, remedy) in WAYS.items():
@@ -164,6 +165,7 @@ def check_other_methods_compare_too():
             )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_nothing_is_compared_where_it_is_turned_off():
     model = counting_model(tfdist.HierarchicalStrategy(check_input="off"))
@@ -189,6 +191,7 @@ def random_image(x, y):
     return x + tf.random.uniform([SAMPLES]), y
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_random_changes_may_differ():
     strategy = tfdist.HierarchicalStrategy()
@@ -248,6 +251,7 @@ def unordered():
     return records.batch(BATCH)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_unseeded_unordered_and_cached_data_is_equal_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()
@@ -273,6 +277,7 @@ def check_each_rank_has_its_own_cache_file(strategy, model):
         assert list(file.parent.glob(f"{file.name}.rank{strategy.rank}.index"))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_with_different_seeds_use_that_of_rank_0():
     strategy = tfdist.HierarchicalStrategy()

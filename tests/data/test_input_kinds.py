@@ -167,6 +167,7 @@ def of_one_process(num_inputs):
     return one_by_one(plain, x, y, weight), on_batches(plain, x, y, weight)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_each_kind_of_data_gives_what_one_process_gives():
     # Keras 3.15 says so, with any strategy, at each end of data whose length it did not know.
@@ -204,6 +205,7 @@ def test_each_kind_of_data_gives_what_one_process_gives():
             assert_same(results, expected, kind)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_read_the_same_batches_of_a_generator():
     """Though one of them reads further ahead: of two different batches, the loss would be no square
@@ -239,6 +241,7 @@ def test_ranks_read_the_same_batches_of_a_generator():
         np.testing.assert_allclose(np.sqrt(squares), np.rint(np.sqrt(squares)), atol=1e-3)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_generator_is_not_read_ahead():
     """Keras 2 also takes any other iterator, and `class_weight` or `workers` with either."""
@@ -264,6 +267,7 @@ def test_a_generator_is_not_read_ahead():
         assert next(read) == 5, (wrap, arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     bool(KERAS_3), reason="only Keras 2 trains under TensorFlow's multi-worker strategies"
 )
@@ -279,6 +283,7 @@ def test_a_generator_under_another_multi_worker_strategy(monkeypatch):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_custom_loop_within_fit_gets_shards():
     strategy = tfdist.HierarchicalStrategy()
@@ -309,6 +314,7 @@ class NeedsStaticBatchSize(keras.layers.Layer):
         return x * tf.ones((x.shape[0], 1))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_models_are_built_by_what_a_replica_is_given():
     strategy = tfdist.HierarchicalStrategy()
@@ -365,6 +371,7 @@ SHUFFLED = {
 }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1), Layout(2, 1, "mpi"))
 def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
     x, y = np.random.default_rng(0).normal(size=(2, 16, 3)).astype("float32")
@@ -401,6 +408,7 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
             np.testing.assert_allclose(trained(shuffle), expected, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_text_is_padded_to_the_longest_sample_of_all_ranks():
     """The model sees the padding, so that a rank which padded to its own longest sample would train

@@ -8,6 +8,7 @@ import pathlib
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -77,6 +78,7 @@ def bytes_read():
     return int(fields["rchar"])
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_each_file_is_read_by_one_rank():
     os.chdir(os.environ["TMPDIR"])
@@ -107,6 +109,7 @@ def test_each_file_is_read_by_one_rank():
         assert of_files <= read <= 1.05 * of_files, reader
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_wrong_use_of_a_policy_is_reported():
     os.chdir(os.environ["TMPDIR"])
@@ -125,6 +128,7 @@ def test_wrong_use_of_a_policy_is_reported():
     check_the_same_data_on_all_ranks_warns(strategy)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_ranks_may_have_more_samples_than_others():
     strategy = tfdist.HierarchicalStrategy()

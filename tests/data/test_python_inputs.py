@@ -84,6 +84,7 @@ def assert_same(found, expected):
         np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_pydataset_is_read_in_part():
     expected = plain_reference("a PyDataset", lambda: trained(build(), Rows, shuffle=False))
@@ -102,6 +103,7 @@ def test_a_pydataset_is_read_in_part():
     assert np.isfinite(weighted.history["loss"]).all()
 
 
+@pytest.mark.slow
 def test_rows_must_return_the_requested_slice():
     data = Rows()
     data.rows = lambda index, start, end: (data.x[:BATCH], data.y[:BATCH])
@@ -120,6 +122,7 @@ def fails_on_all_ranks(model, data, cause, **kwargs):
     assert cause in str(caught.value), str(caught.value)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_pydatasets_that_differ():
     strategy = HierarchicalStrategy()
@@ -128,6 +131,7 @@ def test_pydatasets_that_differ():
     fails_on_all_ranks(model, Rows(seed=strategy.rank), "it comes from Python code")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not KERAS_3 or not importlib.util.find_spec("torch"),
     reason="needs torch, and Keras 3, which takes its DataLoader",
@@ -163,6 +167,7 @@ def pairs(count=ROWS):
     return grain.MapDataset.range(count).shuffle(seed=1).map(fetch), fetched
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not (KERAS_3 and importlib.util.find_spec("grain")),
     reason="needs grain, which Keras 2 does not take",
@@ -227,6 +232,7 @@ def check_resumes(data, name=""):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pydataset_goes_on_where_it_was():
     # Keras 2 shuffles by Python's global generator.
@@ -245,6 +251,7 @@ def grain_batches():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not (KERAS_3 and importlib.util.find_spec("grain")),
     reason="needs grain, which Keras 2 does not take",

@@ -18,11 +18,13 @@ def stand_ins():
     return mock.patch.object(iterator, "are_gpus", return_value=True)
 
 
+@pytest.mark.slow
 def test_only_gpus_are_copied_to():
     assert iterator.are_gpus(["/device:GPU:0", "/device:GPU:1"])
     assert not iterator.are_gpus(["/device:CPU:0"])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     keras.__version__ < "3", reason="the train function of Keras 2 reads its batches itself"
 )
@@ -43,6 +45,7 @@ def test_training_is_the_same():
         np.testing.assert_allclose(a, b, atol=TOLERANCE)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, devices=2))
 def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     strategy = tfdist.HierarchicalStrategy()

@@ -27,6 +27,7 @@ from tests.training import dense
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3), Layout(2, 2, "mpi"))
 def test_losses_of_all_conventions_in_one_step():
     strategy = tfdist.HierarchicalStrategy()
@@ -151,6 +152,7 @@ def check_the_argument_overrides_the_analysis():
         tfdist.HierarchicalStrategy(loss_reduction="average")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_the_limits_of_the_analysis():
     check_an_undecidable_loss_keeps_its_scale_and_warns()
@@ -171,6 +173,7 @@ class Towers(keras.layers.Layer):
         return tf.matmul(tf.nn.softmax(tf.matmul(x, x, transpose_b=True)), x)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_layers_that_look_across_the_batch():
     def train(layer, **compiled):

@@ -1,5 +1,6 @@
 """Operations in which the batch axis is easily lost or mistaken."""
 
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -91,6 +92,7 @@ DIFFERENT = {
 }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_what_is_followed_is_exact_and_the_rest_warns():
     strategy = tfdist.HierarchicalStrategy()

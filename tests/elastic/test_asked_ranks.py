@@ -34,6 +34,7 @@ if strategy.is_chief:
 """
 
 
+@pytest.mark.slow
 def test_workers_join_when_the_batch_size_ramp_requests_them(tmp_path):
     (tmp_path / "train.py").write_text(forked(SCRIPT))
     (tmp_path / "hosts").write_text("localhost:1")

@@ -20,6 +20,7 @@ if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,), most=3))
 def test_horovod_restarts_among_the_remaining_ranks():
     pytest.importorskip("horovod")
@@ -31,6 +32,7 @@ def test_horovod_restarts_among_the_remaining_ranks():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", most=3))
 def test_horovod_ends_at_once_where_nobody_is_lost():
     """Its connections were closed under it, and now and then it waited for one of them as long as
@@ -56,6 +58,7 @@ strategy.is_chief and np.savez("found.npz", *found)
 """
 
 
+@pytest.mark.slow
 def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
     command = [
@@ -99,6 +102,7 @@ open(f"done{strategy.rank}", "w").close()
 """
 
 
+@pytest.mark.slow
 def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
     command = [

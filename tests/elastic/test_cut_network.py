@@ -34,6 +34,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_only_the_majority_of_a_partitioned_network_continues():
     with Lab(2) as lab:

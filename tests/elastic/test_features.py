@@ -136,6 +136,7 @@ def train_on_dataset(decoded, callbacks=()):
     ]
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_ranks_decode_their_own_samples_and_repeat_whole_executions():
     expected = plain_reference("elastic sharded input", lambda: train_on_dataset([]))
@@ -153,6 +154,7 @@ def train_on_arrays(model, callbacks=(), jit=False):
     return fit(model, X[: 4 * BATCH], Y[: 4 * BATCH], batch_size=BATCH, callbacks=list(callbacks))
 
 
+@pytest.mark.slow
 @on_ranks(JOB._replace(devices=2))
 def test_pipelines_within_processes_match_the_plain_model():
     expected = plain_reference("elastic pipeline", lambda: train_on_arrays(create_model()))
@@ -209,11 +211,13 @@ def check_partial_reads(compression, atol, jit=False, **options):
     )
 
 
+@pytest.mark.slow
 @on_ranks(JOB._replace(devices=2))
 def test_fp16_with_partial_reads_sparse_gradients_and_xla():
     check_partial_reads("fp16", 1e-4, jit=True)
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_bf16_under_horovod():
     pytest.importorskip("horovod")
@@ -294,6 +298,7 @@ def check_conservation(strategy, optimizer, jit=False):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
 def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
     check_conservation(
@@ -301,11 +306,13 @@ def test_int8_keeps_its_residuals_between_even_and_uneven_hosts():
     )
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_power_sgd_keeps_its_residuals_and_shares_its_directions():
     check_conservation(distribute(compression=PowerSGD(2, start_step=1)), keras.optimizers.SGD(1.0))
 
 
+@pytest.mark.slow
 @on_ranks(JOB._replace(devices=2))
 def test_dgc_keeps_its_residuals():
     check_conservation(
@@ -313,6 +320,7 @@ def test_dgc_keeps_its_residuals():
     )
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_local_steps_are_compressed_once_a_second_host_joins():
     strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))

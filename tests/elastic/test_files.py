@@ -43,6 +43,7 @@ class Death(keras.callbacks.Callback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.slow(except_for=["tensorflow-3x1"])
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_the_next_rank_writes_what_the_first_did():
     strategy = tfdist.distribute()
@@ -89,6 +90,7 @@ def wait_for(name):
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow", most=4))
 def test_an_evicted_rank_writes_nothing_when_it_wakes():
     """The first rank stands still until the others are done: before a checkpoint, before the last
@@ -168,6 +170,7 @@ train_shortly([CheckpointAndResume("saved"), logger, Death()])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dies_at", "place"), [("6", "epoch 2 of 3, after step 2"), ("4", "epoch 2 of 3, from")]
 )

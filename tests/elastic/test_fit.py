@@ -120,6 +120,7 @@ def train(death=None):
     return [*model.get_weights(), *(np.array(values) for values in history.history.values())]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(7, 1, "tensorflow", lost=tuple(PLACES)))
 def test_the_remaining_ranks_match_one_process():
     expected = plain_reference("elastic fit", train)
@@ -139,6 +140,7 @@ def test_the_remaining_ranks_match_one_process():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", most=3))
 def test_a_rank_that_finishes_first_does_not_count_as_lost():
     """Rank 0 sends its last message when a rank has ended that does not wait for it.
@@ -204,6 +206,7 @@ def train_long(callbacks=(), epochs=24):
     return [*model.get_weights(), *(np.array(values) for values in history.history.values())]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "tensorflow", most=3))
 def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
     expected = plain_reference("long elastic fit", train_long)
@@ -292,16 +295,19 @@ def check_later_fit(kind):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_a_worker_that_joins_a_later_fit_reads_the_same_data():
     check_later_fit("shuffles itself")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_a_joining_worker_shuffles_training_and_validation_data_alike():
     check_later_fit("shares a shuffle")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_a_worker_with_other_settings_cannot_join():
     is_joining = JOINING in os.environ
@@ -334,6 +340,7 @@ def test_a_worker_with_other_settings_cannot_join():
     assert refused.exists()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_the_batch_grows_with_the_ranks():
     strategy = tfdist.distribute()
@@ -379,6 +386,7 @@ def train_on_whole_batches(callbacks=()):
     return [*model.get_weights(), np.array(history.history["loss"])]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_step_that_depends_on_the_number_of_ranks_is_retraced():
     expected = plain_reference("elastic whole batches", train_on_whole_batches)

@@ -24,6 +24,7 @@ if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 
+@pytest.mark.slow
 def test_tensors_keep_their_types_and_contents():
     dense = [
         tf.constant(1.5, tf.bfloat16),
@@ -59,6 +60,7 @@ class Exact(keras.callbacks.Callback):
         self.model.stop_training = self.was_asked
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "tensorflow", most=2, lost=(1,)))
 def test_state_that_cannot_be_sent_is_refused_by_name():
     strategy = tfdist.distribute()

@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -41,6 +42,7 @@ def train_on_text(kind, **compiled):
     }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_text_is_padded_to_the_longest_of_the_global_batch():
     strategy = tfdist.HierarchicalStrategy()
@@ -65,6 +67,7 @@ class Shapes(keras.Model):
         }
 
 
+@pytest.mark.slow(except_for=["none-1x2"])
 @on_ranks(Layout(1, 2), Layout(2, 2, "mpi"))
 def test_ragged_and_sparse_predictions():
     def predict():

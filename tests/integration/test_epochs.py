@@ -30,6 +30,7 @@ def assert_as_in_one_process(name, run):
         np.testing.assert_allclose(ours, plain, atol=TOLERANCE)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_single_batches_of_the_size_of_a_shard():
     """The step of a single batch shards it, and must not be reused for a shard of the same shape,
@@ -52,6 +53,7 @@ def test_single_batches_of_the_size_of_a_shard():
     assert_as_in_one_process("single batches", run)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 keeps one iterator over arrays")
 def test_shuffled_arrays_take_one_iterator_an_epoch():
     with mock.patch.object(

@@ -29,6 +29,7 @@ def fit(callbacks, epochs=4):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_are_written_once():
     strategy = tfdist.distribute()

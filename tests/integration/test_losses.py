@@ -7,6 +7,7 @@ import re
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -150,6 +151,7 @@ def assert_same(key, compute):
         np.testing.assert_allclose(found[case], expected[case], rtol=1e-5, atol=1e-5, err_msg=case)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_losses_are_those_of_one_process():
     cases = {case: make() for case, make in LOSSES.items()}
@@ -182,6 +184,7 @@ def test_losses_are_those_of_one_process():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_loss_keeps_the_names_of_its_arguments():
     class ByName(keras.Sequential):
@@ -202,6 +205,7 @@ def test_a_loss_keeps_the_names_of_its_arguments():
     assert_same("by name", evaluated)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_gradient_of_the_whole_batch_is_clipped():
     for case, make in OPTIMIZERS.items():

@@ -4,6 +4,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -85,6 +86,7 @@ def measure(metrics, evaluates=True, **compiled):
     }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3), Layout(2, 2, "mpi"))
 def test_metrics_of_any_state():
     def eager():
@@ -143,6 +145,7 @@ class Logging(keras.Sequential):
         }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_a_custom_step_logs():
     def evaluate():

@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.harness import Layout, on_ranks
@@ -17,6 +18,7 @@ class Noisy(keras.layers.Dense):
         return super().call(inputs)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_noise_on_a_weight_is_the_same_on_all_ranks():
     strategy = HierarchicalStrategy()
@@ -28,6 +30,7 @@ def test_noise_on_a_weight_is_the_same_on_all_ranks():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
+@pytest.mark.slow
 def test_constraints_and_gradients_do_not_count_as_random():
     weight = tf.Variable([1.0, 2.0])
     found = []

@@ -4,6 +4,7 @@ them.
 
 import keras
 import numpy as np
+import pytest
 
 from tests.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
@@ -22,6 +23,7 @@ def build():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_of_rank_0_are_broadcast():
     strategy = HierarchicalStrategy()
@@ -49,6 +51,7 @@ def test_statistics_of_rank_0_are_broadcast():
     np.testing.assert_allclose(loss, 1.0, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_pipeline_keeps_adapted_statistics():
     plain = build()
     plain.layers[0].adapt(X)

@@ -1,6 +1,7 @@
 """Every optimizer that Keras has works unchanged under the strategy."""
 
 import keras
+import pytest
 
 from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, dense, mlp, some_data, train
@@ -14,6 +15,7 @@ def one_layer():
     return keras.Sequential([keras.Input((6,)), dense(1, 1)])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_every_keras_optimizer():
     strategy = HierarchicalStrategy()
@@ -33,6 +35,7 @@ def test_every_keras_optimizer():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_averages_constraints_and_clipping_of_values():
     strategy = HierarchicalStrategy()

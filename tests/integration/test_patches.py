@@ -8,6 +8,7 @@ import sys
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -89,6 +90,7 @@ def undo_all():
         each.undo()
 
 
+@pytest.mark.slow
 def test_every_patch_has_a_reason():
     importlib.import_module("tfdist.strategy.hierarchical")
     importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")
@@ -98,6 +100,7 @@ def test_every_patch_has_a_reason():
     assert [patch.name for patch in patches.PATCHES if not patch.reason] == []
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_patches_are_undone_and_installed_again():
     undo_all()

@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -20,6 +21,7 @@ class Noisy(keras.Model):
         return super().train_step(data)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_replica_draws_other_numbers():
     keras.utils.set_random_seed(1)
@@ -72,6 +74,7 @@ class Features(keras.layers.Layer):
         return x
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_a_layer_draws_once_is_the_same_on_all_ranks():
     strategy = tfdist.HierarchicalStrategy()

@@ -143,6 +143,7 @@ def check_sync_on_read_variable(strategy):
     assert [int(variable) for variable in variables] == [3, 3]
 
 
+@pytest.mark.slow
 @on_ranks(*LAYOUTS)
 def test_reduce_and_gather():
     check_reduce(tfdist.HierarchicalStrategy())
@@ -153,6 +154,7 @@ def test_reduce_and_gather():
     check_sync_on_read_variable(tfdist.HierarchicalStrategy())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"))
 def test_equal_all_gathers_stay_separate_in_graphs_that_differ_by_rank():
     """After a short last batch one rank alone has dynamic shapes, in which TensorFlow used to merge

@@ -80,6 +80,7 @@ def state(optimizer):
     return [np.asarray(v.numpy()) for v in variables]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_config_round_trip(name):
     optimizer = OPTIMIZERS[name]()
@@ -90,6 +91,7 @@ def test_config_round_trip(name):
     assert by_keras.get_config() == optimizer.get_config()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_saving_and_loading_resume_exactly(name, tmp_path):
     data = some_data(samples=40)
@@ -106,6 +108,7 @@ def test_saving_and_loading_resume_exactly(name, tmp_path):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_traces_once(name):
     variables = some_variables()
@@ -123,6 +126,7 @@ def test_traces_once(name):
     assert len(traces) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_rate_that_follows_a_schedule(name):
     optimizer = OPTIMIZERS[name]()
@@ -140,6 +144,7 @@ def test_a_rate_that_follows_a_schedule(name):
     ) == pytest.approx(0.1)
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_has_trained_elsewhere_is_refused():
     optimizer = sgd()
     strategy = HierarchicalStrategy()
@@ -151,6 +156,7 @@ def test_an_optimizer_that_has_trained_elsewhere_is_refused():
         model.fit(*some_data(), verbose=0)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_on_ranks():
     check_equal_to_one_process()

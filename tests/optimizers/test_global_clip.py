@@ -12,6 +12,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["clipnorm", "global_clipnorm"])
 def test_in_one_replica_it_is_keras_own_clipping(kind):
     ours = some_variables()
@@ -25,6 +26,7 @@ def test_in_one_replica_it_is_keras_own_clipping(kind):
         np.testing.assert_allclose(mine.numpy(), other.numpy(), atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_clipping_follows_the_all_reduce():
     """Gradients +10 and -9: of norm 1 after the all-reduce.
@@ -52,6 +54,7 @@ def test_clipping_follows_the_all_reduce():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts", "hint"),
     [

@@ -21,6 +21,7 @@ def accumulating(steps):
     return GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), steps)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_equals_one_process():
     """Batches left over at the end of an epoch are carried on.
@@ -50,6 +51,7 @@ def test_equals_one_process():
             assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_nothing_is_sent_but_in_the_last_batch():
     strategy = HierarchicalStrategy(algorithm="engine")
@@ -65,6 +67,7 @@ def test_nothing_is_sent_but_in_the_last_batch():
     assert sum(size > 300 for size in sums) == 2  # 8 batches, 350 elements
 
 
+@pytest.mark.slow
 def test_the_number_can_be_changed_without_a_new_trace():
     w = tf.Variable(0.0)
     optimizer = GradientAccumulation(keras.optimizers.SGD(1.0), 2)
@@ -92,6 +95,7 @@ def test_the_number_can_be_changed_without_a_new_trace():
     assert optimizer.get_config()["steps"] == 2
 
 
+@pytest.mark.slow
 def test_an_exclusion_reaches_the_other_optimizer():
     weight = tf.Variable([1.0], name="weight")
     bias = tf.Variable([1.0], name="bias")
@@ -101,6 +105,7 @@ def test_an_exclusion_reaches_the_other_optimizer():
     assert (float(weight[0]), float(bias[0])) == (0.5, 1.0)
 
 
+@pytest.mark.slow
 def test_non_finite_gradients_do_not_persist():
     """It stayed in the buffer for ever (horovod#2957)."""
     for gradients in ((1.0, np.nan), (np.nan, 1.0)):
@@ -112,6 +117,7 @@ def test_non_finite_gradients_do_not_persist():
         assert optimizer.slot("accumulated", w).numpy() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [

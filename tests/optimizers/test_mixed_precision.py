@@ -173,6 +173,7 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
         np.testing.assert_array_equal(mine, other)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_in_every_layout():
     strategy = HierarchicalStrategy()
@@ -190,6 +191,7 @@ def test_in_every_layout():
             mixed_precision.set_global_policy("float32")
 
 
+@pytest.mark.slow
 def test_the_scale_rises_and_falls():
     w = tf.Variable(0.0)
     optimizer = LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0)
@@ -200,6 +202,7 @@ def test_the_scale_rises_and_falls():
     assert scales == [4, 8, 8, 4, 2, 2, 2, 2, 4]
 
 
+@pytest.mark.slow
 def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     factors = []
     monkeypatch.setattr(
@@ -219,6 +222,7 @@ def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     assert factors == []  # and so does accumulation
 
 
+@pytest.mark.slow
 def test_only_skipped_steps_in_a_row_end_training():
     w = tf.Variable(0.0)
     optimizer = LossScaleOptimizer(sgd(), max_skipped_steps=3)
@@ -228,6 +232,7 @@ def test_only_skipped_steps_in_a_row_end_training():
         optimizer.apply_gradients([(tf.constant(np.inf, tf.float32), w)])
 
 
+@pytest.mark.slow
 def test_keras_own_file_is_read(tmp_path):
     mixed_precision.set_global_policy("mixed_float16")
     try:
@@ -247,6 +252,7 @@ def test_keras_own_file_is_read(tmp_path):
         mixed_precision.set_global_policy("float32")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "kind", "facts"),
     [
@@ -287,6 +293,7 @@ def test_wrong_arguments(make, kind, facts):
         make()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 sums before it decides")
 @on_ranks(Layout(1, 2))
 def test_keras_own_class_is_refused_in_a_custom_training_loop():

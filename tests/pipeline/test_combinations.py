@@ -79,6 +79,7 @@ def tied(layers):
     return keras.Model(inputs, dense(1, 3)(twice(dense(6, 2)(twice(inputs)))))
 
 
+@pytest.mark.slow
 @on_ranks(TWO)
 def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():
     def optimizer():
@@ -101,6 +102,7 @@ class StateSize(keras.callbacks.Callback):
         self.size = sum(first_copy(slot).numpy().size for slot, _ in slots_of(self.model.optimizer))
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_replicas_of_a_stage_shard_its_optimizer():
     def inner():
@@ -135,6 +137,7 @@ def drained(stages, schedule, spans, data=INTERLEAVED):
     return [w for stage in reference.w for w in stage]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_pipelines_shard_their_optimizer():
     expected = plain_reference("two layers", lambda: trained(compiled(tanh_chain(2), sgd())))
@@ -146,6 +149,7 @@ def test_whole_pipelines_shard_their_optimizer():
     assert_close(trained(model), Accumulating(2, "stash", 4).trained(INTERLEAVED, 2))
 
 
+@pytest.mark.slow
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_owners_of_the_optimizer_state_predict_the_weights():
     """In whole pipelines, the first kernel is split by rows."""
@@ -165,6 +169,7 @@ def test_owners_of_the_optimizer_state_predict_the_weights():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_rollback_with_batches_in_flight():
     model = staged(tfdist.HierarchicalStrategy(pipelined=2), sgd, "spectrain", [1] * 4)
@@ -181,6 +186,7 @@ def test_rollback_with_batches_in_flight():
         reset(model, start)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_dgc_within_a_stage_is_dgc_on_as_many_ranks():
     """The run resumes with another cut, so a residual must move to the ranks that now have its
@@ -223,6 +229,7 @@ def two_dgc_ranks():
     return model.get_weights()
 
 
+@pytest.mark.slow
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_compression_keeps_a_residual_for_each_stage():
     ranks = int(os.environ["OMPI_COMM_WORLD_SIZE"]) // 2
@@ -253,6 +260,7 @@ class Once(keras.callbacks.Callback):
         self.actions.pop(batch, lambda logs: None)(logs)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_preemption_and_replay_with_a_batch_read_ahead():
     warnings.filterwarnings("ignore", "Your input ran out of data|These callbacks have attributes")

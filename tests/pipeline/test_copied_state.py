@@ -80,6 +80,7 @@ def test_frozen_weights_lora_and_changed_attributes():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable"
 )
@@ -94,6 +95,7 @@ def test_quantized_layers_and_seed_generators():
     np.testing.assert_allclose(model(x, training=True), plain(x, training=True), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_adapted_layers():
     lookup = L.IntegerLookup(output_mode="tf_idf")
     normalization = L.Normalization()
@@ -106,6 +108,7 @@ def test_adapted_layers():
     )
 
 
+@pytest.mark.slow
 def test_nested_models_that_were_trained():
     class Head(keras.Model):
         def __init__(self, **kwargs):
@@ -144,6 +147,7 @@ def add_a_loss(block):
     block.add_loss(lambda: tf.reduce_sum(block.first.kernel))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [swap_sublayers, patch_call, *([] if KERAS_3 else [add_a_loss])])
 def test_a_change_that_cannot_be_copied_is_refused(change):
     plain = in_a_model(Block(name="changed"))
@@ -152,6 +156,7 @@ def test_a_change_that_cannot_be_copied_is_refused(change):
         PipelineModel(plain, TWO_STAGES, balance=[1, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(KERAS_3, reason="Keras 3 has no `add_loss` for symbolic tensors")
 def test_a_loss_of_the_graph_is_refused():
     inputs = keras.Input((6,))

@@ -35,6 +35,7 @@ def weights_and_logs(model, data, **arguments):
     return getattr(model, "model", model).get_weights(), history
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "horovod"))
 def test_gpipe_is_one_process_with_the_same_global_batch():
     data = some_data(samples=40)  # the last batch has 8 samples of 16
@@ -57,6 +58,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
     assert set(devices) == {"CPU:0", "CPU:1"}
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_spectrain_is_one_process_too():
     data = some_data(samples=52)  # the last batch has 4 samples of 8
@@ -86,6 +88,7 @@ def with_statistics():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_samples_of_uneven_shards_weigh_the_same():
     """The last batch has 1 sample on the first rank and 2 on the other, and a last one none and
@@ -122,6 +125,7 @@ def test_the_cut_is_that_of_the_first_rank():
     fit(model, some_data(), batch_size=8, epochs=1)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_statistics_are_those_of_all_ranks():
     data = some_data(samples=48)
@@ -145,6 +149,7 @@ class Penalized(L.Layer):
         return x
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_losses_of_a_layer_are_weighted_once():
     def build():
@@ -160,6 +165,7 @@ def test_the_losses_of_a_layer_are_weighted_once():
         assert_close(model.evaluate(*data, verbose=0), plain.evaluate(*data, verbose=0))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
     class Summing(keras.Sequential):
@@ -185,6 +191,7 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
         assert_close(penalty(lambda model: PipelineModel(model, 1, "gpipe", 1, [2])), expected)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     """The stages are traced once, during the first batch."""
@@ -204,6 +211,7 @@ def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_not_compressed():
     """Between hosts, gradients may be rounded.
@@ -251,12 +259,14 @@ def check_one_process_needs_no_other():
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_strategies_in_one_process():
     check_a_strategy_of_several_replicas_is_refused()
     check_one_process_needs_no_other()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), timeout_s=90)
 def test_an_empty_shard_does_not_reach_batch_normalization():
     strategy, model = pipelined(with_statistics, "spectrain")

@@ -6,6 +6,7 @@ import os
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -65,6 +66,7 @@ def of_all_blocks():
     return keras.Model(words, dense(1, 4)(twice(twice(x))))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_uneven_microbatches_have_the_factors_of_their_batch():
     given = {
@@ -109,6 +111,7 @@ class Preconditioned(Accumulating):
             super(Accumulating, self).update(k, i, [change[:-1], change[-1]])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_asynchronous_stages_divide_the_bound():
     assert_close(
@@ -117,6 +120,7 @@ def test_asynchronous_stages_divide_the_bound():
     )
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_sharded_stages_with_a_tied_layer_accumulation_and_xla():
     def optimizer():
@@ -137,6 +141,7 @@ def test_sharded_stages_with_a_tied_layer_accumulation_and_xla():
     )
 
 
+@pytest.mark.slow
 @on_ranks(TWO)
 def test_resuming_over_ranks_of_which_the_first_has_no_factors():
     def build(layers):
@@ -148,6 +153,7 @@ def test_resuming_over_ranks_of_which_the_first_has_no_factors():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_whole_sharded_pipelines_with_an_empty_shard():
     expected = tfdist_reference(
@@ -157,6 +163,7 @@ def test_whole_sharded_pipelines_with_an_empty_shard():
     assert_close(trained(staged(strategy, kfac), data=some_data(9)), expected)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_local_steps_of_one_host_are_those_of_all_ranks():
     options = (
@@ -171,6 +178,7 @@ def test_local_steps_of_one_host_are_those_of_all_ranks():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_factors_stay_due_after_an_overflow():
     """Without inverses, the first update changes nothing."""

@@ -127,6 +127,7 @@ def expected():
     return plain_reference("language model", lambda: trained(language_model()))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(4, 1, "mpi"))
 def test_tied_embeddings_and_a_masked_loss_over_ranks():
     plain = expected()
@@ -141,6 +142,7 @@ def test_tied_embeddings_and_a_masked_loss_over_ranks():
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"]
 )
@@ -150,11 +152,13 @@ def test_tied_embeddings_and_a_masked_loss(build):
     assert_close(trained(model), expected())
 
 
+@pytest.mark.slow
 def test_asynchronous_schedules_refuse_tied_stages():
     with refused(UnsupportedError, layer="embedding", stages=(0, 1)):
         PipelineModel(language_model(), TWO_STAGES, "stash", balance="parameters")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "last",
     [
@@ -185,6 +189,7 @@ def twice():
     return keras.Model(x, dense(1, 5)(block(3)(shared(shared(x)))))
 
 
+@pytest.mark.slow
 def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
     data = some_data(samples=8)
     plain = fit_plain("called twice", lambda: compiled(twice()), data)
@@ -201,6 +206,7 @@ def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
         assert_close(each.unpipelined().get_weights(), plain.get_weights())
 
 
+@pytest.mark.slow
 def test_the_balance_avoids_cuts_that_would_be_refused():
     model = twice()
     assert stage_starts(model, 2, "parameters", may_tie=True) == [0, 3]
@@ -209,6 +215,7 @@ def test_the_balance_avoids_cuts_that_would_be_refused():
     assert stage_starts(model, 2, "parameters", must_train=True) == [0, 5]
 
 
+@pytest.mark.slow
 def test_nested_models_that_do_more_than_their_layers_stay_whole():
     class Doubled(keras.Sequential):
         def call(self, inputs, training=None, mask=None):
@@ -221,6 +228,7 @@ def test_nested_models_that_do_more_than_their_layers_stay_whole():
     assert len(graph_of(model, inline=True).calls) == 2
 
 
+@pytest.mark.slow
 def test_embeddings_sum_their_gradients_in_full_precision():
     """In bfloat16, a sum of ones stops at 256."""
 

@@ -45,6 +45,7 @@ def words_and_numbers(samples=24):
     return x, [rng.normal(size=(samples, n)).astype("float32") for n in (1, 2)]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_embeddings_recurrence_several_inputs_and_outputs():
     """Batch normalisation with one micro-batch is the plain one."""
@@ -90,6 +91,7 @@ def check_operations_that_are_no_layers():
     assert sum(measure_layers(residual()).layer_bytes) == 4 * residual().count_params()
 
 
+@pytest.mark.slow
 def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
     base = dense(4, 1)
     base.trainable = False
@@ -103,6 +105,7 @@ def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
     assert len(PipelineModel(model.unpipelined(), 1, balance="parameters").trainable_weights) == 4
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_every_weight_is_given_to_a_pass():
     """Passes with weights that are 0 do not see what the variables hold."""
@@ -168,6 +171,7 @@ def check_dropout_has_one_mask_in_both_passes():
         assert 0 < np.count_nonzero(masks[0]) < 50
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_recomputing_saves_fewer_activations_and_changes_nothing():
     def wide():
@@ -208,6 +212,7 @@ def activation_shapes(model):
     return [tuple(tensor.shape) for tensor in step()]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_half_precision():
     data = some_data(48)
@@ -240,6 +245,7 @@ def mixed():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_an_overflow_of_half_precision_skips_the_step():
     x, y = some_data(16)
@@ -260,6 +266,7 @@ def test_an_overflow_of_half_precision_skips_the_step():
         mixed_precision.set_global_policy("float32")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_wrappers_clipping_and_sample_weights():
     data = some_data(32)
@@ -296,6 +303,7 @@ def test_wrappers_clipping_and_sample_weights():
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_loss_scale_that_changes_with_minibatches_in_flight():
     """It doubles at every step: gradients are divided by what their loss was multiplied by."""
@@ -342,6 +350,7 @@ def check_a_layer_that_reads_a_weight_by_itself():
     assert "hidden" in caught.value.received["weight"]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_operations_dropout_and_layers_that_read_weights():
     check_operations_that_are_no_layers()
@@ -349,6 +358,7 @@ def test_operations_dropout_and_layers_that_read_weights():
     check_a_layer_that_reads_a_weight_by_itself()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clipnorm", [None, 1.0])
 def test_a_warning_says_where_dense_embedding_gradients_change_the_result(clipnorm, caplog):
     plain = keras.Sequential([keras.Input((2,), dtype="int32"), L.Embedding(3, 2), dense(1, 1)])

@@ -6,6 +6,7 @@ import os
 
 import keras
 import numpy as np
+import pytest
 
 import tfdist
 from tests.errors import refused
@@ -54,6 +55,7 @@ def assert_trains_as_plain(scope, name):
         np.testing.assert_allclose(mine, other, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_loss_is_that_of_the_whole_batch():
     strategy = tfdist.HierarchicalStrategy(pipelined=True)
@@ -61,6 +63,7 @@ def test_a_loss_is_that_of_the_whole_batch():
         assert_trains_as_plain(strategy.scope(), name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_all_stages_join_each_all_reduce_of_a_loss():
     def results(devices, schedule, steps):
@@ -98,6 +101,7 @@ class Tied(keras.layers.Layer):
         return keras.backend.dot(x, keras.backend.transpose(self.other.kernel))
 
 
+@pytest.mark.slow
 def test_layers_that_share_weights_are_named():
     first = keras.layers.Dense(3, use_bias=False, name="first")
     model = keras.Sequential([keras.Input((5,)), first, Tied(first)])

@@ -78,6 +78,7 @@ def expected():
     return plain_reference("masked classifier", lambda: trained(classifier()))
 
 
+@pytest.mark.slow
 def test_masks_cross_stages():
     assert_close(
         trained(PipelineModel(classifier(), ["CPU:0"] * 3, "gpipe", 2, [1, 2, 3], recompute=True)),
@@ -85,6 +86,7 @@ def test_masks_cross_stages():
     )
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_masks_cross_ranks():
     plain = expected()
@@ -95,6 +97,7 @@ def test_masks_cross_ranks():
     assert_close(found, plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"]
 )

@@ -4,6 +4,7 @@ NumPy.
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -65,6 +66,7 @@ def pipeline(stages, schedule, count, optimizer, **options):
     return compiled(model, optimizer, **options)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_microbatches_and_weight_averages():
     data = some_data(24)
@@ -85,6 +87,7 @@ def test_microbatches_and_weight_averages():
             pipeline(2, schedule, count, None)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_a_changing_loss_scale_xla_and_uneven_microbatches():
     data = some_data(24)
@@ -107,6 +110,7 @@ def test_a_changing_loss_scale_xla_and_uneven_microbatches():
     assert_close(model.model.get_weights(), plain.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_each_stage_accumulates_across_epochs():
     data = some_data(28)
@@ -127,6 +131,7 @@ class Overflowing(Accumulating):
         super().update(k, i, [np.nan_to_num(each) for each in gradients])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_an_overflow_adds_nothing_to_its_update():
     x, y = some_data(28)
@@ -165,6 +170,7 @@ class AccumulatingAdam(Accumulating, Adam):
     """Adam's updates in place of SGD's."""
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_adam_counts_the_updates_of_each_stage():
     adam = keras.optimizers.Adam(
@@ -177,6 +183,7 @@ def test_adam_counts_the_updates_of_each_stage():
     assert_close(model.model.get_weights(), AccumulatingAdam(2, "spectrain", 4).trained(data, 2))
 
 
+@pytest.mark.slow
 def test_ignored_microbatches_are_named_unless_they_are_loaded(caplog):
     model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, microbatches=4, balance=[1, 1])
     assert PipelineModel.from_config(model.get_config()).microbatches == 4
@@ -189,6 +196,7 @@ class MeanPenalty(keras.layers.Layer):
         return x
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_an_empty_microbatch_changes_no_statistics_or_losses():
     """Both ranks read the same sample, so two of three micro-batches update the statistics."""

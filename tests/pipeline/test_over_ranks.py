@@ -63,6 +63,7 @@ class Held(keras.callbacks.Callback):
             self.held = [first_copy(unwrap(variable)).numpy().size > 0 for variable in variables]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"), ONE_PIPELINE)
 def test_weights_are_those_of_the_plain_model():
     data = some_data(samples=40)  # the last batch has 4 samples of 12
@@ -88,6 +89,7 @@ def test_weights_are_those_of_the_plain_model():
         assert 0 < sum(held.held) < len(held.held)
 
 
+@pytest.mark.slow
 @on_ranks(ONE_PIPELINE)
 def test_other_schedules_are_those_of_one_process():
     data = some_data(samples=52)
@@ -108,6 +110,7 @@ def test_other_schedules_are_those_of_one_process():
             np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_and_callbacks():
     data = some_data(samples=48)
@@ -156,6 +159,7 @@ def stopped(model, data):
     return model.model.get_weights(), loss
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_interrupted_minibatches_are_dropped_on_all_ranks():
     data = some_data(samples=48)
@@ -172,6 +176,7 @@ def test_interrupted_minibatches_are_dropped_on_all_ranks():
     np.testing.assert_allclose(loss, expected[1], rtol=1e-4)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_inputs_and_labels_are_those_of_the_first_rank():
     """The others read something else, as where data are changed at random."""
@@ -192,6 +197,7 @@ def looked_up():
     return keras.Model(inputs, keras.layers.Dense(1, kernel_initializer="ones")(x))
 
 
+@pytest.mark.slow
 def test_integers_cross_stages():
     data = np.random.default_rng(0).integers(4, size=(16, 6)), np.ones((16, 1))
     mine = compiled(PipelineModel(looked_up(), ["CPU:0"] * 2, "gpipe", 2, [1, 3]))
@@ -200,6 +206,7 @@ def test_integers_cross_stages():
     assert_close(mine.model.get_weights(), plain.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_half_precision_skips_a_step_on_all_ranks_or_none():
     """The first loss scale is too high for the gradients of some stages."""
@@ -218,6 +225,7 @@ def test_half_precision_skips_a_step_on_all_ranks_or_none():
         fit(over(2, schedule="stale")[1], data)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_cannot_go_over_ranks_is_refused():
     L = keras.layers
@@ -235,6 +243,7 @@ def test_what_cannot_go_over_ranks_is_refused():
         fit(over(2, schedule="1f1b", microbatches=4)[1], some_data(samples=8), batch_size=3)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"))
 def test_horovod_is_refused_for_lack_of_point_to_point_messages():
     with refused(IncompatibleFeaturesError, horovod=True, pipeline_over_ranks=2):
@@ -268,6 +277,7 @@ def assert_trains_on(batches, model, dataset):
     assert_close([found[name] for name in logs], logs.values(), 1e-4)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_each_pipeline_reads_its_own_data():
     """The second pipeline has one sample for two micro-batches, and then none.
@@ -298,6 +308,7 @@ def test_each_pipeline_reads_its_own_data():
         join_batches(tf.ones([2, strategy.rank + 1]), model._hidden.owners, strategy.extended.group)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_pipelines_without_data_change_no_trainable_weight():
     """Only the last stage of one pipeline has data; batch statistics of no samples are NaN."""

@@ -4,6 +4,7 @@ import warnings
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.errors import refused
@@ -70,6 +71,7 @@ def assert_close(first, second, tolerance=1e-5):
         np.testing.assert_allclose(mine, other, atol=tolerance)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_gpipe_is_the_plain_model():
     data = some_data(48)
@@ -132,6 +134,7 @@ class StashedBytes(keras.callbacks.Callback):
         self.most = max(self.most, self.model.waiting_weight_bytes)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_stash_is_sgd_with_the_delay_of_each_stage():
     data = some_data(48)
@@ -145,6 +148,7 @@ def test_stash_is_sgd_with_the_delay_of_each_stage():
         assert int(pipeline.optimizer.iterations.numpy()) == 24
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_one_stage_is_the_plain_model():
     """With one stage, "stale" is "spectrain", which predicts 0 steps ahead; with one micro-batch,
@@ -161,6 +165,7 @@ def test_one_stage_is_the_plain_model():
             np.testing.assert_allclose(mine[name], values, rtol=1e-4)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_asynchronous_schedules_learn():
     for schedule, optimizer in (
@@ -176,6 +181,7 @@ def test_asynchronous_schedules_learn():
         assert history["loss"][-1] < history["loss"][0], schedule
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_several_rounds_at_once_and_data_of_unknown_length():
     def model(**kwargs):
@@ -221,6 +227,7 @@ class Each(keras.callbacks.Callback):
         self.losses.append(float(logs["loss"]))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
     """Each batch holds its number, and the model is the identity: the loss is 0 only between
@@ -243,6 +250,7 @@ def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
             assert each.losses == [0.0] * 30
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_bad_input():
     for create, kind, facts in (

@@ -20,6 +20,7 @@ from tfdist.pipeline.schedule import count_staleness, FORWARD, one_forward_one_b
 L2 = 0.01
 
 
+@pytest.mark.slow
 def test_no_step_is_no_prediction():
     weight = tf.constant([1.0, 2.0])
     assert predict_weights([weight], [tf.ones([2])], 0)[0] is weight
@@ -40,6 +41,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_update_that_is_repeated(name):
     """Where the gradient stays as it is, so does the update: what is predicted comes true."""
@@ -59,6 +61,7 @@ def test_the_update_that_is_repeated(name):
     np.testing.assert_allclose(predicted - before, weight.numpy() - before, rtol=1e-2, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_optimizers_that_repeat_nothing(caplog):
     assert smoothed_update(keras.optimizers.SGD(0.1)) is None
     assert "weights are not predicted" in caplog.text
@@ -148,6 +151,7 @@ def tanh_chain(layers):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_spectrain_matches_the_reference():
     x, y = some_data(60)
@@ -161,6 +165,7 @@ def test_spectrain_matches_the_reference():
         assert_close(model.model.get_weights(), [w for stage in reference.w for w in stage])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 4))
 def test_stages_on_one_device_are_kept_in_order():
     """An update must wait until a pass has read the weights.

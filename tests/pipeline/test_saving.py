@@ -17,6 +17,7 @@ from tfdist.errors import IncompatibleFeaturesError
 from tfdist.pipeline import PipelineModel
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_a_saved_model_resumes():
     data = some_data(samples=24)
@@ -88,6 +89,7 @@ class Watch(keras.callbacks.Callback):
         self.under_way.append(self.model.minibatches_under_way)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_callbacks():
     data = some_data(samples=24)
@@ -134,6 +136,7 @@ def check_a_custom_train_step_is_refused():
         PipelineModel(OwnStep(inputs, keras.layers.Dense(1)(inputs), name="mine"), 1)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_placement_single_batches_interruptions_and_custom_steps():
     check_weights_and_optimizer_state_are_on_the_devices_of_their_stages()

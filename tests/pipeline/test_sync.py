@@ -67,6 +67,7 @@ def diloco(schedule, rounds):
     return start
 
 
+@pytest.mark.slow
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_asynchronous_pipelines_drain_for_each_round():
     strategy = HierarchicalStrategy(
@@ -79,6 +80,7 @@ def test_asynchronous_pipelines_drain_for_each_round():
     )
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_asynchronous_pipelines_resume_within_a_round():
     model = staged(HierarchicalStrategy(sync=DiLoCo(4), pipelined=2), sgd, "stash")
@@ -108,6 +110,7 @@ def four_calls():
     return tied(4)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
     """So is a host of two ranks."""
@@ -163,6 +166,7 @@ def two_layers():
     return tanh_chain(2)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_stages_have_stale_gradients_and_skip_together():
     sync = BoundedStaleness(2)
@@ -171,6 +175,7 @@ def test_stages_have_stale_gradients_and_skip_together():
     assert distance(found, train(sync, scaled, two_layers, data=data)) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_stages_stream_compressed_fragments():
     settings = over_ranks(four_calls, [2, 2], 1, compression="int8")
@@ -183,6 +188,7 @@ def test_stages_stream_compressed_fragments():
         )
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_stages_compress_their_deltas_and_average_statistics():
     data = some_rows(56)
@@ -196,6 +202,7 @@ def test_stages_compress_their_deltas_and_average_statistics():
     np.testing.assert_allclose(found.model.get_weights()[2], data[0][-8:].mean(0), atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_the_pipelines_of_a_host_shard_and_accumulate_together():
     def optimizer():
@@ -224,6 +231,7 @@ def test_the_pipelines_of_a_host_shard_and_accumulate_together():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_late_gradient_has_the_weight_of_its_own_batch():
     """With these settings ranks all-reduce in every step. The last batch is uneven."""
@@ -238,6 +246,7 @@ def test_a_late_gradient_has_the_weight_of_its_own_batch():
         assert_close(weights(HierarchicalStrategy(sync=sync, pipelined=True)), expected)
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_pipelines_share_out_simulated_clients():
     """A pipeline drains after each client; these have one batch, so no gradient is delayed."""
@@ -269,6 +278,7 @@ def test_pipelines_share_out_simulated_clients():
     assert distance(found, run(build=two_layers)) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_sharded_kfac_of_a_host_resumes():
     def optimizer():
@@ -284,6 +294,7 @@ def test_sharded_kfac_of_a_host_resumes():
     )
 
 
+@pytest.mark.slow
 @on_ranks(FOUR)
 def test_an_unfinished_client_resumes_with_its_own_statistics():
     settings = over_ranks(lambda: normalized(0.9), [2, 1], 1)

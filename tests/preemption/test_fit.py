@@ -80,6 +80,7 @@ def check_resumes(
     return stops
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_signal_to_one_rank_loses_no_step():
     moments = [("on_train_batch_end", 1), ("on_test_batch_begin", 0), ("on_train_batch_begin", 7)]
@@ -90,6 +91,7 @@ def test_a_signal_to_one_rank_loses_no_step():
     ]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_updates_and_executions_are_finished():
     strategy = tfdist.HierarchicalStrategy()
@@ -99,6 +101,7 @@ def test_updates_and_executions_are_finished():
     assert check_resumes(strategy, moments, compile_options={"steps_per_execution": 2}) == [1]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_the_last_step_of_data_of_unknown_length():
     strategy = tfdist.HierarchicalStrategy()
@@ -111,6 +114,7 @@ def test_the_last_step_of_data_of_unknown_length():
     ) == [8]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_local_steps_stop_within_a_round():
     for sync in (LocalSGD(every_steps=100), BoundedStaleness(1)):
@@ -141,6 +145,7 @@ class Saver(keras.callbacks.Callback):
         self.events.append("saved")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pipeline_over_ranks_stops_after_the_step():
     from tfdist.pipeline import PipelineModel
@@ -156,6 +161,7 @@ def test_a_pipeline_over_ranks_stops_after_the_step():
     assert all(weight.size for weight in model.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1))
 def test_the_handler_of_a_script():
     model = create_model(tfdist.HierarchicalStrategy())

@@ -70,6 +70,7 @@ def _elastic_needs_keras_3(options):
         pytest.skip("elastic training needs Keras 3")
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "ranks"),
@@ -88,6 +89,7 @@ def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
     assert list((tmp_path / "saved").iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -102,6 +104,7 @@ def test_an_elastic_job_continues_without_a_preempted_rank(tmp_path, options):
     assert "finished with 2 8" in output, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ELASTIC)
 def test_a_chief_that_is_killed_while_saving_is_no_success(tmp_path, options):
     code, output = run_job(
@@ -112,6 +115,7 @@ def test_a_chief_that_is_killed_while_saving_is_no_success(tmp_path, options):
     assert code == 70, output
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "stall"),
@@ -130,6 +134,7 @@ def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
     assert re.search(rf"has waited 8 s for rank 1 \({what}[^)]*\); aborting", output), output
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["horovodrun -np 2"])
 def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(tmp_path, options):
@@ -142,6 +147,7 @@ def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(t
     assert (tmp_path / "ended 0").stat().st_mtime - (tmp_path / "failed").stat().st_mtime < 5
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 2", "tensorflow -np 2"])
 def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(
@@ -178,6 +184,7 @@ for number, widths in enumerate([(4,), (600, 600, 600), ()]):
     assert output.count("raised True True") == output.count("refused True") == 3, output
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 5 --min-np 2 --drop-slow-s 60"])
 def test_elastic_mpi_continues_without_ranks_that_catch_an_error_stop_or_die_within_a_step(
@@ -215,6 +222,7 @@ else:
     ), output
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 2", *ELASTIC])
 def test_an_error_that_is_caught_does_not_keep_the_others_waiting(tmp_path, options):
@@ -243,6 +251,7 @@ released.touch()
     assert ("Lost rank 1" if "--min-np" in options else "rank 1 left (ZeroDivisionError") in output
 
 
+@pytest.mark.slow
 @pytest.mark.rest
 @pytest.mark.parametrize(("options", "ranks"), [(ELASTIC[1], [1]), (ELASTIC[1], [0, 1])])
 def test_elastic_mpi_survives_an_exception_unless_all_ranks_raise(tmp_path, options, ranks):

@@ -124,6 +124,7 @@ def check_resume(hosts, compression, options):
     np.testing.assert_equal(resumed.get_weights(), model.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_gradients_are_compressed_and_weights_are_not():
     check("ab", "int8", {"shard_optimizer": True}, sent=PASSES / 4 + 1)
@@ -132,6 +133,7 @@ def test_gradients_are_compressed_and_weights_are_not():
         on_hosts("ab", "powersgd", shard_weights=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_hosts_with_several_ranks():
     # The ring of the weights crosses twice.
@@ -141,12 +143,14 @@ def test_hosts_with_several_ranks():
     check("aabb", "powersgd", {"shard_optimizer": "hosts", "algorithm": "ring"}, sent=3 * 0.064)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_sharded_weights_on_hosts_with_several_ranks():
     check("aabb", "bf16", {"shard_weights": True}, sent=1 / 2 + 3 / 2)
     check("aabb", "int8", {"shard_weights": "hosts"}, sent=2 / 4, scales=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_sharded_tables():
     for compression in ("int8", "powersgd"):
@@ -154,18 +158,21 @@ def test_sharded_tables():
         assert sum(placement_of(unwrap(weight)).is_sharded for weight in model.weights) == 2
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_several_devices():
     check("ab", "int8", {"shard_optimizer": True}, xla=True)
     check("ab", "int8", {"shard_optimizer": True}, scales=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_xla():
     check("ab", "int8", {"shard_weights": True}, xla=True, scales=True)
     check("ab", "powersgd", {"shard_optimizer": True}, xla=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_residuals_are_resumed():
     for name in ("shard_optimizer", "shard_weights"):

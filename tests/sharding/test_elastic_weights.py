@@ -69,6 +69,7 @@ def assert_close(found, expected):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, equal_nan=False)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_rank_0_is_killed_and_another_reads_alone():
     strategy = sharding()
@@ -81,6 +82,7 @@ def test_rank_0_is_killed_and_another_reads_alone():
     assert_close(found, plain_reference("elastic weights", train))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 2)))
 def test_ranks_fall_behind_and_are_lost_between_two_updates():
     strategy = sharding()
@@ -92,6 +94,7 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
     assert_trained_as_in_one_process(model, "scaled")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
     strategy = sharding()
@@ -114,6 +117,7 @@ def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow", lost=(0, 1)))
 def test_a_host_is_lost_and_files_hold_the_whole_state():
     place_ranks(pytest.MonkeyPatch(), per_host=2)
@@ -137,6 +141,7 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
         assert_trained_as_in_one_process(model, "by Keras")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", lost=(0, 1), most=3))
 def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     strategy = sharding()
@@ -154,6 +159,7 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     assert_close(found, tfdist_reference("elastic weights, decayed", decaying))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
     strategy = sharding()
@@ -166,6 +172,7 @@ def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
     assert_close(found, plain_reference("elastic weights", train))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_a_rank_that_exits_serves_what_it_has_trained_outside_of_fit():
     def step():
@@ -190,12 +197,14 @@ def lose_rank_1(**options):
     pathlib.Path(f"done{strategy.rank}").touch()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_horovod():
     pytest.importorskip("horovod")
     lose_rank_1(communicator="horovod")
 
 
+@pytest.mark.slow
 def test_mpi(tmp_path):
     skip_unless_installed("mpi")
     script = forked(f"from {__name__} import lose_rank_1; lose_rank_1()")

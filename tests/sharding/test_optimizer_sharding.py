@@ -75,6 +75,7 @@ def train(optimizer, callbacks=(), fits=1):
     return found
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
     slots = Slots()
@@ -131,6 +132,7 @@ def train_positions(optimizer):
     return model.get_weights()
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_gradients_of_unknown_shape():
     # The table is split by rows for the first, and has one owner for the second.
@@ -157,6 +159,7 @@ def train_on_batches():
     return model.get_weights()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_train_on_batch_callbacks_and_unknown_state():
     check_train_on_batch()
@@ -189,6 +192,7 @@ def check_state_of_no_variable_is_refused():
     assert "own" in caught.value.received["variable"]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_saved_models_hold_the_whole_optimizer_state():
     class Reader(keras.callbacks.Callback):
@@ -247,6 +251,7 @@ def check_callbacks_that_change_optimizer_state():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_half_precision():
     keras.mixed_precision.set_global_policy("mixed_float16")
@@ -258,11 +263,13 @@ def test_half_precision():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_invalid_options_are_refused():
     with refused(InvalidArgumentError, shard_optimizer="racks"):
         HierarchicalStrategy(shard_optimizer="racks")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
     """Two processes have saved in the middle of an epoch; both resume, or one of them alone."""
@@ -331,6 +338,7 @@ def check_large(strategy, optimizer, *, is_looked_up):
     return slots.share
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_a_large_variable_is_split_by_rows():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -340,6 +348,7 @@ def test_a_large_variable_is_split_by_rows():
     check_large(HierarchicalStrategy(shard_optimizer=True), "LARS", is_looked_up=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_sharding_within_hosts():
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -392,6 +401,7 @@ def assert_trained_as_in_one_process(model, optimizer, epochs=2):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_gradient_accumulation():
     shards.MIN_TABLE_BYTES, strategy = 0, HierarchicalStrategy(shard_optimizer=True)

@@ -74,6 +74,7 @@ def fall_behind(recovery, at_step):
     recovery._train_step = fail_once
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 2)))
 def test_ranks_fall_behind_and_are_lost_between_two_updates():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -88,6 +89,7 @@ def test_ranks_fall_behind_and_are_lost_between_two_updates():
     assert_trained_as_in_one_process(model, "scaled", epochs=3)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow", lost=(0, 1)))
 def test_a_host_is_lost_and_files_hold_the_whole_state():
     place_ranks(pytest.MonkeyPatch(), per_host=2)
@@ -131,6 +133,7 @@ def replaced_by_a_joining_worker(strategy):
     return keras.callbacks.LambdaCallback(disturb)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "tensorflow", lost=(0, 1), most=3))
 def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -145,6 +148,7 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     assert_trained_as_in_one_process(model, "averaged", epochs=6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 2, "tensorflow", lost=(0, 1)))
 def test_losing_both_holders_is_an_error_and_a_job_that_is_not_elastic_resumes():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -174,6 +178,7 @@ def train_twice(strategy, optimizer, callbacks=(), *, diverges=False, **compiled
     return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compression_kfac_and_a_rollback_to_before_a_loss():
     place_ranks(pytest.MonkeyPatch(), per_host=1)
@@ -201,6 +206,7 @@ def test_compression_kfac_and_a_rollback_to_before_a_loss():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_compiling_for_fewer_ranks_leaves_no_trace():
     strategy = HierarchicalStrategy(shard_optimizer=True)
@@ -238,6 +244,7 @@ def test_compiling_for_fewer_ranks_leaves_no_trace():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_gradients_that_dgc_accumulates_locally_are_never_applied_twice():
     """Each update adds 1.
@@ -263,6 +270,7 @@ def test_gradients_that_dgc_accumulates_locally_are_never_applied_twice():
     np.testing.assert_allclose(model.get_weights()[0], 4 - 1 / 6, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_a_callback_saves_around_a_rollback_and_trains_another_model():
     def train(strategy, *callbacks):
@@ -301,6 +309,7 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     world = World(0, Topology(("a", "a"), (1, 1)))
     model = mock.Mock(tfdist_jit_is_auto=False)
@@ -324,6 +333,7 @@ def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     assert step.call_count == 1
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_each_host_resumes_with_its_own_state_after_the_model_was_saved():
     class Saving(keras.callbacks.Callback):

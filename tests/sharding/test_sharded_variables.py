@@ -5,6 +5,7 @@ import tempfile
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -32,6 +33,7 @@ def assert_close(ours, theirs):
         np.testing.assert_allclose(*pair, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_one_rank_alone_saves_loads_and_calls_the_model():
     strategy = sharding()
@@ -72,6 +74,7 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
             assert_close(model.get_weights(), expected)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_export_and_callbacks_that_change_optimizer_state():
     strategy = sharding()
@@ -97,6 +100,7 @@ def test_export_and_callbacks_that_change_optimizer_state():
         assert_close([loaded.serve(X)], [model(X)])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_custom_training_loop():
     def train(strategy):

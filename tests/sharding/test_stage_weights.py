@@ -4,6 +4,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.errors import refused
@@ -80,6 +81,7 @@ def assert_close(found, expected):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, equal_nan=False)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_two_pipelines_train_and_validate_as_one_process():
     with sharding(pipelined=2).scope(), traced_messages() as messages:
@@ -90,6 +92,7 @@ def test_two_pipelines_train_and_validate_as_one_process():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 2, "tensorflow"))
 def test_asynchronous_schedules():
     strategy = sharding(devices=["CPU:0"], pipelined=2)
@@ -113,6 +116,7 @@ def varied():
     return keras.Model(tokens, dense(1, 5)(h))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_xla_loss_scaling_clipping_and_tied_weights():
     def optimizer():
@@ -138,6 +142,7 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
         assert_close(found, tfdist_reference("varied stage weights", lambda: train(**given)))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_statistics_and_small_slots_are_saved_and_resumed():
     def build():
@@ -172,6 +177,7 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
         assert_close(found, train("gpipe", **given))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_process_has_one_stage():
     with sharding(pipelined=True).scope(), refused(IncompatibleFeaturesError, local_pipeline=True):

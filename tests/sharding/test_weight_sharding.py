@@ -103,6 +103,7 @@ def recommender():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_subclassed_model_equals_one_process():
     _, messages = check(
@@ -115,6 +116,7 @@ def test_a_subclassed_model_equals_one_process():
     assert max(messages["all_gather_numbers"]) >= 4  # the norms of all gradients travel together
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
     def build():
@@ -137,6 +139,7 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
     assert set(messages["all_gather_numbers"]) == {14}
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_xla():
     data = TOKENS[:12], TARGETS[:12]
@@ -150,6 +153,7 @@ def test_xla():
     )
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_mixed_precision_skips_a_step_on_all_ranks():
     def optimizer():
@@ -179,6 +183,7 @@ def test_mixed_precision_skips_a_step_on_all_ranks():
         np.testing.assert_equal(model.get_weights(), before)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_optimizers():
     strategy = sharding()
@@ -203,6 +208,7 @@ class Recomputed(keras.layers.Dense):
         return tf.recompute_grad(lambda x: keras.layers.Dense.call(self, x))(x)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_recomputation_loops_constraints_and_statistics():
     def build():
@@ -227,6 +233,7 @@ def test_recomputation_loops_constraints_and_statistics():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_only_the_rows_that_are_looked_up_travel():
     shards.MIN_TABLE_BYTES = 0
@@ -243,6 +250,7 @@ def test_only_the_rows_that_are_looked_up_travel():
         model.predict(TOKENS[:8] + 23 * (np.arange(8)[:, None] == 7).astype("int32"), verbose=0)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_tables_under_shard_optimizer_with_norms_and_eagerly():
     shards.MIN_TABLE_BYTES = 0
@@ -262,6 +270,7 @@ def test_tables_under_shard_optimizer_with_norms_and_eagerly():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_within_hosts():
     with mock.patch.object(
@@ -278,6 +287,7 @@ def test_within_hosts():
     assert table.tfdist_placement.shard.shape == [12 - strategy.rank % 2, 5]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_refusals():
     with refused(IncompatibleFeaturesError, several_devices=True):

@@ -49,6 +49,7 @@ def train_holding_the_first_barrier(strategy, **options):
     return trained
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 tracks the loss before it is scaled")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_replica_computes_during_the_barrier():
@@ -70,6 +71,7 @@ def test_a_replica_computes_during_the_barrier():
     assert model.predict(some_data(9)[0], batch_size=5, verbose=0).shape == (9, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "check", "expected"),
     [

@@ -59,6 +59,7 @@ def every_other(step, **_):
     return step % 2 == 0
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_with_one_device_in_each_process():
     strategy = tfdist.HierarchicalStrategy()
@@ -74,6 +75,7 @@ def test_with_one_device_in_each_process():
         train(lambda step, **_: step % 2 == strategy.rank)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_with_several_the_error_names_the_remedy():
     with (

@@ -4,6 +4,7 @@ process.
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -108,6 +109,7 @@ def trained(loop):
     return [losses, *model.get_weights()]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_loops():
     for loop in (
@@ -124,6 +126,7 @@ def test_loops():
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-6, err_msg=loop.__name__)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_scripts_do_around_their_steps():
     """A model without an input's shape, a mean that is counted between steps, files of rank 0

@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -204,6 +205,7 @@ def trained(make):
     return [*history.values(), *(weight.numpy() for weight in model.trainable_weights)]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_step_written_for_one_process():
     for make in MODELS:
@@ -219,6 +221,7 @@ def test_a_step_written_for_one_process():
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5, err_msg=make.__name__)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_means_of_numbers_of_any_kind():
     strategy = tfdist.HierarchicalStrategy()

@@ -14,12 +14,14 @@ from tests.step import dummy_programs
 from tests.step.plain_keras import assert_matches_plain_keras
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_fit_evaluate_predict_and_a_custom_step():
     assert_matches_plain_keras(dummy_programs.run, "methods", "custom_step")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_data_composite_inputs_and_eager_steps():
     assert_matches_plain_keras(
@@ -27,6 +29,7 @@ def test_per_rank_data_composite_inputs_and_eager_steps():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pipeline_stage_gets_no_empty_microbatch():
     expected = plain_reference("dummy stages", lambda: dummy_programs.run("stages"))["stages"]
@@ -56,6 +59,7 @@ def train_with_local_steps():
     return [*model.get_weights(), *history.values()], sizes
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_local_step_computes_on_an_earlier_sample_which_changes_nothing():
     tfdist.distribute(sync=tfdist.sync.LocalSGD(2))

@@ -6,6 +6,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 from keras import layers
 
@@ -34,6 +35,7 @@ def train(strategy, **compiled):
     return [*model.get_weights(), model.predict(x, batch_size=4, verbose=0)]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_convolutions_and_pooling_give_the_weights_of_one_process():
     expected = plain_reference("empty replicas", lambda: train(tf.distribute.get_strategy()))
@@ -46,6 +48,7 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
             np.testing.assert_allclose(found, other, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_only_what_may_be_empty_is_padded():
     class Probe(layers.Layer):

@@ -8,6 +8,7 @@ import traceback
 
 import keras
 import numpy as np
+import pytest
 
 import tfdist
 from tests.harness import Layout, on_ranks, ROOT
@@ -35,6 +36,7 @@ def layer_of(module):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, launcher="mpi"))
 def test_a_gradient_never_returns_to_a_higher_layer():
     tfdist.distribute()

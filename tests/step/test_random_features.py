@@ -141,6 +141,7 @@ def drawn():
     return {features: index for index, features in enumerate(sets) if index in ONLY}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(0)  # each set has its limit
 def test_random_sets_of_features(tmp_path):
     sets = drawn()
@@ -153,6 +154,7 @@ def test_random_sets_of_features(tmp_path):
     assert [index for index, text in verdicts.items() if text not in ("equal", "refused")] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "features", [FeatureSet(2, "mpi", devices=2, eager=True, steps_per_execution=3)], ids=str
 )
@@ -161,6 +163,7 @@ def test_chosen_sets(features, tmp_path):
     assert verdict(features, results[features], results[features.oracle]) == "equal"
 
 
+@pytest.mark.slow
 def test_kfac_is_refused_where_its_factors_are_not_shared(tmp_path):
     sets = [FeatureSet(2, "mpi", sync=sync, optimizer="KFAC") for sync in ("stale", "proximal")]
     assert [verdict(features, results, None) for features, results in run(sets, tmp_path)] == [

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 from hypothesis import given, Phase, seed, settings
 from hypothesis import strategies as st
@@ -213,6 +214,7 @@ def drawn() -> list[Program]:
     return distinct
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), timeout_s=240 + 10 * COUNT)
 def test_random_programs():
     strategy = tfdist.HierarchicalStrategy()

@@ -2,6 +2,7 @@
 of them.
 """
 
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -12,11 +13,13 @@ from tests.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_every_kind_of_lookup():
     assert_matches_plain_keras(lookup_programs.run, "adam", "custom_step", "compiled")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_other_ways_to_run_a_step():
     assert_matches_plain_keras(
@@ -24,6 +27,7 @@ def test_other_ways_to_run_a_step():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_transformer_and_wrapped_optimizers():
     assert_matches_plain_keras(
@@ -34,11 +38,13 @@ def test_a_transformer_and_wrapped_optimizers():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_table_whose_optimizer_state_is_split_by_rows():
     assert_matches_plain_keras(lookup_programs.run, "one_table", shard_optimizer=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_lookups_that_cannot_be_seen_are_warned_of():
     tfdist.distribute()

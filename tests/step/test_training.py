@@ -400,6 +400,7 @@ def steps_are_traced_once(strategy):
     assert len(traces) == before
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @on_ranks(*LAYOUTS, timeout_s=400)
 def test_training():
     """All checks in one launch for each layout."""
@@ -409,6 +410,7 @@ def test_training():
         run_check(strategy)
 
 
+@pytest.mark.slow
 @on_ranks(*OTHER_LAYOUTS, timeout_s=400)
 def test_training_in_other_layouts():
     strategy = tfdist.HierarchicalStrategy()
@@ -417,6 +419,7 @@ def test_training_in_other_layouts():
         run_check(strategy)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"))
 def test_a_rank_may_train_a_model_of_its_own_in_between():
     """Horovod finds operations by name, and Keras numbers what it creates on each rank."""
@@ -437,6 +440,7 @@ def test_a_rank_may_train_a_model_of_its_own_in_between():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @pytest.mark.every_stack(only=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_shuffle_alike_without_a_seed_of_the_user():
@@ -462,6 +466,7 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     np.testing.assert_allclose(model.get_weights()[0], -4.0, atol=1e-5)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_data_that_each_rank_has_for_itself():
     strategy = tfdist.HierarchicalStrategy()

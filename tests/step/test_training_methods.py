@@ -229,6 +229,7 @@ def assert_as_one_process(ways):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=way.__name__)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_loss_of_an_output_is_its_mean_over_samples():
     """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know
@@ -250,6 +251,7 @@ def test_the_loss_of_an_output_is_its_mean_over_samples():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     EMA_FREQUENCY is not None, reason="this Keras can overwrite weights within a step"
 )
@@ -263,16 +265,19 @@ def test_overwriting_weights_by_their_average_is_refused_on_keras_3_15():
         fit(model)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_how_a_step_runs():
     assert_as_one_process(WAYS[0])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_is_done_beside_training():
     assert_as_one_process(WAYS[1])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_distributed_datasets_and_checkpoints():
     assert_as_one_process(WAYS[2])

@@ -65,6 +65,7 @@ def assert_no_errors(**cases):
 
 
 # Keras 3.15 says so at the regular end too.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Your input ran out of data")
 @pytest.mark.parametrize("optimizer", [accumulation, kfac])
 def test_our_optimizers_skip_the_end_without_a_strategy(optimizer):
@@ -76,6 +77,7 @@ class CustomStep(keras.Sequential):
         return super().train_step(data)
 
 
+@pytest.mark.slow(except_for=["none-1x2"])
 @pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(1, 2))
 def test_the_end_decays_no_weights_on_any_device():
@@ -121,6 +123,7 @@ def test_the_end_decays_no_weights_on_any_device():
             np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_variable_may_be_created_after_a_read():
     created = []
 
@@ -139,6 +142,7 @@ def test_a_variable_may_be_created_after_a_read():
     assert step.get_concrete_function(batches)(batches).numpy().tolist() == [0, 1]
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_end_lets_earlier_steps_of_a_function_finish():
     strategy = tfdist.HierarchicalStrategy()
@@ -163,6 +167,7 @@ def test_the_end_lets_earlier_steps_of_a_function_finish():
     assert [int(copy) for copy in copies(unwrap(optimizer.iterations))] == [18, 18]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_end_counts_as_no_step():
     assert_no_errors(
@@ -173,6 +178,7 @@ def test_the_end_counts_as_no_step():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_end_changes_no_state():
     assert_no_errors(

@@ -42,6 +42,7 @@ def outcomes(*hosts):
     return run_ranks(addresses(len(hosts)), work)
 
 
+@pytest.mark.slow
 def test_an_interface_replaces_an_unknown_name(interfaces):
     interfaces["eth0"] = "127.0.0.2"
     local, remote = interfaces.values()
@@ -52,11 +53,13 @@ def test_an_interface_replaces_an_unknown_name(interfaces):
     ]
 
 
+@pytest.mark.slow
 def test_all_ranks_name_an_unreachable_address(interfaces):
     for (failure,) in outcomes("127.0.0.1", "b"):
         assert "rank 0 cannot reach rank 1 at b:" in failure
 
 
+@pytest.mark.slow
 def test_all_ranks_name_a_port_in_use(interfaces, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -65,6 +68,7 @@ def test_all_ranks_name_a_port_in_use(interfaces, monkeypatch):
             assert f"rank 0 cannot listen on a:{port}" in failures[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", ["ib0", "eth7,ib0", "127.2.0.0/16"])
 def test_only_the_chosen_interface_is_offered(interfaces, chosen):
     interfaces.update(eth0="127.1.0.1", ib0="127.2.0.1")
@@ -85,6 +89,7 @@ print("sum", int(tf.nest.flatten(backend.all_reduce([tf.ones([2])], "sum"))[0][0
 """
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.timeout(240)
 def test_two_hosts_with_useless_names(tmp_path):

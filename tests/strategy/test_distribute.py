@@ -51,6 +51,7 @@ def script(verbose=0):
     }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "tensorflow"))
 def test_a_script_unchanged():
     plain = plain_reference("a plain script", script)
@@ -73,6 +74,7 @@ def test_a_script_unchanged():
     assert not tf.distribute.has_strategy()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_a_chief_and_a_worker():
     config = json.loads(os.environ["TF_CONFIG"])
@@ -102,6 +104,7 @@ def squares():
     return keras.losses.MeanSquaredError()
 
 
+@pytest.mark.slow
 def test_in_a_thread_that_ends():
     """Where TensorFlow fails to close the scope, pytest sees it."""
     thread = threading.Thread(target=tfdist.distribute)
@@ -110,6 +113,7 @@ def test_in_a_thread_that_ends():
     gc.collect()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_model_that_was_created_before_is_refused():
     model = mlp()

@@ -32,6 +32,7 @@ def train_with(vote, backend, death_step=999):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,), most=3))
 def test_all_ranks_and_a_replacement_take_horovod():
     pytest.importorskip("horovod")
@@ -39,17 +40,20 @@ def test_all_ranks_and_a_replacement_take_horovod():
     train_with(True, "horovod", 30 if read_launch(os.environ).rank == 0 else 999)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_one_rank_without_it_keeps_all_on_tcp_and_so_a_worker_that_joins():
     train_with(bool(os.environ.get(JOINING)) or read_launch(os.environ).rank == 0, "tcp")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=2))
 def test_a_named_backend_stays():
     with mock.patch.object(assembly, "can_use_horovod", return_value=True):
         assert "backend tcp" in tfdist.HierarchicalStrategy(communicator="tcp").gradient_path
 
 
+@pytest.mark.slow
 def test_the_vote(monkeypatch):
     def vote(
         gpus=("GPU:0",),

@@ -40,6 +40,7 @@ def create_model(
     return model
 
 
+@pytest.mark.slow
 @on_ranks(*BOTH)
 def test_undistributed_models_are_refused():
     def plain():
@@ -63,6 +64,7 @@ def test_undistributed_models_are_refused():
         on_purpose.fit(X, Y, verbose=0)
 
 
+@pytest.mark.slow
 @pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_settings_that_differ_are_named_on_every_rank():
@@ -98,6 +100,7 @@ def test_settings_that_differ_are_named_on_every_rank():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_differences_that_are_no_error():
     check_numbers_that_keras_puts_into_names_are_no_setting()
@@ -137,6 +140,7 @@ def check_weights_that_differ_in_their_last_number_become_those_of_rank_0():
     assert bias.numpy()[-1] == 1
 
 
+@pytest.mark.slow
 @on_ranks(*BOTH)
 def test_refusals_with_two_ranks():
     strategy = tfdist.HierarchicalStrategy()
@@ -146,6 +150,7 @@ def test_refusals_with_two_ranks():
         create_model(strategy).fit(unseeded, shuffle=False, verbose=0)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_faulty_all_reduce_is_detected_at_the_first_step():
     strategy = tfdist.HierarchicalStrategy(algorithm="engine")
@@ -156,6 +161,7 @@ def test_a_faulty_all_reduce_is_detected_at_the_first_step():
         create_model(strategy).fit(X, Y, verbose=0)
 
 
+@pytest.mark.slow
 @on_ranks(*BOTH, timeout_s=120)
 def test_saving_on_all_ranks_and_on_one():
     strategy = tfdist.HierarchicalStrategy()
@@ -231,6 +237,7 @@ def rank_0_evaluates_alone():
         model.evaluate(X, Y, verbose=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "function", "message"),
     [
@@ -281,6 +288,7 @@ def test_a_rank_that_fails_ends_the_others(launcher, function, message, tmp_path
         keras.models.load_model(checkpoint, compile=False)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_a_callback_changes_on_rank_0_is_changed_on_all():
     strategy = tfdist.HierarchicalStrategy()

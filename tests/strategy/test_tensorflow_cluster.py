@@ -74,6 +74,7 @@ def send(ranks, number):
         os.kill(rank.pid, number)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_job_survives_a_pause_and_obeys_sigterm(tmp_path):
     with job(tmp_path, "plain", "handler and thread") as ranks:
@@ -87,6 +88,7 @@ def test_a_job_survives_a_pause_and_obeys_sigterm(tmp_path):
         assert [rank.wait(10) for rank in ranks] == [-signal.SIGTERM, 42]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_killed_rank_ends_one_that_waits_in_a_collective(tmp_path, victim):

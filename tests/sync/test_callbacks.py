@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -59,6 +60,7 @@ def check_per_step_callbacks_are_refused():
             train(tfdist.HierarchicalStrategy(sync=LocalSGD(3)), callbacks=[callback])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_callbacks_under_local_steps():
     check_the_report_says_how_often_ranks_exchange()

@@ -4,6 +4,7 @@ feature.
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.callbacks.snapshot import snapshot
@@ -96,6 +97,7 @@ def overflowing(*rows):
     return x, y
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
     sync = BoundedStaleness(2, "delay")
@@ -104,6 +106,7 @@ def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
     assert distance(found, train(sync, sgd, with_table)) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_overflows_in_flight_halve_the_loss_scale_once():
     sync = BoundedStaleness(2, "delay")
@@ -113,6 +116,7 @@ def test_overflows_in_flight_halve_the_loss_scale_once():
     assert (model.optimizer.scale, int(model.optimizer.iterations.numpy())) == (16, 14 - 6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_stale_accumulated_update_is_skipped_as_a_whole():
     sync = BoundedStaleness(1)
@@ -144,6 +148,7 @@ def test_a_stale_accumulated_update_is_skipped_as_a_whole():
         check(lambda: sgd(gradient_accumulation_steps=2, clipnorm=100.0))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_clients_with_loss_scaling_and_steps_per_execution():
     found = train(federated(proximal=0.5), scaled, steps_per_execution=3, **XLA)
@@ -153,6 +158,7 @@ def test_clients_with_loss_scaling_and_steps_per_execution():
     assert distance(found, train(federated(proximal=0.5))) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_steps_per_execution_need_not_divide_the_period():
     for sync, steps in ((LocalSGD(4), 2), (LocalSGD(7, fragments=2), 1)):
@@ -161,6 +167,7 @@ def test_steps_per_execution_need_not_divide_the_period():
         assert distance(found, train(sync)) < 1e-6
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_background_all_reduces_are_compressed():
     with between_hosts():
@@ -176,6 +183,7 @@ def test_background_all_reduces_are_compressed():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_moving_averages_are_those_of_the_mean_weights():
     def averaging(create=sgd):
@@ -197,6 +205,7 @@ def pipelined(build=mlp, schedule="gpipe", microbatches=2):
     return {"build": pipeline, "options": {"pipelined": True}}
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_process_has_a_pipeline():
     for sync, schedule, rows in (
@@ -214,6 +223,7 @@ def test_each_process_has_a_pipeline():
         assert distance(found, train(sync, data=some_rows(rows))) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_rounds_of_a_pipeline_average_its_statistics():
     def normalized():
@@ -239,6 +249,7 @@ def test_rounds_of_a_pipeline_average_its_statistics():
     assert_equal_on_all_ranks(found.distribute_strategy, found.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_hosts_shard_their_optimizer_state():
     class Sharded(keras.callbacks.Callback):
@@ -257,6 +268,7 @@ def test_hosts_shard_their_optimizer_state():
         np.testing.assert_allclose(mine.numpy(), theirs.numpy(), atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_ranks_of_a_host_skip_an_accumulated_batch_together():
     """On one host, the steps are those of all ranks."""

@@ -74,6 +74,7 @@ class Stop(keras.callbacks.Callback):
             raise InterruptedError
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_teachers_and_all_optimizers_are_synchronized():
     x, y = some_rows()
@@ -109,6 +110,7 @@ class SumsItself(keras.Model):
         return {"loss": loss}
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_models_that_would_diverge_across_ranks_are_refused():
     x, y = some_rows()
@@ -133,6 +135,7 @@ def test_models_that_would_diverge_across_ranks_are_refused():
         model.fit(verbose=0, callbacks=[look])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_another_policy_resumes_only_at_the_end_of_an_epoch():
     """Within an epoch, ranks have what only the same way can use.

@@ -27,6 +27,7 @@ def create_clients():
     ]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_no_argument_starts_tensorflow():
     os.environ[COLLECTIVES] = "device"
@@ -47,6 +48,7 @@ def test_no_argument_starts_tensorflow():
     assert model.get_weights()[0].item() == pytest.approx(0.5 * np.arange(16).mean())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_the_warning_names_the_argument_that_started_tensorflow():
     os.environ[COLLECTIVES] = "device"
@@ -57,6 +59,7 @@ def test_the_warning_names_the_argument_that_started_tensorflow():
     )
 
 
+@pytest.mark.slow
 def test_attributes_hold_values_not_functions():
     sync = DiLoCo()
     assert sync.outer_optimizer is sync.outer_optimizer
@@ -66,6 +69,7 @@ def test_attributes_hold_values_not_functions():
     assert len(FederatedAveraging(clients=create_clients).clients) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [None, "sgd"])
 def test_the_result_of_a_function_is_checked(result):
     with refused(InvalidArgumentError, outer_optimizer=result):

@@ -9,6 +9,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -45,6 +46,7 @@ class KillRank1(Stop):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_lost_client_drops_out():
@@ -62,6 +64,7 @@ def test_a_lost_client_drops_out():
     np.testing.assert_allclose(model.get_weights()[0], rule(sync, 3, clients()[1:4:2]), atol=1e-5)
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 1, "tensorflow", lost=(1,), most=3))
 def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():
@@ -110,6 +113,7 @@ def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():
     assert sizes[-4:] == [3, 3, 2, 2]
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(3, 2, "tensorflow", lost=(1,)))
 def test_a_pipeline_retrains_lost_clients_with_compression():
@@ -132,6 +136,7 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
     assert distance(found, whole) < 1e-3
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1, 2)))
 def test_another_rank_is_lost_after_retraining():

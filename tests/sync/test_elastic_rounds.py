@@ -67,6 +67,7 @@ def rule(x, y, steps_of_rank):
     return kernel
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_lost_rank_costs_its_local_steps_only():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4), elastic=True)
@@ -88,6 +89,7 @@ def test_a_lost_rank_costs_its_local_steps_only():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_workers_join_between_rounds():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(4), elastic=True)
@@ -99,6 +101,7 @@ def test_workers_join_between_rounds():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_rank_that_is_lost_before_the_start_step_costs_nothing():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(4, start_step=4), elastic=True)
@@ -127,11 +130,13 @@ def check_joining(start_step):
     np.testing.assert_allclose(model.get_weights()[0], average, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_a_worker_joins_before_the_start_step():
     check_joining(start_step=120)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=3))
 def test_a_worker_joins_after_the_start_step():
     check_joining(start_step=2)
@@ -205,11 +210,13 @@ def check_hosts(callbacks=(), **options):
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,), most=4))
 def test_the_ranks_of_a_host_step_together_again():
     check_hosts()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 2, "tensorflow", lost=(1,), most=4))
 def test_a_host_replaces_a_lost_shard_with_that_of_another():
     class Sharded(keras.callbacks.Callback):
@@ -226,6 +233,7 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
     check_hosts([Sharded()], jit=True, shard_optimizer="hosts")
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_fragments_stream_again():
     sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
@@ -272,6 +280,7 @@ def check_stale(reconfigured_at=8, **options):
         np.testing.assert_allclose(churn.applied(step), gradient(BATCHES[step - 1]), atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_stale_gradients_are_those_of_all_ranks_again():
     check_stale(
@@ -279,12 +288,14 @@ def test_stale_gradients_are_those_of_all_ranks_again():
     )
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_stale_gradients_under_horovod():
     pytest.importorskip("horovod")
     check_stale(communicator="horovod")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"), timeout_s=70)
 def test_a_rank_misses_the_end_of_any_operation():
     """Every seventh fails on one rank after the others have committed it: checks, rounds, repairs
@@ -327,6 +338,7 @@ def test_a_rank_misses_the_end_of_any_operation():
         np.testing.assert_allclose(model.get_weights()[0], best, atol=0.05)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_a_checkpoint_between_a_loss_and_the_end_of_the_round_resumes():
     strategy = distribute(

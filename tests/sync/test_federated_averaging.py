@@ -87,6 +87,7 @@ def _train(kernel, x, y, sync):
     return own
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1, "mpi"), Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_simulated_clients_train_by_the_rule():
     """With three ranks, one has no client in each round."""
@@ -103,6 +104,7 @@ def test_simulated_clients_train_by_the_rule():
     assert np.isfinite(history["loss"]).all()
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_rank_is_a_client():
@@ -116,6 +118,7 @@ def test_each_rank_is_a_client():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @of_keras_3
 @on_ranks(Layout(2, 1, "mpi"))
 def test_one_batch_each_is_a_step_of_all():
@@ -130,6 +133,7 @@ def test_one_batch_each_is_a_step_of_all():
     np.testing.assert_allclose(model.get_weights()[0], kernel, atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_an_interrupted_round_is_repeated():
     class Kill(keras.callbacks.Callback):
@@ -179,6 +183,7 @@ def check_what_needs_common_steps_is_refused():
         model.fit(*some_rows(), verbose=0)
 
 
+@pytest.mark.slow
 def test_clients_are_sampled_each_round_and_balanced_by_steps():
     rounds = [sample_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
     assert all(len(set(drawn)) == 3 for drawn in rounds)
@@ -191,6 +196,7 @@ def test_clients_are_sampled_each_round_and_balanced_by_steps():
     assert assign_clients({0: 4, 1: 3, 2: 3, 3: 2}, size=2) == [[0, 3], [1, 2]]
 
 
+@pytest.mark.slow
 def test_bad_arguments():
     with refused(InvalidArgumentError, fraction=0):
         FederatedAveraging(fraction=0)
@@ -202,6 +208,7 @@ def test_bad_arguments():
         FederatedAveraging(clients=[])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_class_weights_and_refused_arguments():
     with (
@@ -226,6 +233,7 @@ def shuffled_datasets():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_epochs", [1, 2])
 def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_epochs):
     def last_rounds(first):
@@ -272,6 +280,7 @@ def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, *
     return np.append(model.get_weights()[0], history.history["loss"][-1])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_shuffled_clients_resume_exactly():
     """Between rounds; and within one, after a rank has finished a simulated client."""
@@ -298,6 +307,7 @@ def test_shuffled_clients_resume_exactly():
         assert steps[0] == step
 
 
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 2, "mpi"))
 def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
@@ -329,6 +339,7 @@ def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
     np.testing.assert_equal(train(CheckpointAndResume("saved")), whole)
 
 
+@pytest.mark.slow
 def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):
     decay = keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.9 * rate)
     with (
@@ -346,6 +357,7 @@ def averaging(rate=0.01, **settings):
     return keras.optimizers.SGD(rate, momentum=0.9, use_ema=True, ema_momentum=0.6, **settings)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_moving_average_is_that_of_the_rounds():
     sync = FederatedAveraging(

@@ -2,6 +2,7 @@
 
 import keras
 import numpy as np
+import pytest
 
 import tfdist
 from tests.errors import refused
@@ -49,6 +50,7 @@ def rule(x, y, weights, ranks, rate, momentum):
     return start
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_fragments_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=4, fragments=2))
@@ -65,11 +67,13 @@ def test_fragments_are_those_of_the_rule():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
+@pytest.mark.slow
 def test_there_are_no_more_fragments_than_steps():
     with refused(InvalidArgumentError, fragments=5):
         LocalSGD(4, fragments=5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_resuming_with_a_fragment_in_flight():
     check_run_in_parts(DiLoCo(every_steps=4, fragments=2))

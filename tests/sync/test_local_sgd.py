@@ -51,6 +51,7 @@ def train(
     return model, [*model.get_weights(), *(np.array(values) for values in history.values())]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_averaging_after_each_step_matches_synchronous_training():
     expected = plain_reference("local sgd", lambda: train(metrics=METRICS)[1])
@@ -93,6 +94,7 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
     return kernel, exchanges
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_rounds_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=3))
@@ -132,6 +134,7 @@ def check_run_in_parts(sync, optimizer=lambda: keras.optimizers.Adam(0.01)):
     assert_equal_on_all_ranks(parts.distribute_strategy, parts.get_weights())
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_resuming_in_a_round_matches_an_uninterrupted_run():
     check_run_in_parts(DiLoCo(every_steps=4))
@@ -147,6 +150,7 @@ def between_hosts(ranks_a_host=1):
         yield
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_hosts_train_alone():
     with between_hosts(ranks_a_host=2):
@@ -162,6 +166,7 @@ def test_hosts_train_alone():
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_changes_are_compressed_as_gradients_are():
     found = []
@@ -175,6 +180,7 @@ def test_changes_are_compressed_as_gradients_are():
     assert 0 < difference < 0.02, difference
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_needs_all_ranks_in_every_step_is_refused():
     strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(2))
@@ -187,6 +193,7 @@ def test_what_needs_all_ranks_in_every_step_is_refused():
         )
 
 
+@pytest.mark.slow
 def test_bad_arguments():
     with refused(InvalidArgumentError, every_steps=0):
         LocalSGD(0)

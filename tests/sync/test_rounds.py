@@ -68,6 +68,7 @@ def check_fragments_restart_after_an_evaluation():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_those_of_all_rows():
     """The last batch has one sample, so that the second rank has none."""
@@ -131,6 +132,7 @@ def check_earlier_models_do_not_count_and_optimizer_state_is_replicated_after_fi
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_whole_program_exchanges_less_often():
     """There, all that is made belongs to the strategy, but for what the outer optimizer keeps."""
@@ -172,6 +174,7 @@ def check_statistics_resume_in_the_middle_of_a_round():
             np.testing.assert_array_equal(mine, theirs)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_evaluation_and_other_calls_end_a_round():
     check_evaluating_ends_a_round()
@@ -179,6 +182,7 @@ def test_evaluation_and_other_calls_end_a_round():
     check_earlier_models_do_not_count_and_optimizer_state_is_replicated_after_fit()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_resuming_in_the_middle_of_a_round():
     check_resuming_without_sync()

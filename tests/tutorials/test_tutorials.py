@@ -4,6 +4,7 @@ import importlib
 import warnings
 
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -33,21 +34,25 @@ def assert_as_one_process(*names):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_loops_of_ones_own():
     assert_as_one_process("custom_loop", "gan", "distributed_input")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_steps_of_ones_own():
     assert_as_one_process("custom_step", "distillation", "siamese", "autoencoder", "other_steps")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_fit():
     assert_as_one_process("distributed_fit", "multi_worker_fit", "transfer_learning", "time_series")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_text_and_tables():
     assert_as_one_process("text_with_masks", "tagging", "structured_data")

@@ -66,6 +66,7 @@ def assert_as_uncompiled(
     return traces
 
 
+@pytest.mark.slow(except_for=["none-1x2"])
 @on_ranks(Layout(2, 2, "mpi"), Layout(1, 2))
 def test_fit_evaluate_and_predict():
     strategy = tfdist.HierarchicalStrategy()
@@ -78,6 +79,7 @@ class NoisySGD(tfdist.optimizers.LARS):
         variable.assign_sub(learning_rate * (gradient + tf.random.normal(variable.shape, seed=1)))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_devices_keep_equal_weights():
     strategy = tfdist.HierarchicalStrategy()
@@ -91,6 +93,7 @@ def test_devices_keep_equal_weights():
         np.testing.assert_array_equal(*copies(unwrap(weight)))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"), Layout(2, 2, "tensorflow"))
 def test_custom_steps_branches_and_loops():
     strategy = tfdist.HierarchicalStrategy()
@@ -98,6 +101,7 @@ def test_custom_steps_branches_and_loops():
         assert_compiled_and_equal(strategy, name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
     def ends_of_backward(traces):
@@ -130,6 +134,7 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
     assert ends_of_backward(two_hosts)[:2] == [(True, False), (False, True)]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_compression_and_sharding():
     # A rounding may fall the other way.
@@ -144,6 +149,7 @@ def test_compression_and_sharding():
     }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_methods_that_call_the_host():
     late = tfdist.sync.BoundedStaleness(1)
@@ -153,6 +159,7 @@ def test_methods_that_call_the_host():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
 @on_ranks(Layout(2, 1, "tensorflow", lost=(1,)))
 def test_a_lost_rank():
@@ -177,6 +184,7 @@ def test_a_lost_rank():
         np.testing.assert_allclose(one, other, atol=1e-5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_compiled_function_in_a_custom_loop():
     strategy = tfdist.HierarchicalStrategy()

@@ -56,14 +56,17 @@ def calling_python(strategy, **options):
     return model
 
 
+@pytest.mark.slow
 def test_one_replica(strategy):
     assert_compiled_and_equal(strategy, "loss scaling", evaluates=True)
 
 
+@pytest.mark.slow
 def test_auto_is_off_without_an_accelerator(strategy):
     assert calling_python(strategy).jit_compile is False
 
 
+@pytest.mark.slow
 def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
     with strategy.scope():
         model = dense()
@@ -77,6 +80,7 @@ def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
     assert traces.segments()
 
 
+@pytest.mark.slow
 def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     model = calling_python(strategy)
     plain = calling_python(strategy, jit_compile=False)
@@ -88,6 +92,7 @@ def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_true_names_what_cannot_be_compiled(strategy):
     model = calling_python(strategy, jit_compile=True)
     with pytest.raises(CompilationError) as caught:
@@ -103,6 +108,7 @@ class Loops(keras.layers.Layer):
         return shape
 
 
+@pytest.mark.slow
 def test_auto_falls_back_from_an_unbounded_loop_and_stays_auto_when_saved(strategy, gpu, tmp_path):
     with strategy.scope():
         model = keras.Sequential(
@@ -117,6 +123,7 @@ def test_auto_falls_back_from_an_unbounded_loop_and_stays_auto_when_saved(strate
     assert not traces.segments()
 
 
+@pytest.mark.slow
 def test_shapes_that_depend_on_values_stay_out_of_segments(strategy):
     def masked(y_true, y_pred):
         return tf.reduce_mean(tf.square(tf.boolean_mask(y_pred, y_pred[:, 0] > 0.3)))
@@ -136,6 +143,7 @@ def of_computed_shape(y_true, y_pred):
     )
 
 
+@pytest.mark.slow
 def test_a_failure_of_the_compiler_names_the_remedy(strategy):
     with strategy.scope():
         model = dense()
@@ -144,6 +152,7 @@ def test_a_failure_of_the_compiler_names_the_remedy(strategy):
         model.train_on_batch(X, Y)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
     strategy = tfdist.HierarchicalStrategy()
@@ -173,6 +182,7 @@ def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
     np.testing.assert_allclose(*found, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
     exchange = StepRunner.exchange
 
@@ -196,6 +206,7 @@ def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
     assert repeats == {False: True, True: False}
 
 
+@pytest.mark.slow
 def test_auto_repeats_only_the_first_step():
     def step(batch):
         if batch:

@@ -14,6 +14,7 @@ from tfdist.pipeline import PipelineModel
 from tfdist.step.analysis import notices
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_compiled_stages_train_as_uncompiled_ones():
     data = some_data(samples=22)
@@ -32,6 +33,7 @@ def test_compiled_stages_train_as_uncompiled_ones():
         assert_close(*found)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 has no 'auto'")
 @on_ranks(Layout(1, 2))
 def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():

@@ -59,6 +59,7 @@ def run(folder, peers, script):
     return [member.returncode for member in members], outputs
 
 
+@pytest.mark.slow
 def test_a_run_restarts_until_it_finishes(tmp_path):
     """First all fail, as by an error in the script; then too few are left; then one has more to do
     than the others.
@@ -92,6 +93,7 @@ pathlib.Path(f"{number} has saved").touch()
     assert len(list(tmp_path.glob("* has saved"))) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
 def test_training_survives_the_loss_of_any_member(tmp_path):
     (tmp_path / "train.py").write_text(forked(SCRIPT))
@@ -111,12 +113,14 @@ def test_training_survives_the_loss_of_any_member(tmp_path):
     assert outputs[1][0].startswith("2 ")
 
 
+@pytest.mark.slow
 def test_members_need_a_key(tmp_path):
     member = start(tmp_path, ["127.0.0.1:7000"], 0, **{KEY: ""})
     assert KEY in member.communicate()[1]
     assert member.returncode == 2
 
 
+@pytest.mark.slow
 def test_a_member_reports_missing_peers_and_a_port_in_use(tmp_path):
     (tmp_path / "train.py").touch()
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]

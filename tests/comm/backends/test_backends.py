@@ -26,6 +26,7 @@ LAYOUTS = (
 )
 
 
+@pytest.mark.slow(except_for=["mpi-3x1"])
 @pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(*LAYOUTS)
 def test_host_and_tensor_methods():
@@ -104,6 +105,7 @@ def check_subgroup(group, ranks, rank):
     np.testing.assert_array_equal(run(group.all_to_all, matrices[index]), matrices[:, index])
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"), Layout(4, 1, "tensorflow"))
 def test_collectives_of_subgroups():
     comm, backend = create_communicator()
@@ -114,6 +116,7 @@ def test_collectives_of_subgroups():
     comm.all_reduce_array(np.zeros(1, np.int64))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_messages_beyond_the_count_limit_of_mpi_are_chunked():
     from mpi4py import MPI
@@ -132,6 +135,7 @@ def test_messages_beyond_the_count_limit_of_mpi_are_chunked():
         create_communicator()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"), Layout(2, 1, "tensorflow"))
 def test_a_constant_is_sent_each_time():
     """TensorFlow folds operations on constants unless they are stateful."""
@@ -149,6 +153,7 @@ def test_a_constant_is_sent_each_time():
         assert (total.numpy().tolist(), rows.numpy().tolist()) == ([number + 7], [number, 7])
 
 
+@pytest.mark.slow
 def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeypatch):
     horovod = pytest.importorskip("tfdist.comm.backends.horovod.backend")
 
@@ -164,6 +169,7 @@ def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeyp
     assert "/etc/hosts" in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mine", "cores", "lost"),
     [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)],
@@ -174,6 +180,7 @@ def test_a_process_bound_to_one_core_is_detected(monkeypatch, mine, cores, lost)
     assert pytest.importorskip("tfdist.comm.backends.mpi.backend").is_bound_to_one_core() == lost
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"))
 def test_the_control_plane_falls_back_to_horovod_without_tcp():
     from tfdist.comm.backends.horovod import control_plane as control

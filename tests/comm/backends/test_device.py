@@ -30,6 +30,7 @@ def device_strategy(**options):
     return tfdist.HierarchicalStrategy(**options)
 
 
+@pytest.mark.slow(except_for=["mpi-3x1"])
 @on_ranks(Layout(3, 1, "mpi"))
 def test_each_collective():
     strategy = device_strategy()
@@ -86,6 +87,7 @@ def normalized():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_statistics_metrics_eager_steps_and_local_steps():
     strategy = device_strategy()
@@ -122,6 +124,7 @@ def test_statistics_metrics_eager_steps_and_local_steps():
         np.testing.assert_allclose(*found, atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
@@ -131,6 +134,7 @@ def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     assert float(strategy.reduce("SUM", strategy.run(lambda: tf.ones([])), None)) == 2
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_with_different_paths_are_refused():
     os.environ[COLLECTIVES] = ("host", "device")[int(os.environ["OMPI_COMM_WORLD_RANK"])]
@@ -138,6 +142,7 @@ def test_ranks_with_different_paths_are_refused():
         tfdist.HierarchicalStrategy()
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 2, "tensorflow"))
 def test_the_chief_goes_on_after_the_others_have_ended():
     if device_strategy().is_chief:
@@ -153,6 +158,7 @@ def test_the_chief_goes_on_after_the_others_have_ended():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_collective_times_out():
     os.environ[TIMEOUT] = "3"
@@ -165,6 +171,7 @@ def test_a_collective_times_out():
     strategy.extended.group.barrier(lambda: "end together")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_traced_collective_times_out_but_not_for_a_busy_rank_or_a_failed_step():
     watchdog._POLL_S = 0.05
@@ -199,12 +206,14 @@ def hang_in_horovod():
     time.sleep(100)
 
 
+@pytest.mark.slow
 @pytest.mark.horovod
 def test_a_collective_that_cannot_be_aborted_ends_the_job():
     with pytest.raises(RanksFailed, match=f"(?s)Rank 0 exited with code 1.*{TIMEOUT}"):
         run_on_ranks(hang_in_horovod, Layout(2, 1, "horovod"), 90, {TIMEOUT: "1"})
 
 
+@pytest.mark.slow
 def test_wrong_variables(monkeypatch):
     monkeypatch.setenv(TIMEOUT, "-1")
     with refused(InvalidArgumentError, **{TIMEOUT: "-1"}):
@@ -214,6 +223,7 @@ def test_wrong_variables(monkeypatch):
             collective_ports({COLLECTIVE_PORT: port}, 2)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_given_port_and_a_proxy():
     with socket.create_server(("127.0.0.1", 0)) as proxy:  # it never answers
@@ -231,6 +241,7 @@ def test_a_given_port_and_a_proxy():
     ]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_compiled_step_skips_an_overflow_as_one_process_does():
     x, y = some_data(samples=40)
@@ -253,6 +264,7 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
         np.testing.assert_allclose(values, expected * len(values), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e25])
 def test_the_unrolled_qr(scale):
     matrix = np.random.default_rng(0).normal(size=(9, 4))
@@ -267,6 +279,7 @@ def test_the_unrolled_qr(scale):
     assert np.isnan(householder_basis(tf.constant([[np.inf], [1.0]]))).any()
 
 
+@pytest.mark.slow
 def test_padding_adds_an_eighth_at_most_and_has_few_lengths():
     rows = [0, 1, 16, 17, *range(1000, 2000, 37), 10**9]
     padded = np.array([int(_padded_length(tf.constant(count, tf.int64))) for count in rows])

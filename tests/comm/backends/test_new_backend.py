@@ -12,6 +12,7 @@ from tfdist.cluster.backends import BACKENDS, Entry
 from tfdist.comm.process_group import group_of
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_a_registered_backend_trains_like_one_process():
     with pytest.MonkeyPatch.context() as monkeypatch:

@@ -23,6 +23,7 @@ def create_executor(all_reduce_array):
     return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
 
+@pytest.mark.slow
 def test_buckets_are_reduced_in_order_on_one_thread():
     seen = []
 
@@ -40,6 +41,7 @@ def test_buckets_are_reduced_in_order_on_one_thread():
     assert len({name for name, _ in seen}) == 1
 
 
+@pytest.mark.slow
 def test_a_bucket_is_sent_while_later_ones_are_computed():
     """The last gradient is only computed once the first bucket has been sent: without overlap this
     would wait for ever.
@@ -67,6 +69,7 @@ def test_a_bucket_is_sent_while_later_ones_are_computed():
     assert [float(total[0]) for total in step(tf.constant(0))] == [1, 1]
 
 
+@pytest.mark.slow
 def test_an_error_is_raised_where_it_is_waited_for():
     def fail(array):
         raise ValueError(f"no route for {array.size} elements")

@@ -54,6 +54,7 @@ def reference(gradients, settings, steps):
     return taken, residual
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_equal_to_numpy():
     for settings in (
@@ -87,6 +88,7 @@ def test_equal_to_numpy():
                 np.testing.assert_allclose(unsent, residual.sum(0), atol=1e-3)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_special_gradients_and_refusals():
     check_low_rank_and_infinite_gradients()
@@ -112,6 +114,7 @@ def check_low_rank_and_infinite_gradients():
     assert len({name.partition(" bytes")[0] for name in reducer_state_of(strategy)}) == 1
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_first_steps_are_exact():
     strategy = strategy_between_hosts(PowerSGD(start_step=2))
@@ -121,6 +124,7 @@ def test_the_first_steps_are_exact():
     assert max(errors[:2]) < 1e-5 < 0.1 < errors[2]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_reducer_state_is_resumed_from_a_checkpoint():
     for compression in ("int8", PowerSGD(rank=1)):

@@ -12,6 +12,7 @@ from tfdist.comm.reducers.packing import Packer
 from tfdist.errors import InvalidArgumentError
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_small_and_large_tensors_of_several_devices():
     strategy = tfdist.HierarchicalStrategy()
@@ -30,6 +31,7 @@ def test_small_and_large_tensors_of_several_devices():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 2**16])
 def test_values_with_different_numbers_of_copies_are_refused(length):
     with refused(InvalidArgumentError, copies=[2, 1]):

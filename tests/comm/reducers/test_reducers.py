@@ -86,6 +86,7 @@ def check_sums(strategy, rtol, summed=None):
         assert len(set(strategy._coordinator.gather("compare digests", int(digest)))) == 1
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_every_algorithm():
     for algorithm in ("auto", "engine", *PLANS):
@@ -97,6 +98,7 @@ def test_every_algorithm():
 TOLERANCES = (("none", 1e-5), ("fp16", 4e-3), ("bf16", 3e-2), ("int8", 0.3))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 2, "mpi"), Layout(2, 2, "horovod"))
 def test_compression():
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -109,6 +111,7 @@ def test_compression():
             check_range(strategy)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_compression_between_hosts_with_several_ranks():
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -176,6 +179,7 @@ def test_what_int8_does_not_send_is_sent_later():
     )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "horovod"), Layout(3, 1, "horovod"))
 def test_algorithms_of_horovod():
     check_sums(tfdist.HierarchicalStrategy(algorithm="hierarchical", fusion_bytes=20_000), 1e-5)
@@ -185,6 +189,7 @@ def test_algorithms_of_horovod():
     assert "['auto', 'engine', 'hierarchical']" in str(caught.value)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "horovod"))
 def test_horovod_that_the_script_has_started():
     import horovod.tensorflow as hvd
@@ -197,6 +202,7 @@ def test_horovod_that_the_script_has_started():
             tfdist.HierarchicalStrategy(compression="bf16")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow"), Layout(3, 1, "horovod"))
 def test_buckets_that_are_ready_in_another_order_on_each_rank():
     strategy = tfdist.HierarchicalStrategy(fusion_bytes=0)
@@ -220,6 +226,7 @@ def test_buckets_that_are_ready_in_another_order_on_each_rank():
         assert [float(total[0]) for total in step()] == [0, 3, 6, 9]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_options_on_one_host():
     check_nothing_is_compressed_inside_a_host()
@@ -237,5 +244,6 @@ def check_different_options_are_refused():
             tfdist.HierarchicalStrategy(**{setting: values[rank]})
 
 
+@pytest.mark.slow
 def test_known_compressors():
     assert list(COMPRESSORS) == ["none", "fp16", "bf16", "int8"]

@@ -40,6 +40,7 @@ FLAT = Topology(("a", "b", "c", "d"), (1,) * 4)
 UNEVEN = Topology(("a", "a", "a", "b"), (1,) * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "algorithm", "on_gpus", "kind"),
     [
@@ -66,6 +67,7 @@ def test_a_backend_without_point_to_point_messages(topology, algorithm, on_gpus,
     )
 
 
+@pytest.mark.slow
 def test_hierarchical_needs_even_hosts():
     with refused(InvalidArgumentError, algorithm="hierarchical"):
         create_reducer(
@@ -73,6 +75,7 @@ def test_hierarchical_needs_even_hosts():
         )
 
 
+@pytest.mark.slow
 def test_one_process_accepts_any_algorithm():
     found = create_reducer(
         Communicator(LocalControlPlane(), LocalBackend()),

@@ -40,6 +40,7 @@ def create_executor(backend, compressed=None):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [False, True])
 def test_a_few_numbers_are_one_message(backend, graph):
     executor = create_executor(backend)
@@ -56,6 +57,7 @@ def test_a_few_numbers_are_one_message(backend, graph):
     assert (backend.small, backend.buckets) == ([11], [])
 
 
+@pytest.mark.slow
 def test_large_or_compressed_values_use_the_other_reducers(backend):
     create_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
     create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce(
@@ -64,6 +66,7 @@ def test_large_or_compressed_values_use_the_other_reducers(backend):
     assert backend.small == []
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_step_of_a_small_model_is_a_barrier_and_one_message():
     import keras

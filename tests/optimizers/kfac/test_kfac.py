@@ -50,6 +50,7 @@ def assert_near(found, wanted):
     assert np.abs(found - wanted).max() <= 1e-5 * np.abs(wanted).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
 @pytest.mark.parametrize("use_bias", [True, False])
 def test_dense_layers_match_the_reference(shape, use_bias):
@@ -69,6 +70,7 @@ CONVOLUTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", CONVOLUTIONS)
 def test_convolutions_match_the_reference(settings):
     x = RNG.normal(size=(5, 8, 7, 4)).astype("float32")
@@ -91,6 +93,7 @@ def test_convolutions_match_the_reference(settings):
     )
 
 
+@pytest.mark.slow
 def test_embeddings_match_the_reference():
     x = RNG.integers(0, 6, size=(9, 3)).astype("int32")
     y = RNG.normal(size=(9, 3, 4)).astype("float32")
@@ -99,6 +102,7 @@ def test_embeddings_match_the_reference():
     assert not found[6:].any()
 
 
+@pytest.mark.slow
 def test_factors_are_averaged_and_inverses_follow_them():
     """Three steps; factors in each, inverses in the first and the third, with a damping of their
     own.
@@ -127,6 +131,7 @@ def test_factors_are_averaged_and_inverses_follow_them():
     assert_near(model.get_weights()[0], weights)
 
 
+@pytest.mark.slow
 def test_the_factors_give_the_fisher_matrix_of_independent_inputs_and_gradients():
     """Each input with each label, and a model that does not know them yet."""
     inputs = RNG.normal(size=(6, 4))
@@ -186,6 +191,7 @@ def entropy():
     return keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"), Layout(3, 1, "tensorflow"))
 def test_weights_are_those_of_one_process_after_20_steps():
     strategy = HierarchicalStrategy()
@@ -202,6 +208,7 @@ def test_weights_are_those_of_one_process_after_20_steps():
         assert_same_training(results, 1e-4)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_inside_accumulation_and_loss_scaling():
     """Three nested conditions span both devices.
@@ -242,6 +249,7 @@ class Held(keras.callbacks.Callback):
         self.share = np.mean([copies(slot)[0].numpy().size > 0 for slot in slots])
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_layers_are_sharded_with_the_optimizer():
     held = Held()
@@ -266,6 +274,7 @@ def test_layers_are_sharded_with_the_optimizer():
     assert 0 < held.share < 1
 
 
+@pytest.mark.slow
 def test_a_custom_training_loop():
     """As in a script for any optimizer; and one that takes the gradients elsewhere."""
     x = RNG.normal(size=(80, 5)).astype("float32")
@@ -295,6 +304,7 @@ def test_a_custom_training_loop():
     assert caught.value.received["layer"].startswith("dense")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "facts"),
     [
@@ -318,6 +328,7 @@ def two_heads():
     return [keras.Sequential([keras.Input((5,)), body, head]) for head in heads]
 
 
+@pytest.mark.slow
 def test_heads_that_take_turns_both_learn():
     models = two_heads()
     optimizer = KFAC(0.1)
@@ -337,6 +348,7 @@ def test_heads_that_take_turns_both_learn():
     )
 
 
+@pytest.mark.slow
 def test_the_last_backward_pass_counts():
     """As in a GAN, whose generator's loss goes back through the discriminator too."""
     model, _ = two_heads()
@@ -359,6 +371,7 @@ def test_the_last_backward_pass_counts():
         np.testing.assert_allclose(one, other, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_layers_that_are_frozen_later():
     model, _ = two_heads()
     optimizer = KFAC(0.1)
@@ -375,6 +388,7 @@ def test_layers_that_are_frozen_later():
         assert changed == [not frozen, not frozen, True, True]
 
 
+@pytest.mark.slow
 def test_unsupported_losses_nan_and_reuse_are_refused():
     x = RNG.normal(size=(16, 5)).astype("float32")
     y = RNG.integers(0, 3, 16)
@@ -396,6 +410,7 @@ def test_unsupported_losses_nan_and_reuse_are_refused():
         other.fit(x, y, verbose=0)
 
 
+@pytest.mark.slow
 def test_steps_become_smaller_by_a_schedule():
     """The learning rate alone does not bound them."""
     x = RNG.normal(size=(40, 5)).astype("float32")
@@ -427,6 +442,7 @@ class RoundingKFAC(KFAC):
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplified():
     """Both ranks have the same samples, so their sum is rounded once.
@@ -463,6 +479,7 @@ def test_compression_rounds_only_the_gradient_and_warns_that_the_error_is_amplif
     assert sum("amplifies" in line for line in lines) == strategy.is_chief
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_local_steps_have_the_factors_of_their_host():
     """On one host, they are the steps of all ranks.
@@ -478,6 +495,7 @@ def test_local_steps_have_the_factors_of_their_host():
         assert local.distance(found, wanted) < 1e-5
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_hosts_shard_their_factors_and_resume():
     """One rank of each host owns the only layer."""
