@@ -38,23 +38,7 @@ def plain_reference(key: object, compute: Callable[[], Result]) -> Result:
         compute: Is sent by cloudpickle, so it may capture arrays and functions, but no models or
             datasets. It returns plain values and arrays.
     """
-    if "TFDIST_TEST_FALLBACK_LOG" in os.environ:
-        return cached(("plain", key), lambda: _compute_or_fall_back(key, compute))
     return cached(("plain", key), lambda: compute_without_tfdist(compute))
-
-
-def _compute_or_fall_back(key, compute):
-    """Logs a plain reference that fails, and computes it here. A temporary migration aid."""
-    import traceback
-
-    try:
-        return compute_without_tfdist(compute)
-    except Exception:
-        site = "".join(traceback.format_stack(limit=8)[:-4])
-        test = os.environ.get("PYTEST_CURRENT_TEST")
-        with open(os.environ["TFDIST_TEST_FALLBACK_LOG"], "a") as log:
-            log.write(f"=== {test} {key!r:.100}\n{site}{traceback.format_exc()}\n")
-    return compute()
 
 
 def tfdist_reference(key: object, compute: Callable[[], Result]) -> Result:

@@ -38,11 +38,18 @@ def count(y):
     return tf.cast(tf.shape(y)[0], tf.float32)
 
 
-@tf.function
 def masked_mean(y, p):
     return tf.math.divide_no_nan(
         tf.reduce_sum((y - p) ** 2 * mask_of(y)), tf.reduce_sum(mask_of(y))
     )
+
+
+_traced_masked_mean = tf.function(masked_mean)
+
+
+def nested_function(y, p, layer):
+    # A lambda would be pickled with its globals, and a traced function cannot be pickled.
+    return _traced_masked_mean(y, p)
 
 
 def keras_mean(y, p):
@@ -91,7 +98,7 @@ LOSSES = {
         0.1 * tf.linalg.trace(tf.matmul(y - p, y - p, transpose_a=True))
     ),
     "time_major": lambda y, p, layer: tf.reduce_sum(tf.reduce_mean(tf.transpose((y - p) ** 2), 1)),
-    "masked_mean": lambda y, p, layer: masked_mean.python_function(y, p),
+    "masked_mean": lambda y, p, layer: masked_mean(y, p),
     "filtered_mean": lambda y, p, layer: tf.reduce_mean(tf.boolean_mask((y - p) ** 2, y > -0.8)),
     "filtered_keras": lambda y, p, layer: keras_mean(
         *(tf.boolean_mask(each, y[:, 0] > -0.8) for each in (y, p))
@@ -102,7 +109,7 @@ LOSSES = {
     "standardized": lambda y, p, layer: tf.reduce_mean(errors(y, standardized(p))),
 }
 # Eagerly, nothing is known of what a `tf.function` does.
-GRAPH_LOSSES = {"nested_function": lambda y, p, layer: masked_mean(y, p)}
+GRAPH_LOSSES = {"nested_function": nested_function}
 
 # Each takes the gradients and the labels.
 CHANGES = {

@@ -154,17 +154,14 @@ def assert_same(key, compute):
 @pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 def test_losses_are_those_of_one_process():
-    cases = {case: make() for case, make in LOSSES.items()}
     # `evaluate` calls losses as `fit` does, and the weighted ones take each way: per sample, by a
     # divisor, on the global batch.
     for weights in (None, WEIGHTS):
-        losses = {
-            case: (loss, y) for case, (loss, y, weighted) in cases.items() if weighted is weights
-        }
+        cases = tuple(case for case, make in LOSSES.items() if make()[2] is weights)
         assert_same(
-            tuple(losses),
-            lambda losses=losses, weights=weights: trained(
-                losses, weights, evaluates=weights is WEIGHTS
+            cases,
+            lambda cases=cases, weights=weights: trained(
+                {case: LOSSES[case]()[:2] for case in cases}, weights, evaluates=weights is WEIGHTS
             ),
         )
     if KERAS_3:  # in a custom training loop, a Keras loss is already scaled

@@ -81,7 +81,8 @@ def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharde
     slots = Slots()
     found = {}
     for optimizer in OPTIMIZERS:
-        reference = tfdist_reference if optimizer in ("LARS", "clipped") else plain_reference
+        needs_tfdist = optimizer in ("LARS", "clipped", "average inside")
+        reference = tfdist_reference if needs_tfdist else plain_reference
         expected = reference(
             f"sharded {optimizer}", lambda optimizer=optimizer: train(optimizer, fits=2)
         )

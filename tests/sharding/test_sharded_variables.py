@@ -11,7 +11,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
-from tests.references import alone, plain_reference
+from tests.references import alone, plain_reference, tfdist_reference
 from tests.sharding.test_weight_sharding import check, sharding
 from tests.training import mlp, some_data
 from tfdist._compat.variables import all_variables
@@ -80,7 +80,14 @@ def test_export_and_callbacks_that_change_optimizer_state():
     strategy = sharding()
     callbacks = [tfdist.callbacks.CosineAnnealing(2), tfdist.callbacks.RollbackOnDivergence()]
     fit = {"batch_size": 8, "epochs": 2, "callbacks": callbacks, "validation_data": (X, Y)}
-    model, _ = check(strategy, mlp, lambda: keras.optimizers.SGD(0.1, 0.9), (X, Y), fit=fit)
+    model, _ = check(
+        strategy,
+        mlp,
+        lambda: keras.optimizers.SGD(0.1, 0.9),
+        (X, Y),
+        fit=fit,
+        reference=tfdist_reference,
+    )
     assert not any(each.is_whole for each in placements(model))
 
     def read_in_thread(batch, logs):
