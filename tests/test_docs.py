@@ -68,7 +68,6 @@ def test_the_troubleshooting_example_raises_on_both_ranks():
         exec(first_block("troubleshooting.md"), {"__name__": "troubleshooting"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", TASKS, ids=lambda page: page.name)
 def test_a_task_begins_with_a_script(page):
     lead, fence, _ = page.read_text().partition("```python")
@@ -78,7 +77,6 @@ def test_a_task_begins_with_a_script(page):
     )
 
 
-@pytest.mark.slow
 def test_links_between_pages_lead_somewhere():
     for page in [*PAGES, ROOT / "CONTRIBUTING.md"]:
         for path, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]+))?\)", page.read_text()):
@@ -107,7 +105,6 @@ def commands(beginning):
     return matches
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "line"), commands("tfdist (?:run|check|plan)"), ids=lambda value: value
 )
@@ -123,7 +120,6 @@ def test_our_commands_have_these_options(page, line, tmp_path, monkeypatch):
         assert not [name for name in arguments if name.startswith("-") and name not in known]
 
 
-@pytest.mark.slow
 def test_other_commands_name_what_is_there():
     rules = (ROOT / "Makefile").read_text() + (ROOT / "tools" / "aliases.mk").read_text()
     targets = " ".join(re.findall(r"^([a-z][a-z -]*):", rules, re.MULTILINE)).split()
@@ -134,14 +130,12 @@ def test_other_commands_name_what_is_there():
             assert (ROOT / file).exists(), f"{page}: {line}"
 
 
-@pytest.mark.slow
 def test_the_benchmark_page_names_exactly_the_scripts_that_exist():
     documented = set(re.findall(r"(?:`|benchmarks/)(\w+)\.py", figures.PAGE.read_text()))
     scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")}
     assert documented == scripts - {"all", "common", "hosts"}
 
 
-@pytest.mark.slow
 def test_generated_tables_are_current():
     page = figures.PAGE.read_text()
     stale = re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", page)
@@ -149,7 +143,6 @@ def test_generated_tables_are_current():
     assert figures.refresh(stale) == page, "run `python -m tools.figures`"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("marker", ["", "<!-- figures:fit -->\n<!-- figures:unknown -->"])
 def test_missing_and_unknown_table_markers_are_refused(marker):
     page = figures.PAGE.read_text().replace("<!-- figures:fit -->", marker)
@@ -157,7 +150,6 @@ def test_missing_and_unknown_table_markers_are_refused(marker):
         figures.refresh(page)
 
 
-@pytest.mark.slow
 def test_each_paper_is_named_where_its_rule_is():
     papers = re.findall(
         r"^- (.*?): (.*)", (ROOT / "docs" / "algorithms.md").read_text(), re.MULTILINE
@@ -174,7 +166,6 @@ def test_each_paper_is_named_where_its_rule_is():
         ), f"{paper}: {file}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", ["callbacks", "optimizers", "pipeline", "sync"])
 def test_what_is_public_is_in_the_reference(module):
     listed = (ROOT / "docs" / "api.md").read_text()
@@ -184,6 +175,5 @@ def test_what_is_public_is_in_the_reference(module):
             assert re.search(rf":: tfdist\.{module}\.(\w+\.)?{name}$", listed, re.MULTILINE), name
 
 
-@pytest.mark.slow
 def test_there_is_something_to_run():
     assert BLOCKS

@@ -134,7 +134,6 @@ def tf_keras_program():
     assert_refused(strategy, keras)
 
 
-@pytest.mark.slow
 def test_tf_keras_trains_as_one_process():
     run_on_ranks(tf_keras_program, Layout(2, 2, "mpi"), 240, LEGACY_KERAS)
 
@@ -154,7 +153,6 @@ def keras_3_program():
     assert_refused(strategy, tf_keras)
 
 
-@pytest.mark.slow
 def test_keras_3_trains_as_one_process_though_the_legacy_variable_is_set():
     run_on_ranks(keras_3_program, Layout(2, 1, "mpi"), 240, LEGACY_KERAS)
 
@@ -206,12 +204,10 @@ def choices():
         KerasChoice()
 
 
-@pytest.mark.slow
 def test_what_chooses_the_package():
     run_on_ranks(choices, Layout(), 240, LEGACY_KERAS)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_tf_keras_imported_after_the_choice_is_refused():
     strategy = tfdist.HierarchicalStrategy()
@@ -220,7 +216,6 @@ def test_tf_keras_imported_after_the_choice_is_refused():
     assert_refused(strategy, tf_keras)
 
 
-@pytest.mark.slow
 def test_another_backend_is_refused_by_name():
     with (
         mock.patch("keras.backend.backend", return_value="jax"),

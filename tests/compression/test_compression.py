@@ -17,13 +17,11 @@ def round_trip(name, rows):
     return compressor.decode(wire, rows.shape[1]).numpy(), wire.numpy()
 
 
-@pytest.mark.slow
 def test_none_is_the_identity():
     rows, wire = round_trip("none", ROWS)
     assert rows.tobytes() == ROWS.tobytes() == wire.tobytes()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "dtype"), [("fp16", tf.float16), ("bf16", tf.bfloat16)])
 def test_casts(name, dtype):
     rows, wire = round_trip(name, ROWS)
@@ -31,7 +29,6 @@ def test_casts(name, dtype):
     assert wire.nbytes == ROWS.nbytes / 2
 
 
-@pytest.mark.slow
 def test_int8_is_within_half_a_step():
     rows, wire = round_trip("int8", ROWS)
     steps = np.abs(ROWS).max(1, keepdims=True) / 126
@@ -39,20 +36,17 @@ def test_int8_is_within_half_a_step():
     assert wire.nbytes == ROWS.nbytes / 4 + 4 * len(ROWS)
 
 
-@pytest.mark.slow
 def test_each_row_has_its_own_scale():
     rows, _ = round_trip("int8", np.array([[1e-6] * 16, [1e6] * 16], np.float32))
     np.testing.assert_allclose(rows, [[1e-6] * 16, [1e6] * 16], rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_zeros_nan_and_infinity(name):
     assert (round_trip(name, np.zeros((2, 16), np.float32))[0] == 0).all()
     np.testing.assert_array_equal(round_trip(name, SPECIAL)[0], SPECIAL)
 
 
-@pytest.mark.slow
 @given(
     st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=16, max_size=16)
 )

@@ -7,7 +7,6 @@ from tfdist.compression import compression_of, config_of, PowerSGD
 from tfdist.errors import InvalidArgumentError
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "rank", "matrix"),
     [
@@ -24,7 +23,6 @@ def test_matrix_shape(shape, rank, matrix):
     assert PowerSGD(rank=rank).matrix_shape(shape) == matrix
 
 
-@pytest.mark.slow
 @given(st.lists(st.integers(1, 200), min_size=2, max_size=4), st.integers(1, 8), st.floats(1, 10))
 def test_compressed_matrices_become_smaller(shape, rank, min_ratio):
     matrix = PowerSGD(rank=rank, min_ratio=min_ratio).matrix_shape(shape)
@@ -34,14 +32,12 @@ def test_compressed_matrices_become_smaller(shape, rank, min_ratio):
         assert columns == shape[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"rank": 0}, {"start_step": -1}, {"min_ratio": 0.5}])
 def test_invalid_settings(settings):
     with refused(InvalidArgumentError, **settings):
         PowerSGD(**settings)
 
 
-@pytest.mark.slow
 def test_names():
     assert compression_of("powersgd") == PowerSGD()
     assert compression_of(None) == compression_of("none") == "none"

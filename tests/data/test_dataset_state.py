@@ -82,7 +82,6 @@ def random_datasets(seed, offset):
     return [extend(extend(common, 2).batch(4), 2) for _ in range(2)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("TFDIST_TEST_SEEDS", "16"))))
 def test_random_passes_over_random_pipelines(seed):
     def passes(read):
@@ -96,7 +95,6 @@ def test_random_passes_over_random_pipelines(seed):
     assert list(passes(elastic if seed % 4 == 3 else sharded)) == list(passes(first_halves))
 
 
-@pytest.mark.slow
 def test_an_elastic_job_maps_in_parallel_with_a_variable():
     offset = tf.Variable(10, dtype=tf.int64)
     assert elastic(Dataset.range(7).map(lambda x: x + offset, 2).batch(4)) == [[10, 11], [14, 15]]
@@ -132,7 +130,6 @@ def nested(dataset):
     return Dataset.range(1).flat_map(lambda _: dataset)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FIXED)
 def test_a_fixed_order_is_the_same_whoever_reads_first(name):
     tf.random.set_seed(None)
@@ -141,7 +138,6 @@ def test_a_fixed_order_is_the_same_whoever_reads_first(name):
         assert first(dataset) == second(dataset)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("drop_remainder", [False, True])
 def test_a_function_keeps_the_python_values_that_map_saw(drop_remainder):
     scale = 2
@@ -150,7 +146,6 @@ def test_a_function_keeps_the_python_values_that_map_saw(drop_remainder):
     assert sharded(dataset) == [[0, 2]]
 
 
-@pytest.mark.slow
 def test_a_large_source_is_not_serialized(monkeypatch):
     monkeypatch.setattr(chain, "_MAX_SERIALIZED_BYTES", 63)
     monkeypatch.setattr(chain, "resource_of", None)
@@ -159,7 +154,6 @@ def test_a_large_source_is_not_serialized(monkeypatch):
     assert GlobalInput(samples.shuffle(8).map(abs).batch(4), WORLD).plan.is_sharded
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_filled", [False, True])
 def test_sharding_by_file_leaves_the_cache_to_the_script(is_filled):
     names = files("*.txt")
@@ -217,7 +211,6 @@ READERS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", READERS)
 def test_every_way_to_read_a_file_cache_has_the_order_of_fit(name, tmp_path):
     redirect_cached_reads()
@@ -226,7 +219,6 @@ def test_every_way_to_read_a_file_cache_has_the_order_of_fit(name, tmp_path):
     assert list(map(int, READERS[name](dataset))) == order
 
 
-@pytest.mark.slow
 def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     tmp_path, monkeypatch, caplog
 ):

@@ -46,7 +46,6 @@ def check_shards(source, group, expected):
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "chain",
     SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}),
@@ -61,7 +60,6 @@ def test_datasets(chain):
     check_shards(source, group, expected)
 
 
-@pytest.mark.slow
 def test_grain():
     grain = pytest.importorskip("grain")
     group = create_group()
@@ -76,7 +74,6 @@ def test_grain():
     )
 
 
-@pytest.mark.slow
 def test_only_prefetched_batches_are_decoded_twice():
     decoded = []
     group = create_group()
@@ -100,7 +97,6 @@ def test_only_prefetched_batches_are_decoded_twice():
     assert len(decoded) <= 160 + 5 * 6
 
 
-@pytest.mark.slow
 def test_local_steps_pad_without_a_collective():
     group = create_group()
     dataset = tf.data.Dataset.range(1, 5).map(lambda length: tf.ones([length])).padded_batch(4)

@@ -75,7 +75,6 @@ def train(name, *callbacks):
     return history.history["val_loss"][-1], model.get_weights()[0].item()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", DATA)
 def test_resuming_within_an_epoch(name, tmp_path):
     with (
@@ -121,14 +120,12 @@ def check_sharing(case, folder):
         assert train_sharing(case, CheckpointAndResume(folder)) == train_sharing(case)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["callback", "callback, steps"])
 def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
     check_sharing(case, tmp_path)
     assert "shuffle order" not in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "transform"),
     [
@@ -147,7 +144,6 @@ def test_an_order_that_depends_on_how_far_others_read_is_reported(
     assert case in warning
 
 
-@pytest.mark.slow
 def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):
     def next_order():
         data = shuffled().batch(12)
@@ -168,14 +164,12 @@ def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):
     assert next_order() == next_order()
 
 
-@pytest.mark.slow
 def test_looking_at_a_batch_fills_no_cache():
     seen, unseen = (tf.data.Dataset.range(8).shuffle(8, seed=1).cache().batch(9) for _ in range(2))
     first_unshuffled(seen)
     assert next(iter(seen)).numpy().tolist() == next(iter(unseen)).numpy().tolist()
 
 
-@pytest.mark.slow
 def test_the_order_does_not_depend_on_prefetching():
     plain, other = (tf.data.Dataset.range(8).shuffle(8, seed=1).repeat(2) for _ in range(2))
     other = without_read_ahead(other)

@@ -8,7 +8,6 @@ NUMBERS = np.arange(12).reshape(4, 3)
 LONG = np.zeros((2, 3000), "float32")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "batch",
     [
@@ -40,7 +39,6 @@ def test_a_fingerprint_depends_on_the_samples_and_their_order(batch):
         )
 
 
-@pytest.mark.slow
 def test_floats_count_only_where_there_is_nothing_else():
     assert int(fingerprint_of((tf.constant([0.1]), tf.constant([1])))) == int(
         fingerprint_of((tf.constant([0.2]), tf.constant([1])))
@@ -48,7 +46,6 @@ def test_floats_count_only_where_there_is_nothing_else():
     assert int(fingerprint_of(tf.constant([0.1]))) != int(fingerprint_of(tf.constant([0.2])))
 
 
-@pytest.mark.slow
 def test_the_start_of_long_samples():
     other = LONG.copy()
     other[:, -1] = 1
@@ -61,7 +58,6 @@ def test_the_start_of_long_samples():
     )
 
 
-@pytest.mark.slow
 def test_only_the_name_of_a_path_counts():
     assert int(fingerprint_of(tf.constant(["/a/b/1.png"]))) == int(
         fingerprint_of(tf.constant(["/other/1.png"]))
@@ -71,7 +67,6 @@ def test_only_the_name_of_a_path_counts():
     )
 
 
-@pytest.mark.slow
 def test_classes_count_wherever_they_are():
     cats = [f"/a/cats/{number}.png" for number in range(2)]
     dogs = [f"/a/dogs/{number}.png" for number in range(2)]
@@ -84,7 +79,6 @@ def test_classes_count_wherever_they_are():
     )
 
 
-@pytest.mark.slow
 def test_labels_alone():
     first = (tf.zeros([2, 4]), tf.constant([1, 2]))
     second = (tf.ones([2, 4]), tf.constant([1, 2]))
@@ -112,7 +106,6 @@ def test_labels_alone():
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "has_some"),
     [
@@ -128,7 +121,6 @@ def test_whether_batches_have_labels(spec, has_some):
     assert has_labels(spec) is has_some
 
 
-@pytest.mark.slow
 def test_empty_batches_and_batch_numbers():
     assert int(fingerprint_of(tf.zeros([0, 3]))) == int(fingerprint_of(tf.zeros([0, 3])))
     assert int(numbered(fingerprint_of(tf.constant([1])), 7)) % 2**20 == 7

@@ -27,7 +27,6 @@ def read(source):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rank", "size", "num_local", "expected"),
     [
@@ -48,7 +47,6 @@ def test_shards_of_a_rank(rank, size, num_local, expected):
     assert found == expected
 
 
-@pytest.mark.slow
 def test_nested_ragged_and_sparse_batches():
     ragged = tf.ragged.constant([[1], [2, 3], [], [4]])
     sparse = tf.sparse.from_dense(np.eye(4, dtype="float32"))
@@ -62,13 +60,11 @@ def test_nested_ragged_and_sparse_batches():
     assert scalar.numpy() == 7
 
 
-@pytest.mark.slow
 def test_skip():
     left = global_input(tf.data.Dataset.range(11).batch(4), rank=1, size=2).skip(2)
     assert [shard.numpy().tolist() for shard in read(left)] == [[10]]
 
 
-@pytest.mark.slow
 def test_batch_like_reads_only_for_unknown_shapes():
     read = []
     samples = tf.data.Dataset.range(4).map(
@@ -84,7 +80,6 @@ def test_batch_like_reads_only_for_unknown_shapes():
     assert len(read) == 2
 
 
-@pytest.mark.slow
 def test_a_plain_map_is_parallelized_as_in_one_process():
     both = threading.Barrier(2, timeout=30)
 
@@ -100,7 +95,6 @@ def test_a_plain_map_is_parallelized_as_in_one_process():
     assert [batch.numpy().tolist() for batch in batches] == [[0, 1, 2, 3], [4, 5, 6, 7]]
 
 
-@pytest.mark.slow
 def test_an_iterator_that_is_slow_to_end_does_not_hold_up_the_next_epoch():
     may_end = threading.Event()
     has_ended = threading.Event()
@@ -115,7 +109,6 @@ def test_an_iterator_that_is_slow_to_end_does_not_hold_up_the_next_epoch():
     assert has_ended.wait(30)
 
 
-@pytest.mark.slow
 def test_all_epochs_read_one_dataset_since_tf_data_optimizes_each_new_one():
     batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(
         tf.data.Dataset.range(8).batch(4)
@@ -123,7 +116,6 @@ def test_all_epochs_read_one_dataset_since_tf_data_optimizes_each_new_one():
     assert iter(batches)._iterator._dataset is iter(batches)._iterator._dataset
 
 
-@pytest.mark.slow
 def test_a_tf_function_can_iterate_a_distributed_dataset_but_not_skip():
     batches = HierarchicalStrategy(["CPU:0"]).experimental_distribute_dataset(
         tf.data.Dataset.range(8).batch(4)
@@ -138,13 +130,11 @@ def test_a_tf_function_can_iterate_a_distributed_dataset_but_not_skip():
         tf.function(lambda dataset: dataset.skip(1))(batches)
 
 
-@pytest.mark.slow
 def test_only_datasets_are_explained():
     with refused(ArgumentTypeError, dataset="ndarray"):
         HierarchicalStrategy(["CPU:0"]).explain_input(np.ones(4))
 
 
-@pytest.mark.slow
 def test_strings_are_padded_to_the_longest_sample():
     words = tf.data.Dataset.range(4).map(lambda count: tf.fill([count], "word"))
     source = global_input(words.padded_batch(4, padding_values="?"), size=2)

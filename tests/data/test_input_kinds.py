@@ -267,7 +267,6 @@ def test_a_generator_is_not_read_ahead():
         assert next(read) == 5, (wrap, arguments)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     bool(KERAS_3), reason="only Keras 2 trains under TensorFlow's multi-worker strategies"
 )

@@ -64,7 +64,6 @@ NOT_PURE = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PURE)
 def test_pure(name):
     assert (
@@ -72,7 +71,6 @@ def test_pure(name):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", NOT_PURE)
 def test_not_pure(reason):
     assert (
@@ -81,7 +79,6 @@ def test_not_pure(reason):
     )
 
 
-@pytest.mark.slow
 def test_called_functions_are_analyzed():
     twice = tf.function(lambda x: random_inside(x) * 2)
     for function in (
@@ -94,20 +91,17 @@ def test_called_functions_are_analyzed():
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("function", [tf.py_function, tf.numpy_function])
 def test_python_may_keep_a_state(function):
     graph = trace(lambda x: function(lambda x: x, [x], tf.float32), tf.TensorSpec([3])).graph
     assert why_not_pure(graph).startswith("calls Python, which may be stateful: ")
 
 
-@pytest.mark.slow
 def test_layers_that_augment():
     flip = keras.layers.RandomFlip()
     assert why_not_pure(trace(lambda x: flip(x, training=True), tf.TensorSpec([8, 4, 4, 3])).graph)
 
 
-@pytest.mark.slow
 def test_trace_calls_as_map_does():
     spec = ({"a": tf.TensorSpec([8, 3]), "b": tf.TensorSpec([])}, tf.TensorSpec([8], tf.int32))
     seen = []
@@ -127,7 +121,6 @@ def test_trace_calls_as_map_does():
         trace(lambda x: tf.concat([x, x], axis=2), tf.TensorSpec([8]))
 
 
-@pytest.mark.slow
 def test_stateless_ops_that_draw_a_seed():
     pooled = lambda x: tf.nn.fractional_max_pool(x, [1, 1.5, 1.5, 1])[0]  # noqa: E731
     assert (

@@ -301,7 +301,6 @@ def traced(function, *batch):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FINE)
 def test_per_sample_functions_give_the_same_on_a_shard(name):
     function, batch = traced(*FINE[name])
@@ -318,13 +317,11 @@ def test_per_sample_functions_give_the_same_on_a_shard(name):
                 np.testing.assert_allclose(one[start:end], other, rtol=tolerance)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NOT)
 def test_not_per_sample(name):
     assert why_not_per_sample(traced(*NOT[name])[0].graph)
 
 
-@pytest.mark.slow
 def test_reasons():
     def why(function, *batch):
         return why_not_per_sample(traced(function, *batch)[0].graph)

@@ -78,13 +78,11 @@ def test_grain_is_read_in_part(kind, layout):
     assert len(source.fetched) <= 1.05 * num_samples + size * num_local
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", WHOLE)
 def test_what_cannot_be_read_in_part(kind):
     assert read_grain(WHOLE[kind](Numbers(COUNT))) is None
 
 
-@pytest.mark.slow
 def test_other_seeds_give_other_facts():
     facts = [
         read_grain(grain.MapDataset.range(9).shuffle(seed=seed).batch(4)).facts for seed in (1, 2)

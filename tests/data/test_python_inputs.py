@@ -103,7 +103,6 @@ def test_a_pydataset_is_read_in_part():
     assert np.isfinite(weighted.history["loss"]).all()
 
 
-@pytest.mark.slow
 def test_rows_must_return_the_requested_slice():
     data = Rows()
     data.rows = lambda index, start, end: (data.x[:BATCH], data.y[:BATCH])

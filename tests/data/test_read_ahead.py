@@ -18,7 +18,6 @@ def stand_ins():
     return mock.patch.object(iterator, "are_gpus", return_value=True)
 
 
-@pytest.mark.slow
 def test_only_gpus_are_copied_to():
     assert iterator.are_gpus(["/device:GPU:0", "/device:GPU:1"])
     assert not iterator.are_gpus(["/device:CPU:0"])

@@ -71,7 +71,6 @@ def _join(*shards):
     return np.concatenate(samples) if samples[0].ndim else samples[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
     make, is_sharded = CHAINS[chain]
@@ -91,7 +90,6 @@ def samples_of(create_source):
     return [shard.numpy().tolist() for _, shard in create_source().dataset]
 
 
-@pytest.mark.slow
 def test_a_dataset_that_is_read_again_continues_as_in_one_process():
     """Each `fit` creates a new batch source."""
     calls = []

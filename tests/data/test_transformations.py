@@ -11,7 +11,6 @@ def sizes(dataset):
     return [int(batch.shape[0]) for batch in dataset]
 
 
-@pytest.mark.slow
 def test_the_batch_size_of_a_rampable_dataset_changes_between_epochs():
     samples = tf.data.Dataset.range(22).shuffle(22, seed=1)
     batches = rampable(samples, 4).map(lambda x: x + 1).prefetch(2)
@@ -24,13 +23,11 @@ def test_the_batch_size_of_a_rampable_dataset_changes_between_epochs():
     assert sorted(int(x) for batch in batches for x in batch) == list(range(1, 23))
 
 
-@pytest.mark.slow
 def test_a_rampable_dataset_created_in_a_scope_has_one_batch_size():
     with tf.distribute.MirroredStrategy(["CPU:0"]).scope():
         assert sizes(rampable(tf.data.Dataset.range(3), 2)) == [2, 1]
 
 
-@pytest.mark.slow
 def test_steps_that_cannot_be_counted():
     batches = rampable(tf.data.Dataset.range(8), 2)
     assert steps_of(batches.repeat()) is None
@@ -40,14 +37,12 @@ def test_steps_that_cannot_be_counted():
     assert ramp_of(tf.data.Dataset.range(8).batch(2)) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [0, 2.0, True])
 def test_wrong_batch_sizes(batch_size):
     with refused(InvalidArgumentError, batch_size=batch_size):
         rampable(tf.data.Dataset.range(8), batch_size)
 
 
-@pytest.mark.slow
 def test_static_batch_size_and_unseeded_shuffle():
     dataset = tf.data.Dataset.range(10)
     assert static_batch_size(dataset.batch(4).prefetch(1)) == 4
@@ -63,7 +58,6 @@ def test_static_batch_size_and_unseeded_shuffle():
     tf.random.set_seed(None)
 
 
-@pytest.mark.slow
 def test_the_steps_after_a_flat_map_are_unknown():
     batches = rampable(tf.data.Dataset.range(8), 2)
     assert (
@@ -78,7 +72,6 @@ def test_the_steps_after_a_flat_map_are_unknown():
     )
 
 
-@pytest.mark.slow
 def test_batching_runs_no_operation_for_each_sample():
     key = rampable(tf.data.Dataset.range(8), 2)._key_func.function.graph
     assert {operation.type for operation in key.get_operations()} == {"Placeholder", "Identity"}

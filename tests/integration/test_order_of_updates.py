@@ -1,6 +1,5 @@
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
 import tfdist
@@ -39,7 +38,6 @@ class Critic(keras.Model):
         return {"loss": loss}
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_weights_are_read_before_they_are_updated():
     strategy = tfdist.HierarchicalStrategy()
@@ -54,7 +52,6 @@ def test_weights_are_read_before_they_are_updated():
         assert not found, "\n".join(found)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_custom_training_loop_that_all_reduces_gradients_itself():
     strategy = tfdist.HierarchicalStrategy()
@@ -82,7 +79,6 @@ def test_a_custom_training_loop_that_all_reduces_gradients_itself():
     assert not found, "\n".join(found)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
     """As of MirroredStrategy; a normalisation over all replicas takes it."""
@@ -107,7 +103,6 @@ def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
     assert [float(each) for each in gradient] == [126.0] * len(gradient)
 
 
-@pytest.mark.slow
 def test_an_unordered_read_and_write_is_found():
     def graph(*, ordered):
         with tf.Graph().as_default() as made:
@@ -121,7 +116,6 @@ def test_an_unordered_read_and_write_is_found():
     assert unordered(graph(ordered=False)) == ["VarHandleOp: ReadVariableOp and AssignVariableOp"]
 
 
-@pytest.mark.slow
 def test_branches_of_a_condition_need_no_order():
     variable = tf.Variable(1.0)
 

@@ -38,14 +38,12 @@ def with_share(share):
     return blend
 
 
-@pytest.mark.slow
 def test_the_ends_are_the_optimizers_themselves():
     for share, plain in ((0.0, sgd), (1.0, adam)):
         for mine, other in zip(after(with_share(share)), after(plain()), strict=True):
             np.testing.assert_array_equal(mine, other)
 
 
-@pytest.mark.slow
 def test_an_optimizer_with_share_zero_may_diverge():
     variables = some_variables()
     blend = Blend(sgd(), sgd(3e38))
@@ -53,7 +51,6 @@ def test_an_optimizer_with_share_zero_may_diverge():
     assert all(np.isfinite(variable.numpy()).all() for variable in variables)
 
 
-@pytest.mark.slow
 def test_in_between_it_is_the_mean():
     for mine, first, second in zip(
         after(with_share(0.25), 1), after(sgd(), 1), after(adam(), 1), strict=True
@@ -76,7 +73,6 @@ def fitted(optimizer, *callbacks, epochs=2):
     return model
 
 
-@pytest.mark.slow
 def test_rates_noise_and_restarts_reach_both():
     for share, plain in ((0.0, sgd), (1.0, adam)):
         callbacks = lambda: [LearningRateWarmup(2), GradientNoise(0.1)]  # noqa: E731
@@ -106,7 +102,6 @@ def test_rates_noise_and_restarts_reach_both():
     assert float(rate_variable(again.second_optimizer).numpy()) == pytest.approx(100 * second)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "kind", "facts", "hint"),
     [

@@ -46,7 +46,6 @@ def twin(steps, m, rate, nesterov, chosen_of):
     return w, u, v
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_equals_its_twin(nesterov):
     w = tf.Variable(tf.zeros(SHAPE))
@@ -64,7 +63,6 @@ def test_equals_its_twin(nesterov):
     np.testing.assert_allclose(state_of(optimizer, w), v, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_golden_steps():
     """Worked out by hand: of four elements one is sent, with m = 0.5 and g = (4, 3, 2, 1) in each
     step.
@@ -93,7 +91,6 @@ def test_golden_steps():
     ]
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(
     st.integers(0, 2**31),
@@ -120,7 +117,6 @@ def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum
         residual = state_of(optimizer, w).astype(np.float64)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_zero_sparsity_is_momentum_sgd(nesterov):
     ours = tf.Variable(tf.ones(SHAPE))
@@ -133,7 +129,6 @@ def test_zero_sparsity_is_momentum_sgd(nesterov):
     np.testing.assert_allclose(ours.numpy(), theirs.numpy(), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_small_variables_and_those_of_one_dimension_are_dense():
     variables = [tf.Variable(tf.zeros(shape)) for shape in ((30, 20), (600,), (10, 10))]
     optimizer = make(momentum=0.0, dense_below=200)
@@ -143,7 +138,6 @@ def test_small_variables_and_those_of_one_dimension_are_dense():
     assert changed[1:] == [1, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float64", "bfloat16"])
 def test_weights_of_other_types(dtype):
     variables = [tf.Variable(tf.ones(shape, dtype)) for shape in ((30, 20), (600,))]
@@ -152,7 +146,6 @@ def test_weights_of_other_types(dtype):
     assert all(np.all(tf.cast(variable, "float32") == 0.5) for variable in variables)
 
 
-@pytest.mark.slow
 def test_non_finite_values_leave_no_residual():
     w = tf.Variable(tf.zeros(SHAPE))
     optimizer = make(momentum=0.0)
@@ -163,7 +156,6 @@ def test_non_finite_values_leave_no_residual():
     assert not np.isfinite(w.numpy()[[3, 5], [4, 6]]).any()
 
 
-@pytest.mark.slow
 def test_the_sample_moves_with_the_steps(monkeypatch):
     offsets = []
     plain = residuals.select
@@ -179,7 +171,6 @@ def test_the_sample_moves_with_the_steps(monkeypatch):
     assert offsets == [0, 1, 2]
 
 
-@pytest.mark.slow
 def test_the_ramp():
     w = tf.Variable(tf.zeros((100, 100)))
     optimizer = make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2)
@@ -200,7 +191,6 @@ def test_the_ramp():
     assert len(traces) == 1
 
 
-@pytest.mark.slow
 def test_slices():
     w = tf.Variable(tf.zeros((10, 2)))
     optimizer = make(momentum=0.0, sparsity=0.5)
@@ -211,7 +201,6 @@ def test_slices():
     np.testing.assert_array_equal(w.numpy()[[3, 7]], [[-1, -2], [-3, -4]])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kwargs", "norm"), [({"clipnorm": 0.5}, 0.5), ({"global_clipnorm": 0.25}, 0.25)]
 )
@@ -222,7 +211,6 @@ def test_clipping(kwargs, norm):
     assert np.linalg.norm(w.numpy()) == pytest.approx(norm, rel=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -335,7 +323,6 @@ class Said(logging.Handler):
         self.lines.append(f"{record.levelname}: {record.getMessage()}")
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_hold_what_a_rank_keeps():
     strategy = HierarchicalStrategy()
@@ -373,7 +360,6 @@ def test_files_hold_what_a_rank_keeps():
     np.testing.assert_array_equal(total, strategy.extended.group.broadcast_array(mine))
 
 
-@pytest.mark.slow
 def test_tensorflow_strategies_with_several_processes_are_refused():
     class Extended:
         def _in_multi_worker_mode(self):
@@ -386,7 +372,6 @@ def test_tensorflow_strategies_with_several_processes_are_refused():
         _ = group_of(SeveralProcesses()).size
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sparsity", "rampup", "rampup_steps", "facts"),
     [

@@ -89,7 +89,6 @@ def test_equals_its_twin(rule, nesterov):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("nesterov", "values"), [(False, "float32"), (True, "float16")])
 def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, values):
     w = tf.Variable(tf.zeros(SHAPE))
@@ -107,7 +106,6 @@ def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, v
     np.testing.assert_allclose(w.numpy(), -0.1 * np.sum(steps, 0) / (1 - 0.8), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_long_run_converges_and_leaves_no_residual():
     w = tf.Variable(tf.zeros(SHAPE))
     (target,) = gradients_of(2, 1)
@@ -120,7 +118,6 @@ def test_a_long_run_converges_and_leaves_no_residual():
     np.testing.assert_allclose(state_of(optimizer, w), 0, atol=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "stages", [{"sparsity": 0.0}, {"rampup": (0.0,), "flush_momentum": True}, {"dense_below": 100}]
 )
@@ -150,7 +147,6 @@ def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
         np.testing.assert_array_equal(mine.numpy(), other.numpy())
 
 
-@pytest.mark.slow
 def test_a_dense_stage_sends_what_a_sparse_one_has_left():
     w = tf.Variable(tf.zeros((3, 3)))
     (gradient,) = gradients_of(4, 1, (3, 3))
@@ -165,7 +161,6 @@ def test_a_dense_stage_sends_what_a_sparse_one_has_left():
     np.testing.assert_allclose(w.numpy(), -2 * gradient, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_embeddings_have_no_trust_ratio_as_in_lars():
     gradient = tf.IndexedSlices(
         tf.constant([[1.0, 2.0], [3.0, 4.0]]), tf.constant([3, 7]), tf.constant([10, 2])
@@ -177,14 +172,12 @@ def test_embeddings_have_no_trust_ratio_as_in_lars():
     np.testing.assert_array_equal(ours.numpy(), theirs.numpy())
 
 
-@pytest.mark.slow
 def test_keras_cannot_exclude_variables_from_the_decay_of_lars():
     make(weight_decay=0.1).exclude_from_weight_decay(var_names=["bias"])
     with refused(UnsupportedError, var_names=["bias"]):
         make(**WITH_LARS).exclude_from_weight_decay(var_names=["bias"])
 
 
-@pytest.mark.slow
 def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
     def fit(**rule):
         model = mlp()
@@ -202,7 +195,6 @@ def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
             fit(**rule)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(3, 5), (256, 128), (500, 300)])
 def test_the_sketch_keeps_the_norm_of_structured_gradients(shape):
     noise = np.random.default_rng(0).normal(size=shape)

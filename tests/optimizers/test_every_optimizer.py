@@ -80,7 +80,6 @@ def state(optimizer):
     return [np.asarray(v.numpy()) for v in variables]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_config_round_trip(name):
     optimizer = OPTIMIZERS[name]()
@@ -91,7 +90,6 @@ def test_config_round_trip(name):
     assert by_keras.get_config() == optimizer.get_config()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_saving_and_loading_resume_exactly(name, tmp_path):
     data = some_data(samples=40)
@@ -108,7 +106,6 @@ def test_saving_and_loading_resume_exactly(name, tmp_path):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_traces_once(name):
     variables = some_variables()
@@ -126,7 +123,6 @@ def test_traces_once(name):
     assert len(traces) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_rate_that_follows_a_schedule(name):
     optimizer = OPTIMIZERS[name]()
@@ -144,7 +140,6 @@ def test_a_rate_that_follows_a_schedule(name):
     ) == pytest.approx(0.1)
 
 
-@pytest.mark.slow
 def test_an_optimizer_that_has_trained_elsewhere_is_refused():
     optimizer = sgd()
     strategy = HierarchicalStrategy()

@@ -67,7 +67,6 @@ def test_nothing_is_sent_but_in_the_last_batch():
     assert sum(size > 300 for size in sums) == 2  # 8 batches, 350 elements
 
 
-@pytest.mark.slow
 def test_the_number_can_be_changed_without_a_new_trace():
     w = tf.Variable(0.0)
     optimizer = GradientAccumulation(keras.optimizers.SGD(1.0), 2)
@@ -95,7 +94,6 @@ def test_the_number_can_be_changed_without_a_new_trace():
     assert optimizer.get_config()["steps"] == 2
 
 
-@pytest.mark.slow
 def test_an_exclusion_reaches_the_other_optimizer():
     weight = tf.Variable([1.0], name="weight")
     bias = tf.Variable([1.0], name="bias")
@@ -105,7 +103,6 @@ def test_an_exclusion_reaches_the_other_optimizer():
     assert (float(weight[0]), float(bias[0])) == (0.5, 1.0)
 
 
-@pytest.mark.slow
 def test_non_finite_gradients_do_not_persist():
     """It stayed in the buffer for ever (horovod#2957)."""
     for gradients in ((1.0, np.nan), (np.nan, 1.0)):
@@ -117,7 +114,6 @@ def test_non_finite_gradients_do_not_persist():
         assert optimizer.slot("accumulated", w).numpy() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [

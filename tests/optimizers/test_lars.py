@@ -27,7 +27,6 @@ def reference(weights, steps, rate, m, beta, eta, epsilon, nesterov):
     return w
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_matches_the_reference(nesterov):
     variables = some_variables()
@@ -62,7 +61,6 @@ def plain_momentum(weights, steps, rate, nesterov):
     return w
 
 
-@pytest.mark.slow
 def test_golden_steps():
     """Worked out by hand: |w| = 5, |g| = 10, so lambda = 0.1 * 5 / 10; then the norm of w
     changes.
@@ -78,7 +76,6 @@ def test_golden_steps():
         np.testing.assert_allclose(w.numpy(), expected, rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_without_trust_it_is_momentum_to_the_bit(nesterov):
     ours = some_variables()
@@ -92,7 +89,6 @@ def test_without_trust_it_is_momentum_to_the_bit(nesterov):
         np.testing.assert_array_equal(mine.numpy(), other.numpy())
 
 
-@pytest.mark.slow
 def test_a_layer_that_is_zero_learns():
     """The trust ratio of a kernel of zeros would be 0 for ever (so it was in several
     implementations).
@@ -105,7 +101,6 @@ def test_a_layer_that_is_zero_learns():
     np.testing.assert_array_equal(w.numpy(), before)
 
 
-@pytest.mark.slow
 def test_multipliers_of_the_decay():
     names = ("stem/kernel", "head/kernel", "head/bias")
     variables = [tf.Variable([1.0], name=name) for name in names]
@@ -120,7 +115,6 @@ def test_multipliers_of_the_decay():
     assert [round(float(v.numpy()[0]), 3) for v in variables] == [0.95, 0.9, 0.8]
 
 
-@pytest.mark.slow
 def test_exclusion_of_nothing_and_of_more():
     for excluded, adapted in (((), True), (["kernel"], False)):
         w = tf.Variable([3.0, 4.0], name="kernel")
@@ -149,7 +143,6 @@ def test_trust_ratios_are_bitwise_equal_on_all_ranks():
             np.testing.assert_array_equal(copies[0].numpy(), copies[1].numpy())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_slices_have_plain_momentum(nesterov):
     sparse, dense = (tf.Variable(tf.ones([4, 2]), name="embeddings") for _ in range(2))
@@ -162,7 +155,6 @@ def test_slices_have_plain_momentum(nesterov):
     np.testing.assert_allclose(sparse.numpy(), dense.numpy(), rtol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
@@ -183,7 +175,6 @@ def test_wrong_arguments(arguments, facts):
         LARS(**arguments)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "found"),
     [
@@ -202,7 +193,6 @@ def test_default_exclusions(path, found):
     assert LARS(weight_decay=0.5)._rule(path) == ((False, 0.0) if found else (True, 0.5))
 
 
-@pytest.mark.slow
 def test_the_first_pattern_counts():
     lars = LARS(weight_decay=1.0, weight_decay_multipliers={"stem": 0.5, "kernel$": 2.0})
     assert [lars._rule(path)[1] for path in ("stem/kernel", "head/kernel", "head/dense")] == [
@@ -212,7 +202,6 @@ def test_the_first_pattern_counts():
     ]
 
 
-@pytest.mark.slow
 def test_an_exclusion_that_would_do_nothing_is_refused():
     with refused(UnsupportedError, var_names=["embedding"]):
         LARS().exclude_from_weight_decay(var_names=["embedding"])

@@ -191,7 +191,6 @@ def test_in_every_layout():
             mixed_precision.set_global_policy("float32")
 
 
-@pytest.mark.slow
 def test_the_scale_rises_and_falls():
     w = tf.Variable(0.0)
     optimizer = LossScaleOptimizer(sgd(), initial_scale=4.0, dynamic_growth_steps=2, min_scale=2.0)
@@ -202,7 +201,6 @@ def test_the_scale_rises_and_falls():
     assert scales == [4, 8, 8, 4, 2, 2, 2, 2, 4]
 
 
-@pytest.mark.slow
 def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     factors = []
     monkeypatch.setattr(
@@ -222,7 +220,6 @@ def test_compression_residuals_follow_the_loss_scale(monkeypatch):
     assert factors == []  # and so does accumulation
 
 
-@pytest.mark.slow
 def test_only_skipped_steps_in_a_row_end_training():
     w = tf.Variable(0.0)
     optimizer = LossScaleOptimizer(sgd(), max_skipped_steps=3)
@@ -232,7 +229,6 @@ def test_only_skipped_steps_in_a_row_end_training():
         optimizer.apply_gradients([(tf.constant(np.inf, tf.float32), w)])
 
 
-@pytest.mark.slow
 def test_keras_own_file_is_read(tmp_path):
     mixed_precision.set_global_policy("mixed_float16")
     try:
@@ -252,7 +248,6 @@ def test_keras_own_file_is_read(tmp_path):
         mixed_precision.set_global_policy("float32")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "kind", "facts"),
     [

@@ -9,7 +9,6 @@ def is_read_without_a_copy(variable):
     return np.shares_memory(*(np.asarray(memoryview(variable.read_value())) for _ in range(2)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(60,), (5, 12), (3, 1, 4, 5)])
 def test_values_are_subtracted_at_flat_indices(shape):
     indices = np.array([0, 7, 59, 7, 23], np.int32)
@@ -19,7 +18,6 @@ def test_values_are_subtracted_at_flat_indices(shape):
     assert is_read_without_a_copy(weights)
 
 
-@pytest.mark.slow
 def test_taking_elements_does_not_make_later_reads_copy():
     residual = Residual(tf.Variable(tf.range(60.0)), tf.Variable(tf.ones(60)), 2.0)
     sent = tf.function(

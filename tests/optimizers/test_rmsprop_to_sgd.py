@@ -21,7 +21,6 @@ def reference(weights, steps, shares, rate, m, rms, rho, epsilon):
     return w
 
 
-@pytest.mark.slow
 def test_matches_the_reference():
     variables = some_variables()
     before = [v.numpy() for v in variables]
@@ -45,7 +44,6 @@ def test_matches_the_reference():
         np.testing.assert_allclose(variable.numpy(), expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_golden_steps():
     """Worked out by hand, without momentum: sqrt(m) = 1, 1, 1 for g = 1 after a first step with rho
     = 0.
@@ -61,7 +59,6 @@ def test_golden_steps():
     np.testing.assert_allclose(found, np.cumsum([-0.25, -0.4375, -0.625, -0.8125, -1.0]), rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_with_the_whole_share_it_is_momentum_sgd():
     ours = some_variables()
     theirs = some_variables()
@@ -75,7 +72,6 @@ def test_with_the_whole_share_it_is_momentum_sgd():
         np.testing.assert_allclose(mine.numpy(), other.numpy(), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_rate_that_rises_moves_sgd_alone():
     """In one velocity, divided by the rate, what RMSprop has left there would be multiplied by a
     hundred thousand.
@@ -89,7 +85,6 @@ def test_a_rate_that_rises_moves_sgd_alone():
     assert before - float(w.numpy()) == pytest.approx(3e-4 * (1 + 0.9 + 0.81), rel=1e-3)
 
 
-@pytest.mark.slow
 def test_slices_and_a_rate_of_zero():
     w = tf.Variable(tf.ones([4, 2]))
     optimizer = RMSpropToSGD(0.5)
@@ -106,7 +101,6 @@ def test_slices_and_a_rate_of_zero():
     np.testing.assert_array_equal(w.numpy(), changed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

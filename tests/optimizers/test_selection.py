@@ -16,7 +16,6 @@ def chosen(values, density, offset=0, sparsity=None):
     ).numpy()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("density", [0.001, 0.01, 0.25])
 @pytest.mark.parametrize("offset", [0, 7, 12345])
 def test_about_as_many_as_were_asked_for_and_the_largest(density, offset):
@@ -28,7 +27,6 @@ def test_about_as_many_as_were_asked_for_and_the_largest(density, offset):
     assert np.abs(values[indices]).min() >= left.max() - 1e-6
 
 
-@pytest.mark.slow
 def test_a_sample_that_misleads_does_not_send_more_than_was_asked_for():
     values = np.ones(100_000)
     values[::1001] = 0.5
@@ -36,7 +34,6 @@ def test_a_sample_that_misleads_does_not_send_more_than_was_asked_for():
     assert chosen(values, 0.001).size in (100, 101)
 
 
-@pytest.mark.slow
 def test_every_position_is_sampled_in_turn():
     """A window at the array's beginning, where values are larger, would always ask for too few."""
     values = np.random.default_rng(0).normal(size=100_000)
@@ -46,7 +43,6 @@ def test_every_position_is_sampled_in_turn():
     assert max(sizes) >= 100
 
 
-@pytest.mark.slow
 def test_zeros_are_not_sent():
     assert chosen(np.zeros(1000), 0.5).size == 0
     values = np.zeros(1000)
@@ -54,7 +50,6 @@ def test_zeros_are_not_sent():
     assert chosen(values, 0.5).tolist() == [3]
 
 
-@pytest.mark.slow
 def test_nan_is_sent():
     values = np.random.default_rng(0).normal(size=1000)
     values[[5, 77]] = np.nan, np.inf
@@ -63,7 +58,6 @@ def test_nan_is_sent():
     assert chosen([np.nan] * 50, 0.1).size == 5
 
 
-@pytest.mark.slow
 @given(
     st.lists(st.lists(st.integers(0, 9), unique=True, max_size=10), min_size=1, max_size=4),
     st.booleans(),
@@ -87,13 +81,11 @@ def test_message_round_trip(indices, half):
         np.testing.assert_array_equal(got_values, np.tile(tf.cast(sent_values, tf.float32), 2))
 
 
-@pytest.mark.slow
 def test_more_elements_than_indices_can_count():
     with refused(UnsupportedError, elements=4 * 10**9):
         join([(tf.zeros(0, tf.int32), tf.zeros(0))] * 2, [2 * 10**9] * 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 2, 999, 10_000, 16_384, 2_359_296])
 @pytest.mark.parametrize("sparsity", [0.0, 0.75, 0.999])
 def test_a_sample_fits_into_the_array(length, sparsity):
@@ -104,7 +96,6 @@ def test_a_sample_fits_into_the_array(length, sparsity):
     assert count == length or count * (1 - sparsity) >= 39.99
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 3, 400_000])
 @pytest.mark.parametrize("density", [0.001, 0.25, 0.9])
 def test_the_padded_selection_is_the_same(density, offset):

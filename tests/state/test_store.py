@@ -51,7 +51,6 @@ def model(strategy):
     return model
 
 
-@pytest.mark.slow
 def test_the_keys_of_providers_are_saved_and_loaded(store, model):
     before = store.state_dict(model).keys()
     first = Counter("first count", 3)
@@ -65,7 +64,6 @@ def test_the_keys_of_providers_are_saved_and_loaded(store, model):
     assert (first.count, second.count) == (3, 5)
 
 
-@pytest.mark.slow
 def test_a_provider_loads_a_state_that_was_saved_without_it(store, model):
     state = store.state_dict(model)
     counter = Counter("count", 3)
@@ -74,7 +72,6 @@ def test_a_provider_loads_a_state_that_was_saved_without_it(store, model):
     assert counter.count == 0
 
 
-@pytest.mark.slow
 def test_weights_and_random_generators_are_saved_and_loaded(store, model):
     weights = model.get_weights()
     state = store.state_dict(model)
@@ -85,7 +82,6 @@ def test_weights_and_random_generators_are_saved_and_loaded(store, model):
     assert np.random.random() == drawn
 
 
-@pytest.mark.slow
 def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, store):
     with strategy.scope():
         inside = tf.Variable([1.0, 2.0])
@@ -101,7 +97,6 @@ def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, sto
     assert outside.numpy() == 2
 
 
-@pytest.mark.slow
 def test_a_snapshot_of_some_variables_leaves_the_others(strategy, store):
     with strategy.scope():
         chosen = tf.Variable(1.0)

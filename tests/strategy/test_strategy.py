@@ -17,7 +17,6 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -47,7 +46,6 @@ def test_wrong_arguments(arguments):
     )
 
 
-@pytest.mark.slow
 def test_repr_has_a_line_for_each_setting():
     lines = repr(tfdist.HierarchicalStrategy(["/CPU:0"], compression="none")).splitlines()
     assert lines[0] == "HierarchicalStrategy("
@@ -57,14 +55,12 @@ def test_repr_has_a_line_for_each_setting():
     assert "    devices=['CPU:0']," in lines
 
 
-@pytest.mark.slow
 def test_properties_of_one_process():
     strategy = tfdist.HierarchicalStrategy()
     assert (strategy.rank, strategy.size, strategy.is_chief, strategy.verbose) == (0, 1, True, 1)
     assert strategy.num_replicas_in_sync == strategy.topology.num_replicas == 1
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_refusals_with_three_devices():
     strategy = tfdist.HierarchicalStrategy()
@@ -87,7 +83,6 @@ def test_refusals_with_three_devices():
         strategy.experimental_distribute_dataset(tf.data.Dataset.range(9))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 makes metrics in the scope of the model")
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_refuses_a_model_that_is_compiled_outside():
@@ -106,7 +101,6 @@ def test_refuses_a_model_that_is_compiled_outside():
     model.fit(x, y, verbose=0)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 1))
 def test_refuses_horovods_optimizer():
     hvd = pytest.importorskip("horovod.tensorflow.keras")
@@ -119,7 +113,6 @@ def test_refuses_horovods_optimizer():
         model.fit(np.ones((4, 2)), np.ones((4, 1)), verbose=0)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:You are saving your model as an HDF5 file")
 @pytest.mark.parametrize("name", ["model.keras", "model.h5"])
 def test_saving_is_atomic_and_leaves_nothing_else(name, tmp_path, monkeypatch):
@@ -139,7 +132,6 @@ def test_saving_is_atomic_and_leaves_nothing_else(name, tmp_path, monkeypatch):
     assert [file.name for file in tmp_path.iterdir()] == [name]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 writes weights into one file")
 def test_weights_in_several_files_can_be_read(tmp_path):
     strategy = tfdist.HierarchicalStrategy()
@@ -156,7 +148,6 @@ def test_weights_in_several_files_can_be_read(tmp_path):
         np.testing.assert_array_equal(ours, theirs)
 
 
-@pytest.mark.slow
 def test_a_model_without_our_strategy_is_saved_as_before(tmp_path):
     tfdist.HierarchicalStrategy()
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
@@ -165,7 +156,6 @@ def test_a_model_without_our_strategy_is_saved_as_before(tmp_path):
     assert len(list(tmp_path.iterdir())) == 2
 
 
-@pytest.mark.slow
 def test_one_import_gives_all_parts(tmp_path):
     program = (
         "import tfdist; tfdist.callbacks.LearningRateWarmup, tfdist.optimizers.LARS, "
@@ -176,7 +166,6 @@ def test_one_import_gives_all_parts(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_options_without_effect_are_logged(caplog):
     caplog.set_level(logging.INFO, "tfdist")
     tfdist.HierarchicalStrategy()
