@@ -22,7 +22,7 @@ OTHERS = set(
         "_backend_maybe_overwrite_model_variables _getframe _current_frames _asdict _replace "
         "_exit _get_unbuilt_components _do_use_weight_decay _decayed_wd _allreduce_grads _hyper_ "
         "_slots_ _on_batch _noinline _compile _self_ _mask _tfdist_collective _tfdist_outside_xla"
-        " _class _output_shapes _gradient_op_type"
+        " _class _output_shapes _gradient_op_type _factor"
     ).split()
 )
 
