@@ -122,7 +122,7 @@ def test_our_commands_have_these_options(page, line, tmp_path, monkeypatch):
 
 def test_other_commands_name_what_is_there():
     rules = (ROOT / "Makefile").read_text() + (ROOT / "tools" / "aliases.mk").read_text()
-    targets = " ".join(re.findall(r"^([a-z][a-z -]*):", rules, re.MULTILINE)).split()
+    targets = " ".join(re.findall(r"^([a-z.][a-z /-]*):", rules, re.MULTILINE)).split()
     for page, line in commands("make"):
         assert line.split()[1] in targets, f"{page}: {line}"
     for page, line in commands("(?:python|docker|kubectl|sbatch)"):

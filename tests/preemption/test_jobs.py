@@ -71,7 +71,6 @@ def _elastic_needs_keras_3(options):
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "ranks"),
     [
@@ -94,7 +93,7 @@ def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
     "options",
     [
         "tensorflow -np 3 --min-np 2",
-        pytest.param("mpirun -np 3 --min-np 2", marks=pytest.mark.rest),
+        pytest.param("mpirun -np 3 --min-np 2", marks=pytest.mark.slow),
     ],
 )
 def test_an_elastic_job_continues_without_a_preempted_rank(tmp_path, options):
@@ -116,7 +115,6 @@ def test_a_chief_that_is_killed_while_saving_is_no_success(tmp_path, options):
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize(
     ("options", "stall"),
     [
@@ -135,7 +133,6 @@ def test_a_stalled_rank_is_named_and_ends_the_job(tmp_path, options, stall):
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize("options", ["horovodrun -np 2"])
 def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(tmp_path, options):
     notes_exit = (
@@ -148,7 +145,6 @@ def test_an_error_that_is_caught_within_a_collective_of_a_library_ends_the_job(t
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 2", "tensorflow -np 2"])
 def test_an_error_within_a_step_is_raised_on_the_others_while_its_rank_still_writes(
     tmp_path, options
@@ -185,7 +181,6 @@ for number, widths in enumerate([(4,), (600, 600, 600), ()]):
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 5 --min-np 2 --drop-slow-s 60"])
 def test_elastic_mpi_continues_without_ranks_that_catch_an_error_stop_or_die_within_a_step(
     tmp_path, options
@@ -223,7 +218,6 @@ else:
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize("options", ["mpirun -np 2", *ELASTIC])
 def test_an_error_that_is_caught_does_not_keep_the_others_waiting(tmp_path, options):
     script = """
@@ -252,7 +246,6 @@ released.touch()
 
 
 @pytest.mark.slow
-@pytest.mark.rest
 @pytest.mark.parametrize(("options", "ranks"), [(ELASTIC[1], [1]), (ELASTIC[1], [0, 1])])
 def test_elastic_mpi_survives_an_exception_unless_all_ranks_raise(tmp_path, options, ranks):
     code, output = run_job(
