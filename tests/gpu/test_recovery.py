@@ -105,6 +105,7 @@ def train_and_lose_a_rank(name, layout, communicator, mode):
 @pytest.mark.parametrize(
     ("name", "processes", "devices", "communicator", "mode"),
     [
+        ("adamw", 3, 1, "auto", "xla"),
         ("plain", 3, 1, "auto", "xla"),
         ("adamw", 2, 2, "tcp", "graph"),
         ("shard_optimizer", 2, 1, "auto", "graph"),
