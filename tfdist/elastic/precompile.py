@@ -28,7 +28,8 @@ def precompile(
     """
     group = runner.group
     world = runner.group.global_world
-    is_compiled = model.jit_compile and not vars(model).get("tfdist_jit_is_auto", True)
+    is_strict = not vars(model).get("tfdist_jit_is_auto", True)
+    is_compiled = model.jit_compile and (is_strict or vars(model).get("tfdist_may_precompile"))
     if (
         not is_compiled
         or runner.recovery.is_joining

@@ -107,9 +107,12 @@ class StepContext:
             self._notices.log_loss(self.step.model, decision)
 
     def log_fallback(self, reason: str) -> None:
-        """Logs once for each model that its step runs without XLA."""
+        """Logs once for each model that its step runs without XLA, and ends its precompilation."""
+        model = getattr(current_call(), "model", None)
+        if model is not None:
+            vars(model)["tfdist_may_precompile"] = False
         if self.group.global_world.rank == 0:
-            self._notices.log_fallback(getattr(current_call(), "model", None), reason)
+            self._notices.log_fallback(model, reason)
 
     @property
     def _num_local(self) -> int:

@@ -59,12 +59,16 @@ def patch_jit_compile(patch: Patch) -> None:
         # Keras stores what "auto" resolves to, which looks like a user's True.
         compile_model(self, *args, **kwargs)
         arguments = inspect.signature(compile_model).bind(self, *args, **kwargs).arguments
-        if not is_ours(self.distribute_strategy):
-            return
-        is_auto = arguments.get("jit_compile", "auto") == "auto" and self.jit_compile
-        # Keras skips the setter for a value that the model has already, as it has True on GPUs.
-        vars(self)["tfdist_jit_is_auto"] = is_auto
-        if is_auto:
+        if is_ours(self.distribute_strategy):
+            # Keras skips the setter for an unchanged value, as True is on GPUs. Such a step may
+            # fall back as under "auto", which programs rely on; until it does, it is repeatable.
+            vars(self)["tfdist_may_precompile"] = arguments.get("jit_compile") is True
+        if (
+            is_ours(self.distribute_strategy)
+            and arguments.get("jit_compile", "auto") == "auto"
+            and self.jit_compile
+        ):
+            vars(self)["tfdist_jit_is_auto"] = True
             # Keep "auto", so that the model may still fall back after it is saved and loaded.
             self._compile_config.config["jit_compile"] = "auto"
 
