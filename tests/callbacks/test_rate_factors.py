@@ -9,6 +9,7 @@ import pytest
 import tensorflow as tf
 
 from tests.errors import refused
+from tests.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import (
     CosineAnnealing,
@@ -180,13 +181,22 @@ def test_momentum_correction(name, corrects):
 
 @pytest.mark.slow
 def test_velocity_without_rates_is_left_alone():
+    def train_plain():
+        # A plain process cannot import `build`, since this module creates callbacks on import.
+        layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+        plain = keras.Sequential([keras.Input((2,)), layer])
+        plain.compile(keras.optimizers.Adam(0.4), "mae")
+        x = np.ones((64, 2), "float32")
+        # Targets far below the outputs give each weight a gradient of 1, as in `build`.
+        y = np.full((64, 1), -100, "float32")
+        schedule = keras.callbacks.LearningRateScheduler(lambda epoch: 0.4 * 0.1**epoch)
+        plain.fit(x, y, batch_size=16, epochs=2, shuffle=False, verbose=0, callbacks=[schedule])
+        return plain.get_weights()[0]
+
     model = build(keras.optimizers.Adam(0.4))
     fit(model, [StepDecay({1: 0.1})], epochs=2)
-    plain = build(keras.optimizers.Adam(0.4))
-    x = np.ones((64, 2), "float32")
-    schedule = keras.callbacks.LearningRateScheduler(lambda epoch: 0.4 * 0.1**epoch)
-    plain.fit(x, x[:, :1], batch_size=16, epochs=2, shuffle=False, verbose=0, callbacks=[schedule])
-    np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], rtol=1e-6)
+    expected = plain_reference("Adam with step decay", train_plain)
+    np.testing.assert_allclose(model.get_weights()[0], expected, rtol=1e-6)
 
 
 @pytest.mark.slow

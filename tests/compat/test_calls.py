@@ -7,6 +7,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference
 from tfdist import callbacks
 from tfdist._compat.keras_version import KERAS_3
 
@@ -58,17 +59,22 @@ class CustomFit(keras.Sequential):
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_model_may_override_fit():
+    def train_plain():
+        plain = build()
+        initial_weights = plain.get_weights()
+        plain.optimizer.learning_rate = 0.05
+        plain.fit(X, X[:, :1], batch_size=4, shuffle=False, verbose=0)
+        return initial_weights, plain.get_weights()
+
+    initial_weights, expected = plain_reference("overridden fit", train_plain)
     strategy = tfdist.HierarchicalStrategy()
-    plain = build()
     with strategy.scope():
         model = build(CustomFit)
-    model.set_weights(plain.get_weights())
+    model.set_weights(initial_weights)
     if KERAS_3:
         model.optimizer.build(model.trainable_variables)
     model.fit(X, X[:, :1], callbacks=[callbacks.StepDecay({0: 0.5})])
-    plain.optimizer.learning_rate = 0.05
-    plain.fit(X, X[:, :1], batch_size=4, shuffle=False, verbose=0)
-    for ours, theirs in zip(model.get_weights(), plain.get_weights(), strict=True):
+    for ours, theirs in zip(model.get_weights(), expected, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
 
 

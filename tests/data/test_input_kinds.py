@@ -16,7 +16,7 @@ from tensorflow.python.eager import context as eager_context
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
-from tests.training import assert_same_training, dense, init
+from tests.training import assert_same_training, dense, init, Trained
 
 L = keras.layers
 SAMPLES, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 samples
@@ -328,13 +328,18 @@ def test_models_are_built_by_what_a_replica_is_given():
             model.compile("sgd", "mse")
         return model, model.fit(data, shuffle=False, verbose=0, **kwargs).history
 
-    samples = tf.data.Dataset.from_tensor_slices((x, y)).batch(4, drop_remainder=True)
-    results = [
-        fit(scope, lambda: [NeedsStaticBatchSize()], samples)
-        for scope in (strategy.scope(), contextlib.nullcontext())
-    ]
-    assert [model.layers[0].built_for for model, _ in results] == [(2, 3), (4, 3)]
-    assert_same_training(results)
+    def samples():
+        return tf.data.Dataset.from_tensor_slices((x, y)).batch(4, drop_remainder=True)
+
+    def plain_with_static_batch_size():
+        model, history = fit(contextlib.nullcontext(), lambda: [NeedsStaticBatchSize()], samples())
+        return Trained(model, history), model.layers[0].built_for
+
+    model, history = fit(strategy.scope(), lambda: [NeedsStaticBatchSize()], samples())
+    plain, plain_shape = plain_reference("static batch size", plain_with_static_batch_size)
+    assert model.layers[0].built_for == (2, 3)
+    assert plain_shape == (4, 3)
+    assert_same_training([(model, history), (plain, plain.history)])
 
     def lookup():
         return [
@@ -343,11 +348,18 @@ def test_models_are_built_by_what_a_replica_is_given():
             L.Flatten(),
         ]
 
+    def tokens():
+        return tf.data.Dataset.from_tensor_slices(([["a"], ["b"]] * 8, y))
+
     # A function's dataset gives the batches of one replica, so two of them make a global batch.
-    words = tf.data.Dataset.from_tensor_slices(([["a"], ["b"]] * 8, y))
-    distributed = strategy.distribute_datasets_from_function(lambda context: words.batch(4))
+    dataset = tokens()
+    distributed = strategy.distribute_datasets_from_function(lambda context: dataset.batch(4))
     ours = fit(strategy.scope(), lookup, distributed, steps_per_epoch=2)
-    assert_same_training([ours, fit(contextlib.nullcontext(), lookup, words.batch(8))])
+    plain = plain_reference(
+        "built from strings",
+        lambda: Trained(*fit(contextlib.nullcontext(), lookup, tokens().batch(8))),
+    )
+    assert_same_training([ours, (plain, plain.history)])
 
 
 def without_length(x, y):

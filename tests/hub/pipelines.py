@@ -5,6 +5,7 @@ import keras_hub
 import numpy as np
 
 from tests.hub import tiny
+from tests.references import plain_reference
 from tfdist.pipeline import PipelineModel
 
 TEXTS = ["the cat", "a", "that dog ran", "no"]
@@ -34,7 +35,7 @@ def text_and_lora():
         )
 
     found = results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b"))
-    expected = results(lambda task: task)
+    expected = plain_reference("text and LoRA", lambda: results(lambda task: task))
     assert found[0] == expected[0]
     np.testing.assert_allclose(found[1], expected[1], atol=1e-5)
 

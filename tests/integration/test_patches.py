@@ -13,6 +13,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.references import plain_reference
 from tests.steps import KERAS_3, X, Y
 from tests.training import dense
 from tfdist._compat import patches
@@ -104,7 +105,8 @@ def test_every_patch_has_a_reason():
 @on_ranks(Layout(1, 2))
 def test_patches_are_undone_and_installed_again():
     undo_all()
-    expected = train()
+    expected = plain_reference("without patches", train)
+    np.testing.assert_allclose(train(), expected, atol=1e-6)
     before = callables()
     with tfdist.HierarchicalStrategy().scope():
         np.testing.assert_allclose(train(), expected, atol=1e-5)

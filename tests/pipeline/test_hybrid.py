@@ -156,25 +156,31 @@ def test_the_losses_of_a_layer_are_weighted_once():
         return keras.Sequential([keras.Input((6,)), dense(2, 1), Penalized(), dense(1, 2)])
 
     data = some_data(samples=7)
-    weights, logs = weights_and_logs(plain := compiled(build()), data)
+
+    def train_plain():
+        plain = compiled(build())
+        return *weights_and_logs(plain, data), plain.evaluate(*data, verbose=0)
+
+    weights, logs, evaluation = plain_reference("penalized layer", train_plain)
     for ranks, balance in ((True, [3]), (2, [2, 1])):
         with tfdist.HierarchicalStrategy(pipelined=ranks).scope():
             model = compiled(PipelineModel(build(), 1, "gpipe", 1, balance))
         assert_close(fit(model, data)["loss"], logs["loss"])
         assert_close(model.model.get_weights(), weights)
-        assert_close(model.evaluate(*data, verbose=0), plain.evaluate(*data, verbose=0))
+        assert_close(model.evaluate(*data, verbose=0), evaluation)
+
+
+class Summing(keras.Sequential):
+    """A model whose test step sums its layers' losses over the replicas."""
+
+    def test_step(self, data):
+        self(data[0])
+        return {"penalty": tf.distribute.get_replica_context().all_reduce("sum", sum(self.losses))}
 
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
-    class Summing(keras.Sequential):
-        def test_step(self, data):
-            self(data[0])
-            return {
-                "penalty": tf.distribute.get_replica_context().all_reduce("sum", sum(self.losses))
-            }
-
     def penalty(wrap):
         model = Summing(
             [
@@ -186,7 +192,7 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
         model.distribute_reduction_method = "first"  # Keras 2 would sum the replicas' logs
         return [model.evaluate(*some_data(samples=8), verbose=0, return_dict=True)["penalty"]]
 
-    expected = penalty(lambda model: model)
+    expected = plain_reference("summed penalty", lambda: penalty(lambda model: model))
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         assert_close(penalty(lambda model: PipelineModel(model, 1, "gpipe", 1, [2])), expected)
 

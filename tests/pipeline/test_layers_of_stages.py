@@ -8,6 +8,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.references import plain_reference, tfdist_reference
 from tests.training import dense, some_data
 from tfdist import mixed_precision
 from tfdist._compat.keras_version import KERAS_3
@@ -62,14 +63,17 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
         ).history
         return history["loss"], getattr(model, "model", model).get_weights()
 
-    plain = of_all_kinds()
-    losses, weights = trained(plain)
+    def train_plain():
+        plain = of_all_kinds()
+        return *trained(plain), plain.predict(x, verbose=0)
+
+    losses, weights, predictions = plain_reference("layers of all kinds", train_plain)
     for recompute in (False, True):
         model = PipelineModel(of_all_kinds(), 3, "gpipe", 1, "parameters", recompute=recompute)
         mine = trained(model)
         np.testing.assert_allclose(mine[0], losses, rtol=1e-4)
         assert_close(mine[1], weights)
-    assert_close(model.predict(x, verbose=0), plain.predict(x, verbose=0), 1e-4)
+    assert_close(model.predict(x, verbose=0), predictions, 1e-4)
 
 
 def check_operations_that_are_no_layers():
@@ -84,10 +88,9 @@ def check_operations_that_are_no_layers():
         model.fit(x, x[:, :1], batch_size=8, shuffle=False, verbose=0)
         return getattr(model, "model", model).get_weights()
 
+    expected = plain_reference("operations that are no layers", lambda: trained(residual()))
     for balance in ("time", "parameters"):
-        assert_close(
-            trained(PipelineModel(residual(), 2, "gpipe", balance=balance)), trained(residual())
-        )
+        assert_close(trained(PipelineModel(residual(), 2, "gpipe", balance=balance)), expected)
     assert sum(measure_layers(residual()).layer_bytes) == 4 * residual().count_params()
 
 
@@ -215,11 +218,15 @@ def activation_shapes(model):
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_half_precision():
+    def build_plain():
+        keras.mixed_precision.set_global_policy("mixed_float16")
+        return compiled(mixed())
+
     data = some_data(48)
+    plain = fit_plain("float16 layers", build_plain, data, batch_size=8, epochs=4)
+    expected = plain.history["loss"]
     mixed_precision.set_global_policy("mixed_float16")
     try:
-        plain = compiled(mixed())
-        expected = fit(plain, data, batch_size=8, epochs=4)["loss"]
         for schedule in ("spectrain", "gpipe", "1f1b"):
             model = compiled(PipelineModel(mixed(), 2, schedule, 2, [2, 2]))
             assert scales_loss(model.optimizer)
@@ -275,17 +282,33 @@ def test_wrappers_clipping_and_sample_weights():
     def small():
         return keras.Sequential([keras.Input((6,)), dense(6, 0, activation="tanh"), dense(1, 9)])
 
-    for make in (
+    def trained(model, create_optimizer):
+        fit(compiled(model, create_optimizer()), data, sample_weight=weights, batch_size=8)
+        return getattr(model, "model", model).get_weights()
+
+    def check(name, reference, create_optimizer):
+        expected = reference(("weighted stages", name), lambda: trained(small(), create_optimizer))
+        model = PipelineModel(small(), 2, "gpipe", 2, [1, 1])
+        assert_close(trained(model, create_optimizer), expected)
+
+    check(
+        "GlobalClip",
+        tfdist_reference,
         lambda: GlobalClip(keras.optimizers.SGD(0.1, momentum=0.9), global_clipnorm=0.1),
+    )
+    check(
+        "GradientAccumulation",
+        tfdist_reference,
         lambda: GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), 2),
-        lambda: keras.optimizers.SGD(0.1, global_clipnorm=0.1),
-        *([lambda: keras.optimizers.SGD(0.1, gradient_accumulation_steps=2)] if KERAS_3 else []),
-    ):
-        plain = compiled(small(), make())
-        model = compiled(PipelineModel(small(), 2, "gpipe", 2, [1, 1]), make())
-        for each in (plain, model):
-            fit(each, data, sample_weight=weights, batch_size=8)
-        assert_close(model.model.get_weights(), plain.get_weights())
+    )
+    check("clipped", plain_reference, lambda: keras.optimizers.SGD(0.1, global_clipnorm=0.1))
+    if KERAS_3:
+        check(
+            "accumulated",
+            plain_reference,
+            lambda: keras.optimizers.SGD(0.1, gradient_accumulation_steps=2),
+        )
+
     for clipped in (
         GlobalClip(keras.optimizers.SGD(0.1), global_clipnorm=0.1),
         keras.optimizers.SGD(0.1, global_clipnorm=0.1),

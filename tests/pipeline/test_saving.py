@@ -10,6 +10,7 @@ import tensorflow as tf
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
+from tests.references import plain_reference
 from tests.training import some_data
 from tfdist import callbacks
 from tfdist._compat.variables import all_variables, unwrap
@@ -69,14 +70,19 @@ def check_single_batches_and_interruptions():
     these schedules.
     """
     x, y = some_data(samples=4)
-    plain = compiled(chain())
-    plain.train_on_batch(x, y)
+
+    def train_plain():
+        plain = compiled(chain())
+        plain.train_on_batch(x, y)
+        return plain.get_weights()
+
+    expected = plain_reference("chain after one batch", train_plain)
     for schedule in ("spectrain", "stash", "gpipe"):
         model = compiled(PipelineModel(chain(), 2, schedule, 2, "parameters"))
         model.train_on_batch(x, y)
         assert model.minibatches_under_way == 0
         if schedule in ("gpipe", "stash"):
-            assert_close(model.model.get_weights(), plain.get_weights())
+            assert_close(model.model.get_weights(), expected)
         check_an_interrupted_fit_leaves_nothing_in_flight(model)
 
 
