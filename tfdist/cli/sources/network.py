@@ -59,8 +59,7 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
         raise InvalidArgumentError(f"{path}: {error}") from error
     if gbit_per_s is None:
         return NetworkEstimate(network, remark, 0, exchange_s)
-    across = dataclasses.replace(network.across, bytes_per_s=gbit_per_s * 1e9 / 8)
-    return NetworkEstimate(dataclasses.replace(network, across=across), "", 0, exchange_s)
+    return NetworkEstimate(_with_bandwidth(network, gbit_per_s), "", 0, exchange_s)
 
 
 def write_network(estimate: NetworkEstimate, path: pathlib.Path) -> None:
@@ -76,7 +75,8 @@ def write_network(estimate: NetworkEstimate, path: pathlib.Path) -> None:
 def find_network(gbit_per_s: float | None) -> NetworkEstimate:
     """Measures the network between this job's ranks.
 
-    A missing link between hosts is assumed to have `gbit_per_s`, or 10.
+    `gbit_per_s` overrides the bandwidth between hosts. On a single host it defaults to 10.
+
     This is a collective: every rank must call it.
     """
     communicator = create_communicator()
@@ -91,9 +91,17 @@ def find_network(gbit_per_s: float | None) -> NetworkEstimate:
         )
     measured = measure_network(communicator, Topology(hosts, (1,) * len(hosts)))
     if len(set(hosts)) > 1:
+        if gbit_per_s is not None:
+            measured = _with_bandwidth(measured, gbit_per_s)
         return NetworkEstimate(measured, "", rank)
     remark = _remark("No network between hosts was measured", gbit_per_s)
     return NetworkEstimate(dataclasses.replace(measured, across=across), remark, rank)
+
+
+def _with_bandwidth(network: Network, gbit_per_s: float) -> Network:
+    """Returns the network with another bandwidth between hosts, at the same latency."""
+    across = dataclasses.replace(network.across, bytes_per_s=gbit_per_s * 1e9 / 8)
+    return dataclasses.replace(network, across=across)
 
 
 def _remark(what: str, gbit_per_s: float | None) -> str:
