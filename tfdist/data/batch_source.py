@@ -28,12 +28,12 @@ class BatchSource(Protocol):
     averaging.
 
     Attributes:
-        whole: The dataset that all ranks have in common, if there is one; it explains a mismatch of
-            fingerprints.
+        common_dataset: The dataset that all ranks have in common, if there is one; it explains a
+            mismatch of fingerprints.
         is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
     """
 
-    whole: tf.data.Dataset | None = None
+    common_dataset: tf.data.Dataset | None = None
     is_per_rank: bool = False
 
     @property

@@ -89,6 +89,7 @@ class DummySamples:
     def _store(
         self, to_ranks: np.ndarray, num_samples: np.ndarray, *arrays: np.ndarray
     ) -> np.ndarray:
+        """Stores the dummy. With `to_ranks` this is a collective: every rank must call it."""
         sample = [np.array(array) for array in arrays] if num_samples else []
         if to_ranks:
             encoded = self._group.first_text(

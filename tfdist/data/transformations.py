@@ -1,13 +1,13 @@
 """Public dataset transformations: a batch size that can change, and reproducible augmentation."""
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 import tensorflow as tf
 
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import host_variable
 from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.ramp import Ramp
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
 
@@ -82,39 +82,6 @@ def augment(
         return tf.data.Dataset.zip((dataset, draws)).map(call, tf.data.AUTOTUNE)
 
     return apply
-
-
-class Ramp(NamedTuple):
-    """The batch size of a rampable dataset."""
-
-    size: tf.Variable
-    first: int  # the initial size
-    num_samples: int  # of an epoch; negative if unknown
-
-    def batch(self, samples: tf.data.Dataset) -> tf.data.Dataset:
-        """Batches by the size that the variable has when each batch starts."""
-        with tf.init_scope(), tf.device("CPU:0"):
-            zero = tf.zeros([], tf.int64)
-
-        def key(*sample: object) -> tf.Tensor:
-            # tf.data skips the call of a function that returns one of its inputs; a constant would
-            # cost a call for each sample.
-            return tf.compat.v1.get_default_graph().capture_call_time_value(
-                lambda: zero, tf.TensorSpec([], tf.int64)
-            )
-
-        return samples.group_by_window(
-            key_func=key,
-            reduce_func=lambda _, window: window.batch(self.size),
-            window_size_func=lambda _: self.size.read_value(),
-        )
-
-    @property
-    def steps(self) -> int | None:
-        """The batches of an epoch."""
-        if self.num_samples < 0:
-            return None
-        return -(-self.num_samples // int(self.size.numpy()))
 
 
 def steps_of(dataset: tf.data.Dataset) -> int | None:

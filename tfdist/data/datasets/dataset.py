@@ -44,6 +44,8 @@ def distribute_dataset(
     FILE   each rank reads its own files                              batches have other samples
     OFF    each rank has its own dataset
     ```
+
+    With per-rank data or a cache file, this is a collective: every rank must call it.
     """
     group = group_of(strategy)
     call = current_call()
@@ -133,8 +135,8 @@ class RankDataset(input_lib.DistributedDataset):
     def __iter__(self) -> RankIterator:
         self.iterators_made += 1
         source = self._source
-        if source.elements == "fingerprinted shards" and source.whole is not None:
-            self._strategy.extended.runner.inputs.dataset = source.whole
+        if source.elements == "fingerprinted shards" and source.common_dataset is not None:
+            self._strategy.extended.runner.inputs.dataset = source.common_dataset
         self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
         with tf.device("CPU:0"):
             dataset = source.dataset  # federated clients change from round to round

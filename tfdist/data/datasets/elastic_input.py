@@ -102,7 +102,7 @@ class _ElasticInput(BatchSource):
     def __init__(self, source: BatchSource, group: ProcessGroup) -> None:
         self._input = source
         self._group = group
-        self.whole = source.whole
+        self.common_dataset = source.common_dataset
 
     @property
     def num_batches(self) -> tf.Tensor:
@@ -133,7 +133,7 @@ class _ElasticDataset(RankDataset):
         iterator = super().__iter__()
         shards = self._source.shards
         iterator.convert = lambda element: PendingBatch(functools.partial(shards, element))
-        self._strategy.extended.runner.inputs.dataset = self._source.whole
+        self._strategy.extended.runner.inputs.dataset = self._source.common_dataset
         return iterator
 
 
@@ -192,7 +192,7 @@ class _MappedInput(_ElasticInput):
         self._pipeline = cached_on_dataset(_Pipeline)(
             num_local, source.check, source.coverage, source.origin, source.plan
         )
-        dataset = in_order(self._pipeline.dataset.with_options(source.whole.options()))
+        dataset = in_order(self._pipeline.dataset.with_options(source.common_dataset.options()))
         self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if source.reads_ahead else dataset
 
     @property
@@ -202,9 +202,15 @@ class _MappedInput(_ElasticInput):
 
     @property
     def undecoded(self) -> tf.data.Dataset:
-        return in_order(self._pipeline.batches.dataset.with_options(self._input.whole.options()))
+        return in_order(
+            self._pipeline.batches.dataset.with_options(self._input.common_dataset.options())
+        )
 
     def shards(self, element: tf.Tensor) -> Sequence[object]:
+        """Returns this rank's shards of an element, mapped again if the ranks have changed.
+
+        If shards are padded to one length, this is a collective: every rank must call it.
+        """
         (fingerprint, batch, layout), shards = element
         if layout.numpy().tolist() != self._layout():
             shards = self._map_again(batch)
@@ -243,9 +249,9 @@ class _PartialReads(_ElasticInput):
         self._reread = reread
         self._checks = checks
         if forbids_reading_ahead(current_call()):
-            self._dataset = without_read_ahead(source.whole)
+            self._dataset = without_read_ahead(source.common_dataset)
         else:
-            self._dataset = source.whole
+            self._dataset = source.common_dataset
 
     @property
     def dataset(self) -> tf.data.Dataset:

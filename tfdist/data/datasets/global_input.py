@@ -53,7 +53,7 @@ class GlobalInput(BatchSource):
     ```
     """
 
-    whole: tf.data.Dataset = dataclasses.field()  # required, unlike in the base class
+    common_dataset: tf.data.Dataset = dataclasses.field()  # required, unlike in the base class
     world: World
     # What is prefetched from a generator is lost with the iterator, and ranks differ in how much.
     reads_ahead: bool = True
@@ -64,7 +64,7 @@ class GlobalInput(BatchSource):
 
     def __post_init__(self) -> None:
         if not self.reads_ahead:
-            self.whole = without_read_ahead(self.whole)
+            self.common_dataset = without_read_ahead(self.common_dataset)
 
     @property
     def elements(self) -> Elements:
@@ -73,19 +73,19 @@ class GlobalInput(BatchSource):
         return "fingerprinted shards" if self.world.size > 1 else "shards"
 
     def skip(self, steps: int) -> GlobalInput:
-        return dataclasses.replace(self, whole=self.whole.skip(steps))
+        return dataclasses.replace(self, common_dataset=self.common_dataset.skip(steps))
 
     @property
     def num_batches(self) -> tf.Tensor:
-        return self.whole.cardinality()
+        return self.common_dataset.cardinality()
 
     @functools.cached_property
     def plan(self) -> ShardingPlan:
         """What is applied to all samples, and what to this rank's own."""
         if self.shards_maps:
-            chain = read_chain(self.whole)
+            chain = read_chain(self.common_dataset)
             return plan_sharding(with_global_batch_caches(chain) if self.is_whole else chain)
-        return ShardingPlan(Node("as written", dataset=self.whole), "global")
+        return ShardingPlan(Node("as written", dataset=self.common_dataset), "global")
 
     @property
     def padding(self) -> Padding:
@@ -103,14 +103,14 @@ class GlobalInput(BatchSource):
     @functools.cached_property
     def dataset(self) -> tf.data.Dataset:
         if self.is_whole:
-            return in_order(self.whole)
+            return in_order(self.common_dataset)
         if self.world.num_replicas == 1:
-            return self.whole
+            return self.common_dataset
         if self.world.size == 1:
             replicas = self.world.parts
             num_replicas = self.world.num_replicas
             return fast_map(
-                self.whole,
+                self.common_dataset,
                 lambda batch: tuple(
                     take_shard(batch, replica, num_replicas) for replica in replicas
                 ),
@@ -118,7 +118,7 @@ class GlobalInput(BatchSource):
                 self.world,
             )
         sharded = ShardedMap(self.world, self.check, self.coverage).build(self.origin, self.plan)
-        sharded = in_order(sharded.with_options(self.whole.options()))
+        sharded = in_order(sharded.with_options(self.common_dataset.options()))
         return sharded.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else sharded
 
     @property
@@ -138,9 +138,11 @@ class GlobalInput(BatchSource):
     def may_differ(self) -> bool:
         """Whether Python code may yield different samples on each rank without being detected."""
         is_covered = (
-            self.check == "off" or self.coverage != "labels" or has_labels(self.whole.element_spec)
+            self.check == "off"
+            or self.coverage != "labels"
+            or has_labels(self.common_dataset.element_spec)
         )
-        return not is_covered and bool(facts_of(self.whole)["Python"])
+        return not is_covered and bool(facts_of(self.common_dataset)["Python"])
 
     @property
     def origin(self) -> int:
@@ -151,7 +153,9 @@ class GlobalInput(BatchSource):
         if self.coverage != "labels":
             return 0
         # Hosts with different numbers of cores may still read the same data.
-        facts = {name: fact for name, fact in facts_of(self.whole).items() if name != "cores"}
+        facts = {
+            name: fact for name, fact in facts_of(self.common_dataset).items() if name != "cores"
+        }
         return zlib.crc32(json.dumps(facts).encode())
 
     def batch_like(self, *, may_read: bool) -> object:
@@ -166,7 +170,7 @@ class GlobalInput(BatchSource):
             return tf.nest.map_structure(
                 lambda part: part if hasattr(part, "shape") else None, spec
             )
-        return first_unshuffled(without_read_ahead(self.whole))
+        return first_unshuffled(without_read_ahead(self.common_dataset))
 
 
 def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:

@@ -69,11 +69,12 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def get_next(self) -> object:
         """Returns the shards of the next batch.
 
-        Only with per-rank data must ranks communicate to find out whether there is one.
+        With per-rank data or padded shards, this is a collective: every rank must call it.
         """
         return self._distribute(read_in_order(self._read))
 
     def _read(self) -> object:
+        """Reads an element. With per-rank data this is a collective: every rank must call it."""
         if self._elements != "replica batches":
             return self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next)
         any_rank_has_data, batches = self._next_per_rank()
@@ -83,7 +84,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
-        """Returns the shards of the next batch, or an empty optional at the end."""
+        """Returns the shards of the next batch, or an empty optional at the end.
+
+        With per-rank data or padded shards, this is a collective: every rank must call it.
+        """
         if tf.executing_eagerly():
             value = next(self, None)
             call = current_call()
@@ -172,6 +176,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return ranks_with_data > 0, batches
 
     def _distribute(self, element: Any) -> object:
+        """Converts an element to per-replica values.
+
+        If shards are padded to one length, this is a collective: every rank must call it.
+        """
         if self._elements == "fingerprinted shards":
             fingerprint, element = element
             self._strategy.extended.group.record_fingerprint(fingerprint)

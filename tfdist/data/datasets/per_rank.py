@@ -103,10 +103,10 @@ class PreshardedInput(BatchSource):
     """A dataset of `ShardReader` elements, which already hold this rank's shards."""
 
     elements: Elements = "fingerprinted shards"
-    whole: tf.data.Dataset
+    common_dataset: tf.data.Dataset
 
     def __init__(self, dataset: tf.data.Dataset, check: str) -> None:
-        self.whole = dataset
+        self.common_dataset = dataset
         self._check = check
 
     @functools.cached_property
@@ -117,17 +117,17 @@ class PreshardedInput(BatchSource):
             fields = _unwrapped(element)
             return accumulate(before, fields[FINGERPRINT_KEY][0], fields[SHARDS_KEY], check)
 
-        return fast_scan(self.whole, tf.constant(0, tf.int64), read, "presharded", check)
+        return fast_scan(self.common_dataset, tf.constant(0, tf.int64), read, "presharded", check)
 
     def skip(self, steps: int) -> PreshardedInput:
-        return PreshardedInput(self.whole.skip(steps), self._check)
+        return PreshardedInput(self.common_dataset.skip(steps), self._check)
 
     @property
     def num_batches(self) -> tf.Tensor:
-        return self.whole.cardinality()
+        return self.common_dataset.cardinality()
 
     def batch_like(self, *, may_read: bool) -> object:
-        return _unwrapped(self.whole.element_spec)[SHARDS_KEY][0]
+        return _unwrapped(self.common_dataset.element_spec)[SHARDS_KEY][0]
 
 
 def is_presharded(dataset: tf.data.Dataset) -> bool:
