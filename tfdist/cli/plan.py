@@ -15,9 +15,10 @@ from tfdist._compat.deprecated import warn_of_fusion_bytes
 from tfdist.cli import reports
 from tfdist.cli.memory_report import memory_report, read_layers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
-from tfdist.cli.sources.network import find_network, read_network, write_network
+from tfdist.cli.sources.network import find_network, NetworkEstimate, read_network, write_network
 from tfdist.cluster.launch import read_launch
 from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import Job
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
@@ -174,22 +175,11 @@ def plan(
             device_memory_gb,
         )
         _check_output_paths(save_network, plot)
-        if plot is not None and importlib.util.find_spec("matplotlib") is None:
-            raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
-        for_advice = {
-            "--hosts": None if pipeline else hosts,
-            "--memory-gb": memory_gb,
-            "--slots": slots,
-        }
-        for_memory = {
-            "--device-memory-gb": device_memory_gb,
-            "--sequence-length": sequence_length,
-            "--lora-rank": lora_rank,
-        }
+        _check_can_plot(plot)
         if not memory:
             if not advised:
-                _refuse_unused(for_advice, needed="--memory or --advise")
-            _refuse_unused(for_memory, needed="--memory")
+                _refuse_advice_options(None if pipeline else hosts, memory_gb, slots)
+            _refuse_memory_options(device_memory_gb, sequence_length, lora_rank)
 
         if network:
             estimate = read_network(network, gbit_per_s)
@@ -217,11 +207,10 @@ def plan(
                 shapes = gradient_shapes(model)
         finally:  # the other ranks must not wait for a model that cannot be read
             if advised:
-                shapes = json.loads(control.broadcast_bytes(json.dumps(shapes).encode()))
+                shapes = _broadcast_shapes(shapes, control)
 
         sizes_bytes = gradient_bytes(shapes)
-        buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
-        bucket_bytes = [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
+        bucket_bytes = _bucket_bytes(sizes_bytes, fusion_bytes)
         job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots)
         compressions = costs.measure_compressions(shapes, job, control) if advised else {}
         if estimate.rank:
@@ -258,17 +247,8 @@ def plan(
     if plot is not None:
         reports.draw(reduce_s, model, plot)
 
-    inputs = {
-        "model": model,
-        "gradient_bytes": sum(sizes_bytes),
-        "devices_per_host": devices_per_host,
-        "hosts": num_hosts,
-        "step_s": step_s,
-        "network": estimate.network.to_dict(),
-        "remark": estimate.remark,
-    }
     if as_json:
-        _print_json(inputs, sections)
+        _print_json(model, job, estimate, sections)
     else:
         _print_tables(sections, estimate.remark)
 
@@ -291,6 +271,27 @@ def _check_output_paths(*paths: pathlib.Path | None) -> None:
             )
 
 
+def _check_can_plot(plot: pathlib.Path | None) -> None:
+    if plot is not None and importlib.util.find_spec("matplotlib") is None:
+        raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
+
+
+def _refuse_advice_options(hosts: int | None, memory_gb: float | None, slots: int | None) -> None:
+    options = {"--hosts": hosts, "--memory-gb": memory_gb, "--slots": slots}
+    _refuse_unused(options, needed="--memory or --advise")
+
+
+def _refuse_memory_options(
+    device_memory_gb: float | None, sequence_length: int | None, lora_rank: int | None
+) -> None:
+    options = {
+        "--device-memory-gb": device_memory_gb,
+        "--sequence-length": sequence_length,
+        "--lora-rank": lora_rank,
+    }
+    _refuse_unused(options, needed="--memory")
+
+
 def _refuse_unused(options: Mapping[str, object], needed: str) -> None:
     unused = [name for name, value in options.items() if value is not None]
     if unused:
@@ -299,11 +300,39 @@ def _refuse_unused(options: Mapping[str, object], needed: str) -> None:
         )
 
 
+def _broadcast_shapes(
+    shapes: list[tuple[int, ...]], control: ControlPlane
+) -> list[tuple[int, ...]]:
+    """Returns the gradient shapes that rank 0 has read.
+
+    This is a collective: every rank must call it.
+    """
+    encoded = control.broadcast_bytes(json.dumps(shapes).encode())
+    return [tuple(shape) for shape in json.loads(encoded)]
+
+
+def _bucket_bytes(sizes_bytes: list[int], fusion_bytes: int) -> list[int]:
+    """Returns the sizes of the buckets into which float32 gradients are fused."""
+    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
+    return [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
+
+
 def _to_bytes(size_gb: float | None) -> float | None:
     return None if size_gb is None else size_gb * 1e9
 
 
-def _print_json(inputs: Mapping[str, object], sections: Mapping[str, reports.Report]) -> None:
+def _print_json(
+    model: str, job: Job, estimate: NetworkEstimate, sections: Mapping[str, reports.Report]
+) -> None:
+    inputs = {
+        "model": model,
+        "gradient_bytes": job.weight_bytes,
+        "devices_per_host": job.ranks_per_host,
+        "hosts": job.hosts,
+        "step_s": job.step_s,
+        "network": estimate.network.to_dict(),
+        "remark": estimate.remark,
+    }
     numbers: dict[str, object] = {"predicted_s": {}, "restarts": {}, "sync": {}}
     remarks: list[str] = []
     for name, report in sections.items():

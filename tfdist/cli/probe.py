@@ -100,6 +100,10 @@ def probe(
 
 
 def _time_backend(communicator: Communicator) -> tuple[list[float], bool]:
+    """Returns the times of a few all-reduces, and whether the last sum is right.
+
+    This is a collective: every rank must call it.
+    """
     import tensorflow as tf
 
     control, backend = communicator

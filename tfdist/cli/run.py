@@ -160,30 +160,11 @@ def run(
         launched = _with_rank_wrapper(job, chosen, all_output=all_output)
     start, variables = job_command(launched, chosen, settings)
     if as_json:
-        summary = {
-            "launcher": chosen,
-            "processes": job.size,
-            "command": start,
-            "environ": variables,
-        }
-        typer.echo(json.dumps(summary, indent=1))
+        _print_json(job, chosen, start, variables)
         return
 
-    assignments = [f"{name}={value}" for name, value in variables.items()]
-    typer.echo("+ " + shlex.join([*assignments, *start]), err=True)
-    for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
-        typer.echo(remark, err=True)
-
-    environ = {**os.environ, **variables}
-    if chosen == "horovodrun" and KEY in environ:
-        del environ[KEY]
-        typer.echo(
-            f"WARNING: {KEY} is not forwarded: horovodrun would expose it to every user of a host.",
-            err=True,
-        )
-    if chosen == "horovodrun" and job.hosts and "SLURM_JOB_ID" in environ:
-        # horovodrun forwards all variables, and this one lists only the first node's GPUs.
-        environ.pop("CUDA_VISIBLE_DEVICES", None)
+    _print_command(job, start, variables)
+    environ = _launcher_environ(job, chosen, variables)
     if dry_run:
         return
 
@@ -195,6 +176,37 @@ def run(
         os.execvpe(start[0], start, environ)
     except OSError as error:
         raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
+
+
+def _print_json(job: Job, launcher: str, start: list[str], variables: dict[str, str]) -> None:
+    summary = {"launcher": launcher, "processes": job.size, "command": start, "environ": variables}
+    typer.echo(json.dumps(summary, indent=1))
+
+
+def _print_command(job: Job, start: list[str], variables: dict[str, str]) -> None:
+    """Prints the launch command, and any remarks on the job, to stderr."""
+    assignments = [f"{name}={value}" for name, value in variables.items()]
+    typer.echo("+ " + shlex.join([*assignments, *start]), err=True)
+    for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
+        typer.echo(remark, err=True)
+
+
+def _launcher_environ(job: Job, launcher: str, variables: dict[str, str]) -> dict[str, str]:
+    """Returns the launcher's environment, without the variables that it must not forward."""
+    environ = {**os.environ, **variables}
+    if launcher != "horovodrun":
+        return environ
+
+    if KEY in environ:
+        del environ[KEY]
+        typer.echo(
+            f"WARNING: {KEY} is not forwarded: horovodrun would expose it to every user of a host.",
+            err=True,
+        )
+    if job.hosts and "SLURM_JOB_ID" in environ:
+        # horovodrun forwards all variables, and this one lists only the first node's GPUs.
+        environ.pop("CUDA_VISIBLE_DEVICES", None)
+    return environ
 
 
 def _with_rank_wrapper(job: Job, launcher: str, *, all_output: bool) -> Job:

@@ -78,6 +78,8 @@ class Sequencer:
         Returns the sum, or the maximum, as int64.
 
         `purpose` is called each time the barrier runs, not when it is traced.
+
+        This is a collective: every rank must call it.
         """
         if self._backend.is_alone:
             return tf.cast(value, tf.int64)
@@ -106,7 +108,10 @@ class Sequencer:
         return total
 
     def first_text(self, text: str, purpose: str) -> str:
-        """Runs `Coordinator.first_text` at once; a graph calls it within `between_collectives`."""
+        """Runs `Coordinator.first_text` at once; a graph calls it within `between_collectives`.
+
+        This is a collective: every rank must call it.
+        """
         return self._coordinator.first_text(purpose, text)
 
     def between_collectives(self, operation: Callable[[], _Result]) -> _Result:
@@ -131,17 +136,14 @@ class Sequencer:
 
         If it `is_bounded`, a bucket is packed only once the last that is no longer active is
         unpacked, so that few are in memory.
+
+        This is a collective: every rank must call it.
         """
         sums: list[Copies] = [[] for _ in buckets]
         replies: dict[int, object] = {}
         in_flight: collections.deque[tuple[int, Message]] = collections.deque()
         # The gate precedes the first bucket, whose preparation on the host may start to send.
-        gate = []
-        if not tf.executing_eagerly() and self._backend is self._backend.host:
-            with outside_xla():
-                gate.append(self._graph_barrier("reduce"))
-                if self._backend.in_order:
-                    gate.append(self._read_token())
+        gate = self._initial_gate()
 
         waiting = list(range(len(buckets)))
         active = list[int]()
@@ -171,6 +173,33 @@ class Sequencer:
                 else:
                     replies[bucket] = self.send(message.send, "reduce", in_order=message.in_order)
         # Started messages are awaited last: a waiting thread is one less for the backward pass.
+        self._await_started(buckets, in_flight, gate, sums)
+        return sums
+
+    def _initial_gate(self) -> list[tf.Tensor]:
+        """Returns the tensors that the first bucket must wait for.
+
+        If it adds the graph's barrier, this is a collective: every rank must call it.
+        """
+        gate = []
+        if not tf.executing_eagerly() and self._backend is self._backend.host:
+            with outside_xla():
+                gate.append(self._graph_barrier("reduce"))
+                if self._backend.in_order:
+                    gate.append(self._read_token())
+        return gate
+
+    def _await_started(
+        self,
+        buckets: list[Steps],
+        in_flight: collections.deque[tuple[int, Message]],
+        gate: list[tf.Tensor],
+        sums: list[Copies],
+    ) -> None:
+        """Completes the buckets whose messages have started, and stores their results in `sums`.
+
+        This is a collective: every rank must call it.
+        """
         while in_flight:
             bucket, message = in_flight.popleft()
             with tf.control_dependencies(gate):
@@ -178,10 +207,12 @@ class Sequencer:
             if following is not None:
                 gate = [following.ready]
                 in_flight.append((bucket, following))
-        return sums
 
     def send(self, send: Callable[[str], _Result], kind: str, *, in_order: bool = False) -> _Result:
-        """Runs one collective after the graph's barrier, under the same name on all ranks."""
+        """Runs one collective after the graph's barrier, under the same name on all ranks.
+
+        Every rank must call it, in the same order.
+        """
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
         barrier = self._graph_barrier(kind)
@@ -210,6 +241,7 @@ class Sequencer:
         return result
 
     def _graph_barrier(self, kind: str) -> tf.Tensor:
+        """Returns the graph's barrier; adding a missing one is a collective of all ranks."""
         if "barrier" not in graph_state():
             self.barrier(lambda: f"{kind} tensors outside of a step", 0)
         return graph_state()["barrier"]
@@ -308,7 +340,10 @@ class Executor(Sequencer):
         return self._timed([copies[0] for copies in values], lambda: reduce(state))
 
     def all_gather(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Concatenates the tensors of all ranks along axis 0, by rank."""
+        """Concatenates the tensors of all ranks along axis 0, by rank.
+
+        This is a collective: every rank must call it.
+        """
         if self._backend.is_alone:
             return tensor
         with tf.device(self.local.first):
@@ -318,6 +353,7 @@ class Executor(Sequencer):
             )
 
     def _all_reduce(self, values: list[Copies], state: ReducerState | None) -> list[tf.Tensor]:
+        """Sums the values bucket by bucket. This is a collective: every rank must call it."""
         # The small reducer blocks, so in a large all-reduce even small buckets avoid it: others
         # become ready meanwhile.
         exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
@@ -359,7 +395,10 @@ class Executor(Sequencer):
         return self._by_owner(steps, values, owners)
 
     def from_owners(self, values: list[tf.Tensor], owners: Sequence[int]) -> list[tf.Tensor]:
-        """Broadcasts each value from its owner."""
+        """Broadcasts each value from its owner.
+
+        This is a collective: every rank must call it.
+        """
         received = self._by_owner(
             lambda number, *bucket: self._owner_reducer.from_owners(*bucket),
             [[value] for value in values],
@@ -374,6 +413,7 @@ class Executor(Sequencer):
     def _by_owner(
         self, collective: Callable[..., Steps], values: list[Copies], owners: Sequence[int]
     ) -> list[tf.Tensor]:
+        """Runs a collective to or from the owners, in chunks. Every rank must call it."""
         dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
         chunks = Chunks(values, dtypes, owners, self._fusion_bytes, self._owner_reducer.size)
 
@@ -405,6 +445,8 @@ class Executor(Sequencer):
         """Runs `steps(number, indices, values)` for each bucket of the plan.
 
         Returns the results in the order of `values`.
+
+        This is a collective: every rank must call it.
         """
         on_wire = [
             [cast(copy, self._wire_dtype(copy.dtype)) for copy in copies] for copies in values

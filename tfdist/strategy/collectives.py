@@ -4,6 +4,8 @@ import logging
 from typing import NamedTuple
 
 from tfdist.cluster.notice import notice
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.device.backend import DeviceBackend
 from tfdist.comm.backends.device.collectives import Collectives
@@ -84,32 +86,15 @@ def create_executor(
     factory = ReducerFactory(
         backend, topology, options.compression, local.first if is_on_devices else ""
     )
-    # Elastic compression is needed even on one host, since others may join.
-    is_elastic = backend.is_elastic and options.compression != "none"
-    elastic = None
-    if is_elastic:
-        elastic = ElasticReducer(options.compression, exact, factory.device)
-    compressed = elastic or factory.compressed(exact)
+    compressed, elastic = _create_compressed_reducer(backend, factory, exact, options.compression)
     if compressed is not exact and collectives is not None:
         compressed = AfterLocalSum(compressed, local)
 
     to_owners = factory.to_owners(options.shard_groups) if options.shard_groups else None
-    if options.compression != "none" and topology.num_hosts == 1 and control.rank == 0:
-        message = (
-            "Only traffic between hosts is compressed, and there is one host: compression=%r "
-            "does nothing."
-        )
-        notice(_log, message, options.compression)
+    if control.rank == 0:
+        _report_unused_compression(options.compression, topology)
 
-    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the
-    # cores that it would overlap with.
-    # Not in an elastic job: a worker that joins from another host would plan other buckets.
-    fills = (
-        backend.name == "horovod"
-        and topology.num_hosts == 1
-        and not on_gpus
-        and not backend.is_elastic
-    )
+    fills = _should_fill_buckets(backend, topology, on_gpus=on_gpus)
     fusion_bytes = options.fusion_bytes
     if fills and fusion_bytes == DEFAULT_FUSION_BYTES:
         fusion_bytes = _HOROVOD_FUSION_BYTES
@@ -122,6 +107,39 @@ def create_executor(
     executor.overlaps = topology.num_hosts > 1 or is_on_devices
     executor.fills_buckets = fills
     return executor
+
+
+def _create_compressed_reducer(
+    backend: Backend, factory: ReducerFactory, exact: BucketReducer, compression: str | PowerSGD
+) -> tuple[BucketReducer, ElasticReducer | None]:
+    """Returns the reducer for gradients, and the reducer that an elastic job must connect, if any.
+
+    This is a collective: every rank must call it.
+    """
+    # Elastic compression is needed even on one host, since others may join.
+    if backend.is_elastic and compression != "none":
+        elastic = ElasticReducer(compression, exact, factory.device)
+        return elastic, elastic
+    return factory.compressed(exact), None
+
+
+def _report_unused_compression(compression: str | PowerSGD, topology: Topology) -> None:
+    if compression != "none" and topology.num_hosts == 1:
+        message = (
+            "Only traffic between hosts is compressed, and there is one host: compression=%r "
+            "does nothing."
+        )
+        notice(_log, message, compression)
+
+
+def _should_fill_buckets(backend: Backend, topology: Topology, *, on_gpus: bool) -> bool:
+    """Returns whether a few large buckets are faster than overlap with the backward pass."""
+    if backend.is_elastic:
+        # A worker that joins from another host would plan other buckets.
+        return False
+    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the
+    # cores that it would overlap with.
+    return backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus
 
 
 def describe_path(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 import tensorflow as tf
 
@@ -54,24 +54,8 @@ def layers_of(
     variables = {
         id(first_copy(unwrap(variable)).handle): variable for variable in model_variables(model)
     }
-    if not variables or not getattr(model, "inputs", None):
-        raise InvalidArgumentError(
-            "--memory needs a model with weights that was built from a `keras.Input`.",
-            model=model.name,
-        )
-    shapes = [tuple(tensor.shape) for tensor in model.inputs]
-    if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
-        message = (
-            "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
-        )
-        raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
-
-    sizes = []
-    for value in (*model.inputs, *variables.values()):
-        sizes += [length or sequence_length or 1 for length in value.shape]
-    samples = shapes[0][0] or min(
-        _PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes)
-    )
+    _check_traceable(model, variables.values(), sequence_length)
+    samples = _choose_batch_size(model, variables.values(), sequence_length)
     function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
     graph = function.graph
     operations = function.graph.get_operations()
@@ -86,12 +70,8 @@ def layers_of(
         for key, variable in variables.items()
     }
     keys = {inner.name: key for key, inner in handles.items()}
-    input_bytes = _sample_bytes(model.inputs, sequence_length)
-    output_bytes = _sample_bytes(model.outputs, sequence_length)
 
-    # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose
-    # targets are labels.
-    layers = [Layer([], [], input_bytes + min(input_bytes, output_bytes))]
+    layers = [Layer([], [], _input_and_target_bytes(model, sequence_length))]
     owner = None
     unknown = 0
     for op in forward:
@@ -101,15 +81,11 @@ def layers_of(
             if previous is not None and owner is not previous:
                 layers.append(Layer([], []))
             layers[-1].weights.append(weights[key])
-        if op.type in ("ReadVariableOp", "Const"):
-            continue
-        for tensor in op.outputs:
-            if tensor.name in saved and tensor.dtype != tf.resource and not _is_scratch(tensor):
-                size = _size(tensor, samples)
-                if size is None:
-                    unknown += 1
-                else:
-                    layers[-1].saved.append(size)
+        for size in _saved_sizes(op, saved, samples):
+            if size is None:
+                unknown += 1
+            else:
+                layers[-1].saved.append(size)
 
     read = {weight for layer in layers for weight in layer.weights}
     layers[-1].weights.extend(weight for weight in weights.values() if weight not in read)
@@ -120,6 +96,57 @@ def layers_of(
         "left out."
     )
     return layers, [remark]
+
+
+def _check_traceable(
+    model: keras.Model, variables: Collection[tf.Variable], sequence_length: int | None
+) -> None:
+    """Refuses a model without weights or inputs, and a missing or needless sequence length."""
+    if not variables or not getattr(model, "inputs", None):
+        raise InvalidArgumentError(
+            "--memory needs a model with weights that was built from a `keras.Input`.",
+            model=model.name,
+        )
+    shapes = [tuple(tensor.shape) for tensor in model.inputs]
+    if any(None in shape[1:] for shape in shapes) != bool(sequence_length):
+        message = (
+            "Pass --sequence-length if, and only if, a sample has a dimension of unknown size."
+        )
+        raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
+
+
+def _choose_batch_size(
+    model: keras.Model, variables: Collection[tf.Variable], sequence_length: int | None
+) -> int:
+    """Returns the model's static batch size, or the prime that divides the fewest dimensions."""
+    static_size: int | None = model.inputs[0].shape[0]
+    if static_size:
+        return static_size
+
+    sizes = []
+    for value in (*model.inputs, *variables):
+        sizes += [length or sequence_length or 1 for length in value.shape]
+    return min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
+
+
+def _saved_sizes(op: tf.Operation, saved: set[str], samples: int) -> list[Size | None]:
+    """Returns the size of each output that is kept for the backward pass; None if unknown."""
+    if op.type in ("ReadVariableOp", "Const"):
+        return []
+    return [
+        _size(tensor, samples)
+        for tensor in op.outputs
+        if tensor.name in saved and tensor.dtype != tf.resource and not _is_scratch(tensor)
+    ]
+
+
+def _input_and_target_bytes(model: keras.Model, sequence_length: int | None) -> int:
+    """Estimates the size of one sample's inputs and targets."""
+    input_bytes = _sample_bytes(model.inputs, sequence_length)
+    output_bytes = _sample_bytes(model.outputs, sequence_length)
+    # Targets have the size of the outputs; outputs larger than the inputs are usually logits, whose
+    # targets are labels.
+    return input_bytes + min(input_bytes, output_bytes)
 
 
 def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None) -> int:

@@ -41,6 +41,8 @@ def create_communicator(
 ) -> Communicator:
     """Connects this process with the others of its job.
 
+    Unless the backend is local, this is a collective: every rank must call it.
+
     Args:
         name: "local", "horovod", "mpi", "tcp", or "auto" to detect the launcher; or a
             `ClusterResolver` in place of TF_CONFIG. Defaults to "auto".
@@ -158,6 +160,7 @@ def _launch_error(launch: Launch | None, problem: str, **received: object) -> La
 
 
 def _connect(backend: str, launch: Launch | None, *, is_elastic: bool = False) -> Communicator:
+    """Starts a backend. Unless it is local, this is a collective: every rank must call it."""
     entry = BACKENDS[backend]
     try:
         module = importlib.import_module(entry.module)

@@ -70,6 +70,8 @@ class Curvature:
 
         Call it once per step, in cross-replica context. `indices` identifies the variables that
         have gradients, and `every_steps` holds the intervals of the two updates.
+
+        This is a collective: every rank must call it.
         """
         updater = _updater(distribution)
         staged = self.staged
@@ -81,48 +83,22 @@ class Curvature:
         else:
             seen = [block for block in blocks if block.kernel in staged.sums]
 
-        unseen = ", ".join(block.name for block in blocks if block not in seen)
-        if unseen:
-            _log.warning(
-                "K-FAC skips layers in loops or branches, and position embeddings: %s get plain "
-                "gradients.",
-                unseen,
-            )
-        if staged is None or staged.owned is None:
-            self._owned = [
-                block
-                for block, owner in zip(seen, _owners(seen, updater), strict=True)
-                if owner in (None, updater.group_rank)
-            ]
-        else:
-            self._owned = [block for block in seen if block.kernel in staged.owned]
+        _warn_of_skipped(blocks, seen)
+        self._owned = self._owned_blocks(seen, updater)
+
         stepped = [block.kernel for block in seen] if staged is None else staged.stepped
         if not stepped:
             return
-        with after_batch(
-            [calls[0].inputs for replica_uses in uses.values() for calls in replica_uses]
-        ):
-            steps = self.steps()
-        _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
+        steps = self._count_step(stepped, uses)
         if not seen:
             return
-        with tf.init_scope():
-            for variables in self._variables.values():
-                for variable in variables:
-                    updater.release_slot(unwrap(variable))
+        self._release_slots(updater)
 
         def is_due(every: int) -> tf.Tensor:
             return tf.reduce_any((steps % every == 0) & [block in seen for block in self.blocks])
 
         def update_factors() -> tf.Tensor:
-            decays = tf.unstack(
-                tf.minimum(decay, 1 - 1 / (tf.math.ceil(steps / every_steps[0]) + 1))
-            )
-            block_decays = {
-                block: part
-                for block, part in zip(self._variables, decays, strict=True)
-                if block in seen
-            }
+            block_decays = self._decays(seen, steps, every_steps[0], decay)
             dropped = self._update_factors(
                 runner_of(distribution),
                 self._totals(distribution, seen, uses, loss_scale),
@@ -189,6 +165,45 @@ class Curvature:
             return _updater(distribution).sum_over_owners(own)
         return self.staged.sum_products(own)
 
+    def _owned_blocks(self, blocks: list[Block], updater: Updater) -> list[Block]:
+        """Returns the blocks whose gradients this rank preconditions."""
+        staged = self.staged
+        if staged is not None and staged.owned is not None:
+            return [block for block in blocks if block.kernel in staged.owned]
+        return [
+            block
+            for block, owner in zip(blocks, _owners(blocks, updater), strict=True)
+            if owner in (None, updater.group_rank)
+        ]
+
+    def _count_step(self, stepped: Collection[int], uses: Uses) -> tf.Tensor:
+        """Counts a step for the layers whose kernels are in `stepped`; returns the old counts."""
+        with after_batch(
+            [calls[0].inputs for replica_uses in uses.values() for calls in replica_uses]
+        ):
+            steps = self.steps()
+        _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
+        return steps
+
+    def _release_slots(self, updater: Updater) -> None:
+        """Frees the factors and inverses that other ranks own."""
+        with tf.init_scope():
+            for variables in self._variables.values():
+                for variable in variables:
+                    updater.release_slot(unwrap(variable))
+
+    def _decays(
+        self, blocks: list[Block], steps: tf.Tensor, every_steps: int, decay: float
+    ) -> dict[Block, tf.Tensor]:
+        """Returns the decay of each block's moving average, which starts as a plain mean."""
+        updates = tf.math.ceil(steps / every_steps) + 1
+        decays = tf.unstack(tf.minimum(decay, 1 - 1 / updates))
+        return {
+            block: block_decay
+            for block, block_decay in zip(self._variables, decays, strict=True)
+            if block in blocks
+        }
+
     def _totals(
         self,
         distribution: tf.distribute.Strategy,
@@ -199,6 +214,8 @@ class Curvature:
         """Returns the three sums of each layer over all replicas, followed by the sample count.
 
         If a layer has an owner, other ranks may not receive its sums.
+
+        This is a collective: every rank must call it.
         """
         runner = runner_of(distribution)
         staged = self.staged
@@ -234,7 +251,10 @@ class Curvature:
     def _update_factors(
         self, runner: StepRunner, totals: list[tf.Tensor], decays: Mapping[Block, tf.Tensor]
     ) -> tf.Tensor:
-        """Returns how many factors keep their value, since the new one is not finite."""
+        """Updates the moving averages; returns how many new factors were dropped as not finite.
+
+        In a local step this is a collective: all ranks that synchronize together must call it.
+        """
         dropped = tf.zeros([])
         # The gradients are those of a mean over the samples: in a local step, over this rank's.
         totals = [
@@ -262,6 +282,10 @@ class Curvature:
     def _update_inverses(
         self, distribution: tf.distribute.Strategy, blocks: Sequence[Block], damping: tf.Tensor
     ) -> None:
+        """Inverts the factors of each block on one rank.
+
+        Unless the layers have owners, this is a collective: every rank must call it.
+        """
         runner = runner_of(distribution)
         if _updater(distribution).is_partitioned:
             for block in self._owned:
@@ -323,6 +347,16 @@ def _updater(distribution: tf.distribute.Strategy) -> Updater:
 def _owners(blocks: Sequence[Block], updater: Updater) -> Sequence[int | None]:
     """Returns the rank that updates each layer; None if all do."""
     return updater.owners([weight_of(block.layer) for block in blocks]) or [None] * len(blocks)
+
+
+def _warn_of_skipped(blocks: list[Block], seen: list[Block]) -> None:
+    unseen = ", ".join(block.name for block in blocks if block not in seen)
+    if unseen:
+        _log.warning(
+            "K-FAC skips layers in loops or branches, and position embeddings: %s get plain "
+            "gradients.",
+            unseen,
+        )
 
 
 def _is_per_sample(block: Block, uses: list[list[Use]], all_uses: Uses) -> bool:
