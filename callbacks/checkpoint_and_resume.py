@@ -159,7 +159,7 @@ class CheckpointAndResume(ControlCallback):
         )
         running_fit().callbacks.callbacks.append(after_others)
 
-        if runner.recovery.is_joining:
+        if runner.group.is_joining:
             return
         latest = newest(storage, runner.group)
         if latest is None:
@@ -207,7 +207,7 @@ class CheckpointAndResume(ControlCallback):
         self._resumed = None
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
-        if self._ended > self._saved and not self._runner().recovery.is_joining:
+        if self._ended > self._saved and not self._runner().group.is_joining:
             position = running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
             self.save_now(position)
             self._final_weights = self._weights()
@@ -314,7 +314,7 @@ class CheckpointAndResume(ControlCallback):
         about: About = {"place": position._asdict()}
         # Only rank 0 needs the rest, but in an elastic job any rank may become rank 0 during the
         # save.
-        if self._runner().group.rank and not self._runner().recovery.is_elastic:
+        if not self._runner().group.global_world.may_be_chief:
             return about
         if not self._has_warned and self._runner().group.rank == 0:
             callback_states.warn_of_unsaved_state(fit_callbacks())

@@ -120,7 +120,7 @@ def replaced_by_a_joining_worker(strategy):
     ready = pathlib.Path("ready")
     if is_joining:
         recovery = strategy.extended.runner.recovery
-        recovery.join = lambda join=recovery.join: ready.touch() or join()
+        recovery.join = lambda model, join=recovery.join: ready.touch() or join(model)
 
     def disturb(epoch, logs):
         while epoch == 1 and not ready.exists():
@@ -322,7 +322,7 @@ def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     runner = mock.Mock(
         group=group,
         noise_scale_meter=None,
-        **{"recovery.is_joining": False, "sync.has_local_steps": False},
+        **{"group.is_joining": False, "sync.has_local_steps": False},
     )
     step = mock.Mock(side_effect=tf.errors.ResourceExhaustedError(None, None, "OOM"))
     with pytest.raises(tf.errors.ResourceExhaustedError, match="TFDIST_PRECOMPILE=0"):

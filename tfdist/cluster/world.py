@@ -41,6 +41,16 @@ class World:
         return self.topology.size
 
     @property
+    def is_alone(self) -> bool:
+        """Whether this is the only process, and none can join."""
+        return self.size == 1 and not self.is_elastic
+
+    @property
+    def may_be_chief(self) -> bool:
+        """Whether this is rank 0, or becomes it if all lower ranks are lost."""
+        return self.rank == 0 or self.is_elastic
+
+    @property
     def has_peers(self) -> bool:
         """Whether there are other processes, or may be."""
         return self.size > 1 or self.is_elastic or self.in_local_step

@@ -1,7 +1,6 @@
 """The process group: all that a feature knows of communication."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from typing import TypeVar
 
 import numpy as np
@@ -12,16 +11,14 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.local import connect
-from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.mirroring import mirror
+from tfdist.comm.named_subgroup import NamedSubgroup, Partition, Usage
 from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.reducer_state import ReducerState
-from tfdist.comm.reducers.selection import create_subgroup
-from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.sparse import begin_sparse
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable
@@ -38,23 +35,46 @@ EVEN = 2**62
 class ProcessGroup:
     """Collectives over all devices of all ranks, on graph or eager tensors and host arrays.
 
-    All ranks must call the same methods in the same order; each barrier checks that they do.
+    A rank is a process, and has one replica of the model on each of its devices. Each rank keeps
+    one process group for the life of its strategy. The group decides who takes part in a
+    collective; its executor fuses and orders the messages, and a backend sends them.
+
+    **Barriers.** All ranks must call the same collectives in the same order. A barrier checks this:
+    each rank states its purpose, and if the purposes differ, all raise `RankMismatchError` rather
+    than hang. A step has one barrier, `step_barrier`, which its collectives wait for.
+
+    **Subgroups.** `split` divides the ranks under a name, and `group[name]` returns this rank's
+    part, so that features share subgroups without knowing each other. Their collectives have no
+    barrier.
+
+    **Local steps.** While a sync policy's local step is traced or run eagerly, `in_local_step` is
+    set. `rank` is then 0, `size` is 1, and `barrier`, `all_reduce` and `all_gather` stay within
+    this rank. Subgroups, `broadcast_from` and `round_barrier` still reach other ranks.
+
+    **When ranks change.** A lost rank raises an error in the collective that needs it. That ends
+    the job, unless it is elastic. Then recovery calls, on all remaining ranks:
+
+    ```
+    disconnect     stops the subgroups; recovery then undoes the step and reconnects the backend
+    reconfigure    installs the new ranks, numbered from 0 again; recovery repeats the step
+    ```
+
+    Traced graphs stay valid, unless they have set `has_constants`. A subgroup is connected again by
+    the next `split` with its name. The exception is the subgroups of local steps: ranks notice a
+    loss in different steps, so there is none that all could repeat. Their all-reduces return this
+    rank's own values until the round ends, and recovery calls `connect` for them.
 
     Attributes:
         global_world: All ranks, also during a local step.
-        in_local_step: Whether tensor collectives stay within this rank, as in the local step of a
-            sync policy.
-        has_constants: Whether a graph was built with the numbers of `world`, and must be traced
-            again when they change.
+        in_local_step: Whether the step runner is within a local step.
+        has_constants: Whether a graph was built with the numbers of `world`. When ranks change,
+            recovery then has the steps traced again, and clears it.
         first_random_stream: The first stream of random numbers of this rank's replicas; it stays
             when ranks change.
-        ranks_per_model: How many consecutive ranks train one copy of the model in local steps:
-            those of a pipeline.
     """
 
     in_local_step = False
     has_constants = False
-    ranks_per_model = 1
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         self._control, self._backend = communicator
@@ -62,6 +82,8 @@ class ProcessGroup:
         self._local_executor = create_local_executor(executor.local)
         self.global_world = world
         self.first_random_stream = world.first_replica
+        self._subgroups: dict[str, NamedSubgroup] = {}
+        # A hash of the batch that was read last, with the `EVEN` bit; negative once compared.
         self._fingerprint = host_variable(0, tf.int64)
         self._shards = host_variable([*world.parts, world.num_replicas], tf.int64)
 
@@ -88,20 +110,23 @@ class ProcessGroup:
         return self.world.size
 
     @property
+    def is_joining(self) -> bool:
+        """Whether this is a new worker that has yet to join the job. Until then it is alone."""
+        return self._backend.is_joining
+
+    @property
     def _executor(self) -> Executor:
         if self.in_local_step:
             return self._local_executor
         return self._global_executor
 
-    def reconfigure(self, world: World) -> None:
-        """Continues with other ranks."""
-        self.global_world = world
-        self._shards.assign([*world.parts, world.num_replicas])
-
     @property
-    def elastic_reducer(self) -> ElasticReducer | None:
-        """What compresses in an elastic job."""
-        return self._global_executor.elastic_reducer
+    def device(self) -> str:
+        """The GPU, or its stand-in, that holds this rank's sums; empty if there is none.
+
+        Work on that device should not wait for the host.
+        """
+        return self._executor.local.first
 
     def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
         """Returns the shards of a batch that local replicas take, and the number of shards.
@@ -114,40 +139,85 @@ class ProcessGroup:
             *shards, num_replicas = tf.unstack(self._shards.read_value())
         return shards, num_replicas
 
-    def split(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        """Returns this rank's subgroup among disjoint groups of ranks.
+    # Subgroups and reconfiguration.
+
+    def split(self, name: str, partition: Partition, usage: Usage = "steps") -> NamedSubgroup:
+        """Returns the subgroup of a name, after creating or connecting it if needed.
+
+        This is a collective, unless the subgroup is connected already: every rank must call it. A
+        worker that has yet to join the job gets a subgroup that is not connected.
+
+        Args:
+            name: Identifies the subgroup. The other arguments count only in the first call.
+            partition: Returns disjoint groups that cover all ranks of a topology.
+            usage: One of the following.
+
+                - "steps": exact collectives, through host memory.
+                - "devices": those between the ranks' first devices, if `has_device_subgroups`.
+                - "gradients": like "steps", but all-reduces may use the strategy's compression.
+                - "local steps": like "steps", but all-reduces outlast a lost rank.
+                - "background": only `begin_all_reduce`, which compresses and outlasts a lost rank.
+        """
+        if name not in self._subgroups:
+            executor = self._global_executor
+            on_devices = usage == "devices" and self.has_device_subgroups
+            backend = executor._backend if on_devices else self._backend
+            self._subgroups[name] = NamedSubgroup(partition, usage, backend, executor)
+        if not self[name].is_connected and not self.is_joining:
+            self.connect(name)
+        return self[name]
+
+    def __getitem__(self, name: str) -> NamedSubgroup:
+        """Returns the subgroup that `split` has created under a name. It sends nothing."""
+        return self._subgroups[name]
+
+    def connect(self, name: str) -> None:
+        """Connects a subgroup among the current ranks.
 
         This is a collective: every rank must call it.
         """
-        return create_subgroup(self._backend, groups)
+        subgroup = self[name]
+        subgroup.disconnect()
+        if self._backend.members is None:
+            subgroup.connect_backend(self.global_world)
+            return
+        # The subgroups of MPI, Horovod and NCCL do not survive a lost rank, so this uses TCP.
+        mesh = self._backend.members.mesh
+        mesh_ranks = self.all_gather_stacked(np.array(mesh.rank), f"connect the subgroup {name!r}")
+        subgroup.connect_mesh(self.global_world, mesh, mesh_ranks.tolist())
+
+    def disconnect(self) -> None:
+        """Stops all subgroups before ranks change. It sends nothing."""
+        for subgroup in self._subgroups.values():
+            subgroup.disconnect()
+
+    def reconfigure(self, world: World) -> None:
+        """Continues with other ranks, which the backend has connected. It sends nothing."""
+        self.global_world = world
+        self._shards.assign([*world.parts, world.num_replicas])
 
     @property
-    def reducers(self) -> ReducerFactory:
-        return self._global_executor.factory
+    def repairable(self) -> list[str]:
+        """The names of the subgroups that outlast a lost rank; none if ranks never change."""
+        return [name for name, subgroup in self._subgroups.items() if subgroup.continues_alone]
 
-    def split_reducer(self, groups: Sequence[Sequence[int]]) -> SubgroupReducer:
-        """Creates the gradient reducer of this rank's group, which compresses between hosts.
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this rank takes its local steps alone, until subgroups are connected again."""
+        return not all(self[name].is_connected for name in self.repairable)
 
-        This is a collective: every rank must call it.
-        """
-        return self.reducers.within(groups, self.global_world.rank)
-
-    def split_on_devices(self, groups: Sequence[Sequence[int]]) -> Subgroup | None:
-        """Returns this rank's subgroup among the ranks' first devices.
-
-        This is a collective: every rank must call it. It returns None if gradients pass through
-        host memory.
-        """
+    @property
+    def has_device_subgroups(self) -> bool:
+        """Whether subgroups can send tensors between devices, without copies to the host."""
         backend = self._global_executor._backend
-        return None if backend is backend.host else backend.group(groups)
+        return backend is not backend.host and not backend.is_elastic
 
     @property
-    def device(self) -> str:
-        """The GPU, or its stand-in, that holds this rank's sums; empty if there is none.
+    def ranks_per_model(self) -> int:
+        """How many consecutive ranks train one copy of the model in local steps, as a pipeline."""
+        return self["model"].size if "model" in self._subgroups else 1
 
-        Work on that device should not wait for the host.
-        """
-        return self._executor.local.first
+    # Barriers, and the check that all ranks read the same batches.
 
     def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
         """Waits for all ranks, and returns the sum of their integers."""
@@ -172,7 +242,7 @@ class ProcessGroup:
         with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
             with tf.control_dependencies([fingerprint]):
-                self._fingerprint.assign(-tf.abs(fingerprint))  # negative once compared
+                self._fingerprint.assign(-tf.abs(fingerprint))
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
             # Without this entry, a collective within a host would add a barrier of all ranks.
             if self.in_local_step and not tf.executing_eagerly():
@@ -219,6 +289,8 @@ class ProcessGroup:
         """Returns the barrier's error behind a message; TensorFlow passes on only its text."""
         error = self._global_executor.mismatch
         return error if error is not None and str(error) in message else None
+
+    # Collectives on tensors.
 
     def all_reduce(
         self,
@@ -329,6 +401,18 @@ class ProcessGroup:
         """Whether a compressed sum holds parts of earlier steps and few directions of this one."""
         return self._executor.is_low_rank
 
+    @property
+    def reducers(self) -> ReducerFactory:
+        """Creates further reducers with the strategy's compression."""
+        return self._global_executor.factory
+
+    @property
+    def elastic_reducer(self) -> ElasticReducer | None:
+        """The compressed all-reduce of an elastic job, which recovery connects; else None."""
+        return self._global_executor.elastic_reducer
+
+    # Collectives on values of the host, between steps.
+
     def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
         """Returns the arrays of all ranks, stacked by rank.
 
@@ -337,14 +421,11 @@ class ProcessGroup:
         self.barrier(lambda: purpose or f"gather an array of {array.shape}")
         return self._control.all_gather_array(array[None])
 
-    def begin_all_reduce(self, array: np.ndarray) -> Future[np.ndarray]:
-        """Starts the all-reduce of a flat float32 array on a thread of its own."""
-        return self._global_executor.background.begin(array)
-
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         """Returns the array of one rank.
 
-        All have passed a barrier, and give an array of its shape and dtype.
+        This is a collective without a barrier of its own: every rank must call it after one, with
+        an array of the same shape and dtype.
         """
         return self._control.broadcast_array(array, root)
 
@@ -355,6 +436,8 @@ class ProcessGroup:
         """
         self.barrier(lambda: "receive a message of rank 0")
         return self._control.broadcast_bytes(message)
+
+    # Timing.
 
     def measure_steps(self, clock: StepClock | None) -> None:
         """Lets a clock time the steps that are traced from now on; None ends that."""
@@ -373,6 +456,7 @@ class LocalGroup(ProcessGroup):
         # It may be created while a step is traced, so it has none of the variables that only our
         # steps use.
         self._strategy = strategy
+        self._subgroups = {}
         self._control, self._backend = connect(None)
         self._global_executor = self._local_executor = create_local_executor()
 

@@ -30,15 +30,19 @@ class InputTracker:
         """The global batch size, if the dataset fixes it."""
         return None if self.dataset is None else static_batch_size(self.dataset)
 
+    @property
+    def shards_may_change(self) -> bool:
+        """Whether this rank may get a larger or smaller share of later batches."""
+        return self._group.global_world.is_elastic
+
     def reads_global_batches(self, call: Call | None) -> bool:
         """Returns whether a Keras method's steps get global batches.
 
         Elastic ranks hold them so that they can take over the samples of a lost rank.
         """
-        is_elastic = (
-            self._group.global_world.is_elastic and call is not None and not self.is_sharded
-        )
-        return is_elastic or (bool(self.first_stages) and is_trained_on(call))
+        if self.shards_may_change and call is not None and not self.is_sharded:
+            return True
+        return bool(self.first_stages) and is_trained_on(call)
 
     def describe(self) -> str:
         """Returns what is known of the dataset, as JSON."""

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import functools
 import math
-from typing import Any, TYPE_CHECKING
-
-import tensorflow as tf
+from typing import Any
 
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import finalize_layers, training_variables_of
+from tfdist._compat.variables import finalize_layers
 from tfdist.data.datasets.elastic_input import as_iterated
 from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
+from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states
 from tfdist.state.position import TrainingPosition
@@ -20,9 +19,6 @@ from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.store import Snapshot
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.runner import runner_of
-
-if TYPE_CHECKING:
-    from tfdist.elastic.recovery import ElasticRecovery
 
 
 class JoinCallback(keras.callbacks.Callback):
@@ -38,7 +34,7 @@ class JoinCallback(keras.callbacks.Callback):
 
     _call: Call
 
-    def __init__(self, recovery: ElasticRecovery) -> None:
+    def __init__(self, recovery: ScriptProgress) -> None:
         super().__init__()
         self._recovery = recovery
         self._epoch = 0
@@ -63,8 +59,7 @@ class JoinCallback(keras.callbacks.Callback):
         with self.model.distribute_strategy.scope():
             build_optimizer(self.model)
         self._call.epochs.try_step(self.model)
-        runner_of(self.model.distribute_strategy).sync.join(self.model)
-        self._recovery.join()
+        self._recovery.join(self.model)
         set_random_state(random)  # the job may have shuffled with it at the end of each epoch
         self._resume(self._received["position"], self._received["validated"])
 
@@ -120,13 +115,6 @@ class JoinCallback(keras.callbacks.Callback):
         self._recovery.share_fit_end((ended, self._times_validated()), self._resume)
         clear_resume_epoch(self.model)
         self._recovery.end_fit()
-
-    def variables(self) -> list[tf.Variable]:
-        """Returns the variables that a joining worker receives."""
-        return [
-            *training_variables_of(self.model),
-            *runner_of(self.model.distribute_strategy).sync.variables(),
-        ]
 
     def job_state(self) -> dict[str, object]:
         """Returns what a joining worker receives besides variables."""

@@ -32,7 +32,7 @@ def precompile(
     is_compiled = model.jit_compile and (is_strict or vars(model).get("tfdist_may_precompile"))
     if (
         not is_compiled
-        or runner.recovery.is_joining
+        or group.is_joining
         or world.size <= min_ranks
         or len(set(world.topology.devices)) > 1
     ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -23,7 +24,6 @@ from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
-from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.reducers.background import BackgroundReducer
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.selection import Planner
@@ -55,13 +55,7 @@ class ElasticRecovery(ScriptProgress):
     """Replays the step in which a rank was lost among the remaining ranks, and lets workers join.
 
     The `Job` of its `Retrier`.
-
-    Attributes:
-        num_retraces: How often step functions had to be traced again, since they had the number of
-            ranks as a constant.
     """
-
-    is_elastic = True
 
     def __init__(
         self,
@@ -85,13 +79,10 @@ class ElasticRecovery(ScriptProgress):
         if communicator.backend.transport is not None:
             self._planner = Planner(communicator, algorithm)
         self._on_reconfigure: Callable[[ControlPlane], None] = lambda control: None
-        self._subgroups: list[ElasticSubgroup] = []
-        self._repair: Callable[[], None] = lambda: None
         self._callback: JoinCallback | None = None
         self._awaits_state = False
         self._has_stepped = False
         self._precompiles = False
-        self.num_retraces = 0
         self._retrier = Retrier(communicator.control, self.members, self)
         self._elastic_control.retrier = self._retrier
 
@@ -126,7 +117,8 @@ class ElasticRecovery(ScriptProgress):
             self._has_stepped = True
             self._precompiles = True
             self._departures.limit_stalls()
-            self._runner.updater.release(model.optimizer)
+            for state in self._state.recoverables:
+                state.begin_training(model)
         pending = self._runner.sync.pending_steps
         if pending is None:
             self._before_step()
@@ -152,30 +144,23 @@ class ElasticRecovery(ScriptProgress):
         for state in self._state.recoverables:
             state.hand_over(is_leaving=is_leaving)
 
-    def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup:
-        subgroup = ElasticSubgroup(self.members.mesh, self._group, by_host=by_host)
-        self._subgroups = [*self._subgroups, subgroup]
-        self._repair = repair
-        if not self.is_joining:
-            subgroup.connect()
-        return subgroup
-
-    def needs_repair(self, *, or_will: bool = False) -> bool:
+    def needs_repair(self, *, include_pending: bool = False) -> bool:
         def vote() -> bool:
-            is_broken = any(subgroup.is_broken for subgroup in self._subgroups)
-            if self._coordinator.barrier("check for lost ranks", is_broken):
+            if self._coordinator.barrier("check for lost ranks", self._group.is_cut_off):
                 return True
-            return or_will and (self.has_join_requests() or self._coordinator.is_any_preempted)
+            is_pending = self.has_join_requests() or self._coordinator.is_any_preempted
+            return include_pending and is_pending
 
-        return bool(self._subgroups) and self._retrier.run(Operation(vote))
+        return bool(self._group.repairable) and self._retrier.run(Operation(vote))
 
     def repair(self) -> None:
         def reconnect() -> None:
             self._end_if_too_few()
-            self._repair()
+            for state in self._state.recoverables:
+                state.repair()
             self._hand_over(is_leaving=False)
-            for subgroup in self._subgroups:
-                subgroup.connect()
+            for name in self._group.repairable:
+                self._group.connect(name)
 
         while self.needs_repair():  # a rank that misses the end of one is broken again
             self.commit(reconnect, list)
@@ -228,8 +213,9 @@ class ElasticRecovery(ScriptProgress):
     def has_just_joined(self) -> bool:
         return self._callback is not None and self._callback.has_just_joined
 
-    def join(self) -> None:
-        """Joins the running job."""
+    def join(self, model: keras.Model) -> None:
+        for state in self._state.recoverables:
+            state.join(model)
         self._awaits_state = True
         self._elastic_control.plain = self._control
         self._retrier.join()
@@ -275,8 +261,7 @@ class ElasticRecovery(ScriptProgress):
         return self._coordinator.has_join_requests
 
     def stop(self) -> None:
-        for subgroup in self._subgroups:
-            subgroup.stop()
+        self._group.disconnect()
         if self._planner is not None:
             self._reducer.stop()
 
@@ -303,7 +288,8 @@ class ElasticRecovery(ScriptProgress):
         # Also after the `fit`: the lost rank may have been writing its last checkpoint.
         self._on_reconfigure(control)
         # A checkpoint needs all shards to be of the same step.
-        if self._retrier.is_aligned or not self._state.recoverables:
+        has_shards = any(state.has_shards for state in self._state.recoverables)
+        if self._retrier.is_aligned or not has_shards:
             self._end_if_too_few()
 
     def _end_if_too_few(self) -> None:
@@ -345,8 +331,11 @@ class ElasticRecovery(ScriptProgress):
         for recoverable in self._state.recoverables:
             recoverable.admit(callback.model)
         self._residuals.admit(callback.model, is_joining=self._awaits_state)
-        with self._runner.sync.sharing_state():
-            variables = callback.variables()
+        with contextlib.ExitStack() as stack:
+            variables = list(training_variables_of(callback.model))
+            for recoverable in self._state.recoverables:
+                stack.enter_context(recoverable.sharing_state())
+                variables += recoverable.variables()
             if self._awaits_state:
                 self._state.receive(variables, control, 0)
                 callback.load_job_state(state)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import tensorflow as tf
 
@@ -22,14 +22,20 @@ from tfdist.state.store import Snapshot, StateStore
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
 
-if TYPE_CHECKING:
-    from tfdist.elastic.recovery import ElasticRecovery
+
+class Replayer(Protocol):
+    """The recovery component, as a replayable step sees it."""
+
+    num_retraces: int
+
+    def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
+        """Runs a step of a model, and replays it if a rank is lost in it."""
 
 
 class ReplayableStep:
     """A train, test or predict function that holds its batches until they are committed."""
 
-    def __init__(self, model: keras.Model, name: str, recovery: ElasticRecovery) -> None:
+    def __init__(self, model: keras.Model, name: str, recovery: Replayer) -> None:
         self._model = model
         self._name = name
         self._function = getattr(model, name)

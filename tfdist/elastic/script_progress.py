@@ -1,8 +1,12 @@
 """Brings the script of a joining worker to the `fit` that the job is in."""
 
+from __future__ import annotations
+
+import abc
 from collections.abc import Callable
 from typing import cast
 
+from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.serialization import dumps, loads
 from tfdist.elastic.published import Published
@@ -10,17 +14,19 @@ from tfdist.state.seeds import get_seed_state, set_seed_state
 from tfdist.step.components import Recovery
 
 
-class ScriptProgress(Recovery):
+class ScriptProgress(Recovery, abc.ABC):
     """Publishes the job's seeds, settings and decisions, and adopts them on a joining worker.
 
     Attributes:
         skips_fit: Whether this joining worker skips the current `fit`, which the job has finished.
+        num_retraces: How often step functions had to be traced again.
     """
 
     def __init__(self, members: Membership) -> None:
         self.members = members
         self._published = Published(members)
         self.skips_fit = False
+        self.num_retraces = 0
         self._num_fits = 0
         self._num_shared = 0
         self._prepared = 0
@@ -29,6 +35,10 @@ class ScriptProgress(Recovery):
     @property
     def is_joining(self) -> bool:
         return self.members.is_joining
+
+    @abc.abstractmethod
+    def join(self, model: keras.Model) -> None:
+        """Joins the running job, and receives its state of a model."""
 
     def share(self, message: bytes) -> bytes:
         self._num_shared += 1

@@ -3,7 +3,7 @@
 import numpy as np
 import tensorflow as tf
 
-from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.named_subgroup import NamedSubgroup
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -53,13 +53,8 @@ def _join(tensor: tf.Tensor, shapes: np.ndarray, owners: StageRanks) -> tf.Tenso
     return tf.zeros(own[0], tensor.dtype) if owners.group_rank else tensor
 
 
-def _all_gather(tensor: tf.Tensor, ranks: Subgroup) -> list[tf.Tensor]:
+def _all_gather(tensor: tf.Tensor, ranks: NamedSubgroup) -> list[tf.Tensor]:
     """All-gathers a tensor in serialized form, since lengths differ and it may hold strings."""
     data = tf.io.decode_raw(tf.io.serialize_tensor(tensor), tf.uint8)
-    lengths = np.array(ranks.all_gather(tf.shape(data), "tfdist.stage.lengths"))
-    padded = tf.pad(data, [[0, lengths.max() - len(data)]])
-    rows = np.asarray(ranks.all_gather(padded, "tfdist.stage.batches")).reshape(ranks.size, -1)
-    return [
-        tf.io.parse_tensor(row[:length].tobytes(), tensor.dtype)
-        for row, length in zip(rows, lengths, strict=True)
-    ]
+    by_rank = ranks.all_gather_uneven(data)
+    return [tf.io.parse_tensor(part.numpy().tobytes(), tensor.dtype) for part in by_rank]

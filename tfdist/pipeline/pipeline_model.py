@@ -35,11 +35,13 @@ from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
 from tfdist.pipeline.preprocessing import add_preprocessing
 from tfdist.pipeline.stage_factors import shard_by_layer
-from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.features import optimizer_features
+from tfdist.step.model_partition import is_tied
 from tfdist.step.replicas import as_stage
 from tfdist.step.runner import runner_of
+from tfdist.step.weights import stage_weights_of
 from tfdist.xla.compiler import Jit
 
 _log = logging.getLogger(__name__)
@@ -363,7 +365,8 @@ class PipelineModel(keras.Model):
             # It warns that a strategy is slow outside of a `tf.function`; this runs once.
             tf.get_logger().setLevel(logging.ERROR)
             try:
-                with runner_of(self.distribute_strategy).weights.in_stages(self, False):
+                weights = stage_weights_of(runner_of(self.distribute_strategy).weights)
+                with weights.in_stages(self, False):
                     self.distribute_strategy.run(self._create_runner, args=(batch,))
             finally:
                 tf.get_logger().setLevel(level)

@@ -16,6 +16,7 @@ from tfdist.pipeline.layers.copying import copy_on_devices
 from tfdist.pipeline.layers.graph import graph_of
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.runner import runner_of
+from tfdist.step.weights import stage_weights_of
 
 
 def place_stages(
@@ -79,5 +80,5 @@ def place_stages(
                     message, stage=stage, layers=[layer.name for layer in part.model.layers]
                 )
         owners.assign([part.model.variables for part in model_cut.parts])
-        weights.on_pipeline_created(model, copied)
+        stage_weights_of(weights).on_pipeline_created(model, copied)
     return copied, model_cut, sizes

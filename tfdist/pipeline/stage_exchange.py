@@ -5,8 +5,9 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist._compat.variables import unwrap
-from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.state.placement import placement_of
+from tfdist.step.model_partition import is_tied
 from tfdist.step.runner import StepRunner
 
 
@@ -37,7 +38,7 @@ class ReplicaExchange:
         sharded = [
             index
             for index in others
-            if placement_of(self._variables[index]).is_sharded and self._owners.reducer is None
+            if placement_of(self._variables[index]).is_sharded and not self._owners.peers.compresses
         ]
         totals = {}
         for index in sharded:
@@ -52,9 +53,8 @@ class ReplicaExchange:
         ):
             if index not in others:
                 with tf.control_dependencies(list(totals.values())):  # one order on all ranks
-                    (totals[index],) = self._runner.exchange_dense(
-                        [gradients[index]], self._owners.tied[variable.tfdist_places]
-                    )
+                    holders = self._owners.holders_of_tied(variable)
+                    (totals[index],) = holders.all_reduce_fused([gradients[index]])
         sums = [totals[index] for index in range(len(gradients))]
         runner = self._runner
         step = self._runner.context.step
@@ -63,46 +63,36 @@ class ReplicaExchange:
         exchanged = runner.sync.exchange(
             sums, self._variables, None if step.is_accumulated else step.samples
         )
-        return sums if exchanged is sums else runner.data_parallel.tie(self._variables, exchanged)
+        return sums if exchanged is sums else runner.model_partition.tie(self._variables, exchanged)
 
     def _reduce_scatter(self, index: int, gradient: tf.Tensor) -> tf.Tensor | None:
         gradient.set_shape(self._variables[index].shape)
         return self._runner.weights.reduce_scatter(gradient)
 
     def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        reducer = self._owners.reducer
+        peers = self._owners.peers
         step = self._runner.context.step
-        if reducer is None or self.size == 1 or step is None or not tensors:
+        if not peers.compresses or self.size == 1 or step is None or not tensors:
             return self._owners.all_reduce_over_pipelines(tensors)
         name = f"weights {self._variables[0].tfdist_order}-{self._variables[-1].tfdist_order}"
         step.reducer_state = self._runner.compression_state.current().within(name)
         self._reductions += 1
-        return reducer.all_reduce(list(tensors), step.reducer_state.within(str(self._reductions)))
+        return peers.all_reduce_fused(tensors, step.reducer_state.within(str(self._reductions)))
 
     def exchange_sparse(self, selected: tf.Tensor) -> tf.Tensor:
         if self.size == 1:
             return selected
-        flat = tf.reshape(selected, [-1])
-        peers = self._owners.peers
-        lengths = tf.reshape(peers.all_gather(tf.shape(flat), "tfdist.stage.lengths"), [self.size])
-        longest = tf.reduce_max(lengths)
-        rows = tf.reshape(
-            peers.all_gather(tf.pad(flat, [[0, longest - tf.size(flat)]]), "tfdist.stage.sparse"),
-            [self.size, longest],
-        )
-        return tf.reshape(
-            tf.concat([rows[rank, : lengths[rank]] for rank in range(self.size)], 0),
-            [-1, *selected.shape[1:]],
-        )
+        by_rank = self._owners.peers.all_gather_uneven(tf.reshape(selected, [-1]))
+        return tf.reshape(tf.concat(by_rank, 0), [-1, *selected.shape[1:]])
 
     def clip(self, gradients: Sequence[tf.Tensor], norm: float) -> list[tf.Tensor]:
         pairs = zip(gradients, self._variables, strict=True)
         # Each stage that has a tied weight counts a part of it.
         squares = tf.add_n(
             [
-                2 * tf.nn.l2_loss(tf.cast(gradient, tf.float32)) / len(variable.tfdist_places)
+                2 * tf.nn.l2_loss(tf.cast(gradient, tf.float32)) / len(variable.tfdist_stage_ranks)
                 for gradient, variable in pairs
             ]
         )
-        (total,) = self._runner.exchange_dense([squares], self._owners.along)
+        (total,) = self._owners.along.all_reduce_fused([squares])
         return list(tf.clip_by_global_norm(list(gradients), norm, use_norm=tf.sqrt(total))[0])

@@ -13,8 +13,9 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
 from tfdist.pipeline.links import Backward
-from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.factor_sums import Factors, FactorSums, LayerCalls
+from tfdist.step.model_partition import is_tied
 from tfdist.step.runner import StepRunner
 
 _ByLayer: TypeAlias = dict[int, list[tf.Tensor]]
@@ -147,9 +148,8 @@ class StageFactors:
             untied, owners.all_reduce_over_pipelines(tf.nest.flatten(untied))
         )
         for index in sorted(sums.layers.keys() - untied.layers.keys()):
-            totals.layers[index] = self._runner.exchange_dense(
-                sums.layers[index], owners.tied[self._kernels[index].tfdist_places]
-            )
+            holders = owners.holders_of_tied(self._kernels[index])
+            totals.layers[index] = holders.all_reduce_fused(sums.layers[index])
         return totals
 
     def _sum_products(self, product: tf.Tensor) -> tf.Tensor:

@@ -14,7 +14,7 @@ from tfdist._compat.optimizers.slots import accumulators_of, check_slots, index_
 from tfdist._compat.variables import fill, first_copy, unwrap
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.channels import Inbox, SendQueue
-from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.named_subgroup import NamedSubgroup
 from tfdist.comm.reducers.packing import join, split
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import UnsupportedError
@@ -31,6 +31,7 @@ from tfdist.state.placement import (
 )
 from tfdist.step.components import Pairs
 from tfdist.step.features import pipeline_features
+from tfdist.step.model_partition import is_tied, tied_subgroup_name
 from tfdist.step.partition import PartitionedUpdater
 from tfdist.step.runner import StepRunner
 
@@ -58,7 +59,6 @@ class StageRanks(PartitionedUpdater):
         peers: The ranks that have this rank's stages.
         shards: Those of them that share their optimizer state with it, if it `is_sharded`.
         along: The ranks of this pipeline.
-        reducer: The compressed all-reduce among the peers; None without compression.
         before: The link to the rank before; None on the first one.
         after: That to the next one; None on the last one.
         epoch: The number of started epochs, which identifies the messages of an interrupted one.
@@ -87,11 +87,11 @@ class StageRanks(PartitionedUpdater):
             number for number, ranks in enumerate(self.pipelines) if runner.group.rank in ranks
         )
         replicas = list(zip(*self.pipelines, strict=True))
-        self.peers = runner.group.split(replicas)
-        self.along = runner.group.split(self.pipelines)
-        self.reducer = None
-        if runner.group.compresses and len(self.pipelines) > 1:
-            self.reducer = runner.group.split_reducer(replicas)
+        self.peers = runner.group.split("data", lambda _: replicas, "gradients")
+        self.along = runner.group.split("pipeline", lambda _: self.pipelines)
+        if has_local_steps:
+            # Metrics are summed while a branch of the optimizer may still be using "pipeline".
+            runner.group.split("model", lambda _: self.pipelines)
 
         self._shard_groups: list[list[int]] = []
         for stage_replicas in replicas:
@@ -102,7 +102,9 @@ class StageRanks(PartitionedUpdater):
         self._sharers = next(
             (ranks for ranks in self._shard_groups if runner.group.rank in ranks), []
         )
-        self.shards = runner.group.split(self._shard_groups) if shard_groups else self.peers
+        self.shards = self.peers
+        if shard_groups:
+            self.shards = runner.group.split("stage optimizer", lambda _: self._shard_groups)
         self.is_sharded = len(self._sharers) > 1
         self.before: Link | None = None
         self.after: Link | None = None
@@ -119,13 +121,10 @@ class StageRanks(PartitionedUpdater):
         self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}
         self._trained: set[int] = set()
         self._has_loaded = False  # a checkpoint of local weights, with no step since
-        self._tied: dict[tuple[int, ...], Subgroup] = {}
-        self.tied_in_pipeline: dict[tuple[int, ...], Subgroup] = {}
 
-    @property
-    def tied(self) -> dict[tuple[int, ...], Subgroup]:
-        """The groups that sum tied gradients in this step, by their ranks within a pipeline."""
-        return self.tied_in_pipeline if self._group.in_local_step else self._tied
+    def holders_of_tied(self, variable: tf.Variable) -> NamedSubgroup:
+        """Returns the ranks that sum the gradient of a tied weight in this step."""
+        return self._group[tied_subgroup_name(variable, in_one_model=self._group.in_local_step)]
 
     @property
     def features(self) -> Features:
@@ -176,21 +175,14 @@ class StageRanks(PartitionedUpdater):
         for index, (variable, used_by) in enumerate(users.values()):
             group_ranks = tuple(sorted(used_by))
             variable.tfdist_owner = group_ranks[0]
-            variable.tfdist_places = group_ranks
+            variable.tfdist_stage_ranks = group_ranks
             variable.tfdist_order = index
             ranks = sorted(
                 pipeline[group_rank] for pipeline in self.pipelines for group_rank in group_ranks
             )
             variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
-            if len(group_ranks) > 1 and group_ranks not in self._tied:
-                others = [[rank] for rank in range(self._group.size) if rank not in ranks]
-                self._tied[group_ranks] = self._group.split([ranks, *others])
-                if self._runner.sync.has_local_steps:
-                    inside = [
-                        [pipeline[group_rank] for group_rank in group_ranks]
-                        for pipeline in self.pipelines
-                    ]
-                    self.tied_in_pipeline[group_ranks] = self._group.split([*inside, *others])
+            if len(group_ranks) > 1:
+                self._connect_tied(variable)
 
         if not self._shard_groups:
             return
@@ -203,6 +195,16 @@ class StageRanks(PartitionedUpdater):
             self._assign_shards(
                 trained, [group for group in self._shard_groups if group[0] in replicas]
             )
+
+    def _connect_tied(self, variable: tf.Variable) -> None:
+        holders = variable.tfdist_holders
+        others = [[rank] for rank in range(self._group.size) if rank not in holders]
+        name = tied_subgroup_name(variable, in_one_model=False)
+        self._group.split(name, lambda _: [holders, *others])
+        if self._runner.sync.has_local_steps:
+            by_pipeline = [sorted(set(ranks) & set(holders)) for ranks in self.pipelines]
+            name = tied_subgroup_name(variable, in_one_model=True)
+            self._group.split(name, lambda _: [*by_pipeline, *others])
 
     def _assign_shards(self, variables: list[tf.Variable], groups: Sequence[Sequence[int]]) -> None:
         """Has one rank of each group update each variable."""
@@ -258,10 +260,10 @@ class StageRanks(PartitionedUpdater):
         them. This is a collective: every rank must call it.
         """
         copy = first_copy(slot)
-        is_mine = self.group_rank in variable.tfdist_places
+        is_mine = self.group_rank in variable.tfdist_stage_ranks
         is_stray = not is_mine and bool(tf.reduce_any(view_of(copy) != 0))
         if int(self._group.barrier(lambda: "find the pending gradients of a stage", int(is_stray))):
-            (total,) = self._runner.exchange_dense([view_of(copy) * float(not is_mine)], self.along)
+            (total,) = self.along.all_reduce_fused([view_of(copy) * float(not is_mine)])
             copy.assign(
                 view_of(copy) * float(is_mine)
                 + total * float(self.group_rank == variable.tfdist_owner)
@@ -370,12 +372,7 @@ class StageRanks(PartitionedUpdater):
         """
         if len(self.pipelines) == 1 or self._group.in_local_step or not tensors:
             return list(tensors)
-        return self._runner.exchange_dense(tensors, within=self.peers)
-
-
-def is_tied(variable: tf.Variable) -> bool:
-    """Returns whether the stages of several ranks train a variable."""
-    return bool(len(unwrap(variable).tfdist_places) > 1 and unwrap(variable).trainable)
+        return self.peers.all_reduce_fused(tensors)
 
 
 def _named_slots(

@@ -20,9 +20,10 @@ from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.pipeline.layers.keras_versions import loss_scale, rescale
 from tfdist.pipeline.stage_exchange import ReplicaExchange
-from tfdist.pipeline.stage_ranks import is_tied, StageRanks
+from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.components import Pairs
 from tfdist.step.features import optimizer_features
+from tfdist.step.model_partition import is_tied
 from tfdist.step.runner import runner_of
 
 _MAX_REDUCTIONS = 1000  # of a stage's update

@@ -30,6 +30,7 @@ from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stage_update import update_stage
 from tfdist.step.factor_sums import Factors, LayerCalls
 from tfdist.step.runner import runner_of
+from tfdist.step.weights import stage_weights_of
 from tfdist.xla.compiler import Jit, run_compiled
 
 Batch = tuple[object, object, object]
@@ -78,7 +79,7 @@ class Stages:
         if factors is not None:
             self.factors = StageFactors(factors, self._runner, self.variables, seen, updates)
         self._like: object = None
-        self.weights = self._runner.weights
+        self.weights = stage_weights_of(self._runner.weights)
         self._has_own_data: bool = model._hidden.reader.has_own_data
         # Such data may leave a micro-batch empty, which makes the statistics and gradients of these
         # stages NaN.
@@ -343,7 +344,8 @@ class Stages:
             return
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
-        are_equal &= not self._runner.recovery.is_elastic  # there the shard changes with the ranks
+        if self._runner.inputs.shards_may_change:
+            are_equal = False
         is_uneven = samples % pieces != 0
         is_too_small = pieces > 1 and samples < pieces
         is_refused = is_uneven if are_equal else is_too_small

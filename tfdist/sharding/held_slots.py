@@ -9,6 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.variables import copies, first_copy
+from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.state.placement import Owned, PER_RANK, REPLICATED
 
@@ -35,6 +36,12 @@ class Redundant(Owned):
     @property
     def is_whole(self) -> bool:  # type: ignore[override]
         return _has_values(self._copy)
+
+    def mark_per_host(self) -> None:
+        """Does nothing: the shard store knows whether hosts differ."""
+
+    def equalize_hosts(self, variable: tf.Variable, group: ProcessGroup) -> None:
+        """Does nothing: the shard store equalizes hosts when it replicates the slots."""
 
     def local_range(self, variable: tf.Variable) -> range:
         # `model.save` has filled it with another host's values.

@@ -40,6 +40,7 @@ class RedundantSharding(Updater, Recoverable):
     """
 
     has_local_state = False
+    has_shards = True
 
     def __init__(self, runner: StepRunner, store: ShardStore) -> None:
         self._runner = runner
@@ -127,6 +128,9 @@ class RedundantSharding(Updater, Recoverable):
         self._shards = _shards_of(optimizer)
         new = [shard for shard in self._shards if placement_of(shard[0]) in (REPLICATED, PER_RANK)]
         self._store.add_slots(new)
+
+    def begin_training(self, model: keras.Model) -> None:
+        self.release(model.optimizer)
 
     def before_step(self) -> None:
         call = current_call()

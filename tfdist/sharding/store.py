@@ -15,10 +15,8 @@ import tensorflow as tf
 
 from tfdist._compat.variables import copies, fill, first_copy, read_copy, variable_path
 from tfdist.cluster.world import World
-from tfdist.comm.backends.membership import Membership
-from tfdist.comm.backends.p2p.backend import PlannedSubgroup
-from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.named_subgroup import all_ranks, NamedSubgroup
 from tfdist.comm.tensors import size_bytes
 from tfdist.errors import StateLostError, UsageError
 from tfdist.plans.assignment import assign_holders, assign_within_hosts
@@ -101,7 +99,6 @@ class ShardStore:
         groups: Disjoint groups of ranks, each of which holds all shards in a layout that never
             changes. Without groups, shards may move among all ranks.
         redundancy: How many ranks hold each shard, on different hosts if possible.
-        members: The connections between ranks that outlive a failure. Redundancy needs them.
         per_host: Whether hosts update their slots independently, so that each needs a holder.
 
     Attributes:
@@ -122,13 +119,11 @@ class ShardStore:
         groups: Sequence[Sequence[int]] = (),
         *,
         redundancy: Literal[1, 2] = 1,
-        members: Membership | None = None,
         per_host: bool = False,
     ) -> None:
         self._runner = runner
         self._group = runner.group
         self._coordinator = coordinator
-        self._members = members
         self._per_host = per_host
         self.redundancy = redundancy
         self.is_fixed = bool(groups)
@@ -148,7 +143,6 @@ class ShardStore:
         # During a request of this rank: what to call with the value of each variable.
         self._readers: Mapping[Sharded, Callable[[np.ndarray], None]] = {}
         self._read_lock = threading.Lock()
-        self._connected_for: World | None = None
         self._slots_assigned_for: World | None = None
         coordinator.serve = self._serve
 
@@ -159,7 +153,7 @@ class ShardStore:
     @property
     def is_joining(self) -> bool:
         """Whether this rank cannot reach the other holders yet."""
-        return self._members is not None and self._members.is_joining
+        return self._group.is_joining
 
     @property
     def variables(self) -> list[Sharded]:
@@ -378,22 +372,12 @@ class ShardStore:
 
     # Keeping split variables when ranks change.
 
-    def connect(self) -> PlannedSubgroup:
-        """Returns the current ranks as a TCP subgroup, which unlike MPI's survives a lost rank.
+    def connect(self) -> NamedSubgroup:
+        """Returns the subgroup of all current ranks, over which shards and backups are sent.
 
         This is a collective if ranks have changed: every rank must call it.
         """
-        if self._connected_for is not self._world:
-            mesh = cast(Membership, self._members).mesh
-            purpose = "connect the holders of shards"
-            ranks = self._group.all_gather_stacked(np.array(mesh.rank), purpose).tolist()
-            if self._connected_for is None:
-                self._transport = TcpTransport(mesh, ranks)
-            else:
-                self._transport.connect(ranks)
-            self._subgroup = PlannedSubgroup(self._transport)
-            self._connected_for = self._world
-        return self._subgroup
+        return self._group.split("redundant shards", all_ranks)
 
     def back_up(self, variables: Sequence[Sharded]) -> None:
         """Copies changed shards to the host memory of a second rank, if there is redundancy.
@@ -402,7 +386,7 @@ class ShardStore:
         """
         if self.redundancy == 1:
             return
-        self.connect()
+        transport = self.connect().transport
         rank = self._world.rank
         targets = backup_ranks(self._world.topology.hosts)
         source = targets.index(rank)
@@ -421,10 +405,10 @@ class ShardStore:
             received = np.empty(len(span), sharded.dtype.as_numpy_dtype)
             requests = []
             if span:
-                requests.append(self._transport.receive(received, source))
+                requests.append(transport.receive(received, source))
             if own.size and source != rank:
-                requests.append(self._transport.send(own, targets[rank]))
-            self._transport.wait_all(requests)
+                requests.append(transport.send(own, targets[rank]))
+            transport.wait_all(requests)
 
             with tf.device("CPU:0"):
                 fill(sharded.backup, received)

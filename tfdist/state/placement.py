@@ -86,6 +86,15 @@ class Owned(Placement):
                         fill(target, tf.zeros(variable.shape, variable.dtype))
                 write_chunk(target, index, chunk)
 
+    def mark_per_host(self) -> None:
+        """Notes that the owners on different hosts have different values from now on."""
+        self.key = PER_RANK.key
+
+    def equalize_hosts(self, variable: tf.Variable, group: ProcessGroup) -> None:
+        """Replicates the first host's values. This is a collective: every rank must call it."""
+        self.gather_into(variable, group, copies(variable))
+        set_placement([variable], REPLICATED)
+
     def _chunks(
         self, variable: tf.Variable, group: ProcessGroup
     ) -> Iterator[tuple[Index, np.ndarray]]:

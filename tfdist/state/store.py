@@ -5,6 +5,7 @@ Checkpoints, rollback, retrying a step and joining all use it.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -57,12 +58,27 @@ class Stateful(Protocol):
 
 
 class Recoverable:
-    """State that only some ranks hold, and that must move when ranks change.
+    """State that differs by rank or lies outside the model, and needs care when ranks change.
 
-    Recovery calls the hooks of all registered state, whichever feature owns it. A training step
-    calls the first three in order. All but `is_needed_at_exit` may be collectives: every rank must
-    call them.
+    Recovery calls the hooks of all registered state, whichever feature owns it:
+
+    ```
+    each training step    replayable, begin_training (once in a `fit`), before_step, rebalance
+    a worker joins        join (on it alone), admit, then `variables` within `sharing_state`
+    ranks will leave      hand_over
+    ranks were cut off    repair, hand_over
+    ```
+
+    Except for `join` and `is_needed_at_exit` they may be collectives: every rank must call them.
+
+    Attributes:
+        has_shards: Whether a checkpoint needs parts of this state from several ranks.
     """
+
+    has_shards = False
+
+    def begin_training(self, model: keras.Model) -> None:
+        """Divides state among the ranks before the first step of a `fit`."""
 
     def replayable(
         self, step: Callable[[], object], trained: keras.Model | None
@@ -78,6 +94,20 @@ class Recoverable:
 
     def hand_over(self, *, is_leaving: bool) -> None:
         """Moves state to the ranks that stay, between two steps."""
+
+    def repair(self) -> None:
+        """Makes equal again what has diverged in local steps, while ranks were cut off."""
+
+    def join(self, model: keras.Model) -> None:
+        """Creates, on a worker that is about to join, the variables that it will receive."""
+
+    def variables(self) -> list[tf.Variable]:
+        """Returns its variables that are equal on all ranks, and that joining workers receive."""
+        return []
+
+    def sharing_state(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which joining workers also receive what differs by rank."""
+        return contextlib.nullcontext()
 
     def admit(self, model: keras.Model) -> None:
         """Gives joining workers the state that they need before their first step."""

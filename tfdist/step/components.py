@@ -15,7 +15,6 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.elastic_subgroup import ElasticSubgroup
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batch_source import BatchSource
@@ -158,37 +157,16 @@ class SyncPolicy(Component):
     def end_epoch(self) -> None:
         """Runs before the epoch's metrics are read."""
 
-    def join(self, model: keras.Model) -> None:
-        """Creates, on a worker that joins, the variables that it will receive."""
-
-    def sharing_state(self) -> contextlib.AbstractContextManager[None]:
-        """Returns a context in which joining workers receive this rank's own optimizer state."""
-        return contextlib.nullcontext()
-
-    def variables(self) -> list[tf.Variable]:
-        """Returns the policy's own variables, which are the same on all ranks."""
-        return []
-
 
 class Recovery(Component):
     """Supplies the commit phase.
 
     By default a lost rank ends the job, so whatever finishes is committed.
-
-    Attributes:
-        is_elastic: Whether ranks may leave and join.
     """
-
-    is_elastic = False
-
-    @property
-    def is_joining(self) -> bool:
-        """Whether this process has yet to join the others."""
-        return False
 
     @property
     def has_just_joined(self) -> bool:
-        """Whether it has joined them, and not yet taken a step with them."""
+        """Whether this worker has joined the job, and not yet taken a step with the others."""
         return False
 
     @property
@@ -202,22 +180,18 @@ class Recovery(Component):
         """Runs a collective operation on variables; undoes and repeats it if a rank is lost."""
         operation()
 
-    def split(self, *, by_host: bool, repair: Callable[[], None]) -> ElasticSubgroup | None:
-        """Connects the ranks that communicate during local steps; None if ranks never change."""
-        return None
-
-    def needs_repair(self, *, or_will: bool = False) -> bool:
-        """Returns whether a subgroup of `split` is broken on any rank.
+    def needs_repair(self, *, include_pending: bool = False) -> bool:
+        """Returns whether any rank is cut off from a subgroup of local steps.
 
         This is a collective: every rank must call it.
 
         Args:
-            or_will: Also count workers that wait to join or leave.
+            include_pending: Also count workers that wait to join or leave.
         """
         return False
 
     def repair(self) -> None:
-        """Calls the `repair` of each subgroup and reconnects it, if any is broken.
+        """Repairs all registered state and reconnects the subgroups, if any rank is cut off.
 
         This is a collective: every rank must call it.
         """

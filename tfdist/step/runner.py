@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from typing import Literal, NamedTuple, TypeAlias, TypeVar
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist._compat.variables import training_variables_of
-from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
-from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
@@ -34,14 +30,13 @@ from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
-from tfdist.step.data_parallel import DataParallelGroup
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
+from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
 from tfdist.step.step import Step
 from tfdist.step.weights import Weights
 from tfdist.xla.compiler import Jit
-from tfdist.xla.scopes import outside_xla
 
 _Result = TypeVar("_Result")
 Keywords: TypeAlias = dict[str, object] | None
@@ -60,7 +55,7 @@ class StepOptions(NamedTuple):
 
 
 class StepRunner:
-    """Runs the steps of a strategy, and starts every reduction of gradients.
+    """Runs the steps of a strategy, and the exchange of gradients within them.
 
     Each rank (process) has one runner, and one replica of the model on each of its devices. A step
     has five phases. Four components supply them; by default these do synchronous data parallelism,
@@ -100,7 +95,7 @@ class StepRunner:
         compression_state: The residuals of gradient compression.
         noise_scale_meter: Measures the gradients during the exchange, while a callback sets it.
         stage: Takes over the exchange while a pipeline updates a stage that only some ranks hold.
-        data_parallel: The ranks that hold the same weights as this one, among which `sync` acts.
+        model_partition: Which weights this rank holds in local steps, and who else does.
     """
 
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
@@ -122,7 +117,7 @@ class StepRunner:
 
         self.noise_scale_meter: NoiseScaleMeter | None = None
         self.stage: StageExchange | None = None
-        self.data_parallel = DataParallelGroup(group)
+        self.model_partition = ModelPartition(group)
 
     @property
     def components(self) -> Sequence[Component]:
@@ -167,7 +162,7 @@ class StepRunner:
         is_custom = user_model is not None and has_custom_step(user_model)
         step = Step(fn, averages=is_custom and self.options.loss_reduction != "sum")
         self.context.step = step
-        if group.active_world.is_elastic and mentions_replicas(call):
+        if self.inputs.shards_may_change and mentions_replicas(call):
             # The user's code may bake in the number of replicas: trace again when that changes.
             group.has_constants = True
 
@@ -209,7 +204,7 @@ class StepRunner:
 
             if group.in_local_step:
                 self.sync.record_written(list(step.written.values()))
-                self.data_parallel.publish_metrics(list(step.written.values()))
+                self.model_partition.publish_metrics(list(step.written.values()))
             group.in_local_step = False
             # The step may have created variables, such as the optimizer's.
             self.initial_values.broadcast_new()
@@ -378,21 +373,11 @@ class StepRunner:
         meter.update(totals[: len(weighted)], summed_norms, samples)
         return totals
 
-    def exchange_dense(
-        self, gradients: Sequence[tf.Tensor], within: Subgroup | None = None
-    ) -> list[tf.Tensor]:
+    def exchange_dense(self, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """All-reduces gradients that are already summed over this rank's devices, as DGC's are.
 
-        This is a collective of the ranks `within` a subgroup, such as a host. Without one, it is a
-        collective of the ranks that hold the current pipeline stage, or else of all ranks.
+        This is a collective of the ranks that hold the current pipeline stage, or else of all.
         """
-        if within is not None:
-            # Horovod matches collectives by name.
-            number = self.context.step.num_reductions if self.context.step else 0
-            joined = join(gradients)
-            with outside_xla():
-                total = within.all_reduce(joined, f"tfdist.subgroup.{number}")
-            return split(total, gradients)
         if self.stage is not None:
             return self.stage.exchange_dense(gradients)
         return self.all_reduce([[gradient] for gradient in gradients], may_compress=True)
@@ -413,14 +398,7 @@ class StepRunner:
 
         This is a collective: every rank must call it, after `group.round_barrier`.
         """
-        return self.data_parallel.all_reduce(deltas, state)
-
-    def begin_exchange(self, packed: np.ndarray) -> Future[np.ndarray]:
-        """Starts an all-reduce that runs beside local steps, and may overwrite the array.
-
-        This is a collective: every rank must call it.
-        """
-        return self.group.begin_all_reduce(packed)
+        return self.model_partition.all_reduce(deltas, state)
 
     def all_reduce(
         self,

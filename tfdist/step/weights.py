@@ -41,6 +41,10 @@ class Weights(Component):
         This is a collective: every rank must call it.
         """
 
+
+class StageWeights:
+    """What a pipeline asks of the weights of its stages. By default they are unsharded."""
+
     def on_pipeline_created(self, source: keras.Model, copied: keras.Model) -> None:
         """Runs after a model was copied, and the variables of the copy were assigned to stages."""
 
@@ -55,3 +59,8 @@ class Weights(Component):
     def unstash(self, variable: tf.Variable, stashed: tf.Tensor) -> tf.Tensor:
         """Returns the full value of which `stash` has kept a part."""
         return stashed
+
+
+def stage_weights_of(weights: Weights) -> StageWeights:
+    """Returns the component itself if it shards the weights of stages, or else the default."""
+    return weights if isinstance(weights, StageWeights) else StageWeights()

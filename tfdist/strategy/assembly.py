@@ -12,7 +12,7 @@ from tfdist.arguments import check_known
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
@@ -27,7 +27,6 @@ from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
-from tfdist.pipeline.stage_replicas import StageReplicas
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
 from tfdist.sharding.redundant import RedundantSharding
 from tfdist.sharding.store import ShardStore
@@ -127,15 +126,8 @@ class Assembly(NamedTuple):
 
 def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
-    is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
-    vote = (
-        is_elastic
-        and options.communicator not in ("tcp", "mpi")
-        and can_use_horovod(options.devices, options.algorithm)
-    )
-    control, backend = communicator = create_communicator(
-        options.communicator, is_elastic=is_elastic, votes_horovod=vote
-    )
+    communicator = _connect(options)
+    control, backend = communicator
     prepare_devices(backend, options.devices)
     features = options.features(backend)
     # One process ignores `sync`: see below.
@@ -157,7 +149,6 @@ def assemble(options: Options) -> Assembly:
     coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})
 
     topology = devices.topology
-    sync = options.sync
     groups = []
     if not backend.is_elastic:
         groups = shard_groups(topology, options.shard_weights or options.shard_optimizer)
@@ -175,20 +166,7 @@ def assemble(options: Options) -> Assembly:
         [] if options.shard_weights else groups,
     )
     executor = create_executor(communicator, coordinator, devices, reduction)
-    # Federated clients are simulated in one process too.
-    if (
-        sync is not None
-        and topology.size == max(options.pipelined, 1)
-        and not backend.is_elastic
-        and not isinstance(sync, FederatedAveraging)
-    ):
-        notice(
-            _log,
-            "There is only one %s: sync=%s does nothing.",
-            "pipeline" if topology.size > 1 else "process",
-            type(sync).__name__,
-        )
-        sync = None
+    sync = _sync_in_effect(options, topology.size, backend)
     if sync is not None:
         check_compatible(features)
     world = World(
@@ -205,25 +183,13 @@ def assemble(options: Options) -> Assembly:
 
     if options.shard_weights:
         _shard_weights(runner, coordinator, backend, options, groups)
-    elif options.shard_optimizer and backend.is_elastic:
-        store = ShardStore(
-            runner, coordinator, redundancy=2, members=backend.members, per_host=sync is not None
-        )
-        runner.updater = RedundantSharding(runner, store)
-    elif groups and options.pipelined <= 1:
-        runner.updater = OptimizerSharding(runner, groups)
-        if sync is None and not options.pipelined and not has_several_devices:
-            store = ShardStore(runner, coordinator, groups)
-            runner.weights = TableSharding(runner, store, options.fusion_bytes)
-
+    elif options.shard_optimizer:
+        _shard_optimizer(runner, coordinator, options, groups, has_local_steps=sync is not None)
     if options.pipelined > 1:
         owner_groups = [] if options.shard_weights else groups
-        owners = StageRanks(
+        runner.updater = StageRanks(
             runner, backend, options.pipelined, owner_groups, has_local_steps=sync is not None
         )
-        runner.updater = owners
-        if sync is not None:
-            runner.data_parallel = StageReplicas(runner, owners)
     if backend.is_elastic:
         runner.recovery = ElasticRecovery(
             communicator, control, runner, coordinator, executor.host_reducer, options.algorithm
@@ -252,6 +218,48 @@ def assemble(options: Options) -> Assembly:
     )
 
 
+def _connect(options: Options) -> Communicator:
+    is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
+    vote = (
+        is_elastic
+        and options.communicator not in ("tcp", "mpi")
+        and can_use_horovod(options.devices, options.algorithm)
+    )
+    return create_communicator(options.communicator, is_elastic=is_elastic, votes_horovod=vote)
+
+
+def _sync_in_effect(options: Options, size: int, backend: Backend) -> Sync | None:
+    """Returns `options.sync`, or None if there will never be a second copy of the model."""
+    sync = options.sync
+    has_one_copy = size == max(options.pipelined, 1) and not backend.is_elastic
+    # Federated clients are simulated in one process too.
+    if sync is None or not has_one_copy or isinstance(sync, FederatedAveraging):
+        return sync
+    unit = "pipeline" if size > 1 else "process"
+    notice(_log, "There is only one %s: sync=%s does nothing.", unit, type(sync).__name__)
+    return None
+
+
+def _shard_optimizer(
+    runner: StepRunner,
+    coordinator: Coordinator,
+    options: Options,
+    groups: list[tuple[int, ...]],
+    *,
+    has_local_steps: bool,
+) -> None:
+    """Gives the runner optimizer sharding, which a pipeline over ranks does by itself."""
+    world = runner.group.global_world
+    if world.is_elastic:
+        store = ShardStore(runner, coordinator, redundancy=2, per_host=has_local_steps)
+        runner.updater = RedundantSharding(runner, store)
+    elif groups and options.pipelined <= 1:
+        runner.updater = OptimizerSharding(runner, groups)
+        if not has_local_steps and not options.pipelined and world.num_replicas == world.size:
+            store = ShardStore(runner, coordinator, groups)
+            runner.weights = TableSharding(runner, store, options.fusion_bytes)
+
+
 def _shard_weights(
     runner: StepRunner,
     coordinator: Coordinator,
@@ -269,8 +277,8 @@ def _shard_weights(
             "gathered across hosts.",
         )
 
-    if backend.members is not None:
-        store = ShardStore(runner, coordinator, redundancy=2, members=backend.members)
+    if backend.is_elastic:
+        store = ShardStore(runner, coordinator, redundancy=2)
         runner.weights = WeightSharding(runner, store, options.fusion_bytes)
     elif options.pipelined > 1:
         store = ShardStore(runner, coordinator)

@@ -47,9 +47,8 @@ def choose_path(
 ) -> GradientPath:
     """Chooses how gradients travel between devices and ranks.
 
-    They stay on the devices where possible: on GPUs, or on CPUs with TFDIST_This is a collective:
-    every rank must call it.ECTIVES=device. `obstacle` is the reason why NCCL would refuse the
-    devices, if any.
+    They stay on the devices where possible: on GPUs, or on CPUs with TFDIST_COLLECTIVES=device.
+    `obstacle` is the reason why NCCL would refuse the devices, if any.
     """
     wanted = environ.get(COLLECTIVES) or "auto"
     check_known(COLLECTIVES, wanted, ("auto", "device", "host"))

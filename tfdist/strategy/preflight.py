@@ -58,7 +58,7 @@ class Preflight:
             # Its arrays may be large, and strategies live as long as the process.
             self._runner.inputs.dataset = None
             # Else a rank that is lost now would end a training that is done.
-            if not self._runner.recovery.is_elastic:
+            if not self._runner.group.global_world.is_elastic:
                 self._runner.compare_weights(model)
 
     def before_train_on_batch(self, call: Call) -> None:
@@ -112,7 +112,7 @@ class Preflight:
         self._coordinator.compare(call.method if call else "training", settings)
         if not self._reduction_checked:
             self._reduction_checked = True
-            if not runner.recovery.is_joining:  # the others have done so
+            if not runner.group.is_joining:  # the others have done so
                 check_reduction(self._strategy)
         runner.initial_values.broadcast_new()
         if call is not None:

@@ -15,6 +15,7 @@ from tests.training import assert_equal_on_all_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.worker_thread import WorkerThread
 from tfdist.compression import PowerSGD
 
 
@@ -49,12 +50,14 @@ def test_weighted_sums_in_the_background():
     packed = (np.c_[means, [1, 1]] * [[1_000_001], [300_000]]).astype("float32")  # beyond float16
     own = packed[strategy.rank]
     exact = packed.sum(0)
+    thread = WorkerThread("test")
     for compression in ("fp16", "int8"):
         reducer = reducer_of(strategy, "ab", compression, [range(2)])
         state = ReducerState()
         infinite = np.where(np.arange(5002) < strategy.rank, np.float32("inf"), own)
         futures = [
-            reducer.begin_weighted(array, state) for array in [0 * own, infinite, *[own] * 20]
+            thread.submit(functools.partial(reducer.all_reduce_weighted, array, state))
+            for array in [0 * own, infinite, *[own] * 20]
         ]
         empty, overflown, *totals = (future.result() for future in futures)
         assert not empty.any()

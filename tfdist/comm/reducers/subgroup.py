@@ -2,10 +2,7 @@
 
 import functools
 import itertools
-import queue
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 
 import numpy as np
 import tensorflow as tf
@@ -47,9 +44,6 @@ class SubgroupReducer:
         self._name = f"tfdist.within.{next(self._numbers)}"
         self._traced: dict[tuple[int, str], Callable[[tf.Tensor], tf.Tensor]] = {}
         self._sent = itertools.count()
-        self._queue: (
-            queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]] | None
-        ) = None
 
     def all_reduce(self, tensors: Sequence[tf.Tensor], state: ReducerState) -> list[tf.Tensor]:
         """Returns the sums, which are bitwise equal in the group; in a graph or eagerly."""
@@ -88,12 +82,8 @@ class SubgroupReducer:
             totals.update(zip(bucket, sums, strict=True))
         return [cast(totals[index], tensor.dtype) for index, tensor in enumerate(tensors)]
 
-    def begin_weighted(self, packed: np.ndarray, state: ReducerState) -> Future[np.ndarray]:
-        """Starts an all-reduce of weighted values on a thread.
-
-        Every rank of the group must call it. The last element of `packed` is the weight, which is
-        summed exactly.
-        """
+    def all_reduce_weighted(self, packed: np.ndarray, state: ReducerState) -> np.ndarray:
+        """Sums weighted values. The last element is their weight, which is summed exactly."""
         reduce: Callable[[tf.Tensor], tf.Tensor] = functools.partial(
             self._all_reduce_weighted, state
         )
@@ -101,30 +91,10 @@ class SubgroupReducer:
             reduce = self._traced.setdefault(
                 (id(state.variables), state.name), tf.function(reduce, autograph=False)
             )
-        if self._queue is None:
-            self._queue = queue.SimpleQueue()
-            # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a
-            # peer that never answers.
-            threading.Thread(
-                target=run_jobs, args=(self._queue,), daemon=True, name="tfdist-compress"
-            ).start()
-        future = Future[np.ndarray]()
-        self._queue.put((lambda: reduce(tf.constant(packed)).numpy(), future))
-        return future
+        return np.asarray(reduce(tf.constant(packed)).numpy())
 
     def _all_reduce_weighted(self, state: ReducerState, packed: tf.Tensor) -> tf.Tensor:
         (weight,) = self._all_reduce([packed[-1:]], None)
         divisor = tf.where(weight > 0, weight, 1.0)  # sums over many samples would overflow float16
         (mean,) = self.all_reduce([packed[:-1] / divisor], state)
         return tf.concat([mean * divisor, weight], 0)
-
-
-def run_jobs(jobs: queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]]) -> None:
-    """Resolves each future with the result of its function, in order and forever."""
-    while True:
-        compute, future = jobs.get()
-        try:
-            with tf.device("CPU:0"):
-                future.set_result(compute())
-        except Exception as error:
-            future.set_exception(error)

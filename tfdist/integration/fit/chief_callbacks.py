@@ -58,9 +58,7 @@ class ChiefCallbacks:
 
         In an elastic job, rank 0 runs the backup and the progress bar, and the others stand by.
         """
-        if not self._recovery.is_elastic:
-            return callbacks
-        if self._group.rank:
+        if self._group.rank and self._group.global_world.may_be_chief:
             callbacks = list(callbacks)
             for index, callback in enumerate(callbacks):
                 if type(callback) is keras.callbacks.BackupAndRestore:
@@ -81,13 +79,13 @@ class ChiefCallbacks:
         taken = self._logs_of_lower_ranks(
             self._group.all_gather_stacked, self._group.rank, max_loggers
         )
-        if self._recovery.is_joining:
+        if self._group.is_joining:
             taken = set(self._logs)  # it learns the others' paths when it joins
         assigned = []
         for callback in callbacks:
             if type(callback) not in LOGGERS or _hash_log(callback) not in taken:
                 assigned.append(callback)
-            elif self._recovery.is_elastic:
+            elif self._group.global_world.may_be_chief:
                 assigned.append(_StandbyCallback(callback, self._num_committed))
                 self._standby_loggers.append((_hash_log(callback), assigned[-1]))
         return assigned

@@ -40,7 +40,9 @@ def with_local_shards(
     reads_global_batches = runner.group.size == 1 or runner.inputs.reads_global_batches(
         current_call()
     )
-    if (reads_global_batches and not runner.recovery.is_elastic) or arguments.get("class_weight"):
+    if (reads_global_batches and not runner.inputs.shards_may_change) or arguments.get(
+        "class_weight"
+    ):
         return arguments
     if runner.sync.has_client_data and is_trained_on(current_call()):
         return arguments

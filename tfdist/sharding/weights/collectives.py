@@ -33,10 +33,10 @@ class ShardCollectives:
         self._group = context.group
         self._holders = list(groups[0])
         across = list(zip(*groups, strict=True))
-        self._inside = inside or self._group.split_on_devices(groups) or self._group.split(groups)
+        self._inside = inside or self._group.split("weight shards", lambda _: groups, "devices")
         self._across: Subgroup | None = None
         if len(groups) > 1:
-            self._across = self._group.split_on_devices(across) or self._group.split(across)
+            self._across = self._group.split("weight replicas", lambda _: across, "devices")
         self.size = self._inside.size
         self.group_rank = self._inside.rank
         self.is_global = bool(self._holders)

@@ -21,12 +21,13 @@ from tfdist.sharding.weights.weight_sharding import sharded_among, WeightShardin
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step
+from tfdist.step.weights import StageWeights
 from tfdist.xla.compiler import Jit, run_compiled
 
 _Result = TypeVar("_Result")
 
 
-class StageWeightSharding(WeightSharding):
+class StageWeightSharding(WeightSharding, StageWeights):
     """Shards the weights and optimizer state of each stage over its replicas.
 
     In `evaluate` and `predict` every rank runs all layers, so for those the weights are sharded
@@ -47,7 +48,8 @@ class StageWeightSharding(WeightSharding):
         self._stage = next(
             index for index, ranks in enumerate(replicas) if runner.group.rank in ranks
         )
-        self._of_stage = ShardCollectives(runner.context, [()], runner.group.split(replicas))
+        holders = runner.group.split("stage weights", lambda _: replicas)
+        self._of_stage = ShardCollectives(runner.context, [()], holders)
         self._pipeline: keras.Model | None = None
         self._jit: Jit = False
 
@@ -63,7 +65,7 @@ class StageWeightSharding(WeightSharding):
         for variable in map(unwrap, model_variables(copied)):
             placement = placement_of(variable)
             if isinstance(placement, Sharded):
-                placement.stage, *others = variable.tfdist_places
+                placement.stage, *others = variable.tfdist_stage_ranks
                 if others:  # tied: the stages that share it all-reduce its whole gradient
                     set_placement([variable, placement.variable()], REPLICATED)
                     placement.release()

@@ -59,6 +59,7 @@ class WeightSharding(Weights, Recoverable):
         Rajbhandari et al. 2019, arXiv 1910.02054, section 5.3; Zhao et al. 2023, arXiv 2304.11277.
     """
 
+    has_shards = True
     # Whether steps that change no weights leave full values in place.
     _keeps_full = False
 

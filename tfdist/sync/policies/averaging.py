@@ -16,7 +16,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.variables import copies, first_copy, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.variables import first_copy, optimizer_variables, optimizers_of, unwrap
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import UnsupportedError
 from tfdist.state.placement import (
@@ -66,12 +66,12 @@ class WeightAveraging(LocalStepPolicy):
 
     @property
     def _held(self) -> list[tf.Variable]:
-        return list(map(self._peers.held, self._weights))
+        return list(map(self._partition.held, self._weights))
 
     def join(self, model: keras.Model) -> None:
         self._model = model
         weights = [
-            first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights
+            first_copy(self._partition.held(unwrap(weight))) for weight in model.trainable_weights
         ]
         outers = self._outers.get(model, [])
         parts = self._fragments()
@@ -95,6 +95,9 @@ class WeightAveraging(LocalStepPolicy):
             set_placement(slots, PER_RANK)
 
     def variables(self) -> list[tf.Variable]:
+        return self._outer_state()
+
+    def _outer_state(self) -> list[tf.Variable]:
         outers = self._outers.get(self._model, []) if self._model is not None else []
         return [slot for outer in outers for slot in outer.state()]
 
@@ -140,8 +143,8 @@ class WeightAveraging(LocalStepPolicy):
     def _localize_slots(self) -> None:
         for slot in self._slots():
             placement = placement_of(slot)
-            if isinstance(placement, Owned) and not self._runner.recovery.is_elastic:
-                placement.key = PER_RANK.key  # its owners on different hosts have different values
+            if isinstance(placement, Owned):
+                placement.mark_per_host()
             elif placement is REPLICATED:
                 set_placement([slot], PER_RANK)
         self._has_local_slots = True
@@ -185,7 +188,7 @@ class WeightAveraging(LocalStepPolicy):
     def _outer_step(self, fragment: int, deltas: list[tf.Tensor]) -> list[tf.Tensor]:
         part = self._fragments()[fragment]
         start = self._start[part]
-        deltas = self._peers.tie(self._weights[part], deltas)
+        deltas = self._partition.tie(self._weights[part], deltas)
         if self._model in self._outers:
             return self._outers[self._model][fragment].step(start, deltas)
         return [value - delta for value, delta in zip(start, deltas, strict=True)]
@@ -202,18 +205,14 @@ class WeightAveraging(LocalStepPolicy):
         set_placement([slot for slot in slots if placement_of(slot) is PER_RANK], REPLICATED)
         self._runner.initial_values.broadcast(slots)
 
-        # In an elastic job, the updater knows which ranks hold sharded state.
-        if not self._runner.recovery.is_elastic:
-            for slot in slots:
-                placement = placement_of(slot)
-                # Owners on other hosts take the first host's values too.
-                if isinstance(placement, Owned):
-                    placement.gather_into(slot, self._group, copies(slot))
-                    set_placement([slot], REPLICATED)
+        for slot in slots:
+            placement = placement_of(slot)
+            if isinstance(placement, Owned):
+                placement.equalize_hosts(slot, self._group)
         self._has_local_slots = False
 
     def state_dict(self, model: keras.Model) -> dict[str, np.ndarray]:
-        slots = {f"outer{i}": slot.numpy() for i, slot in enumerate(self.variables())}
+        slots = {f"outer{i}": slot.numpy() for i, slot in enumerate(self._outer_state())}
         start = {}
         if self.steps:
             start = {f"round{i}": value.numpy() for i, value in enumerate(self._start)}
@@ -225,7 +224,7 @@ class WeightAveraging(LocalStepPolicy):
         if self.steps:
             self._start = [restored(own, saved[f"round{i}"]) for i, own in enumerate(self._start)]
             self._localize_weights()
-        for index, slot in enumerate(self.variables()):
+        for index, slot in enumerate(self._outer_state()):
             if slot.shape.num_elements():  # else it is of another stage
                 slot.assign(saved.get(f"outer{index}", slot))
 

@@ -15,13 +15,12 @@ from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.cluster.notice import notice
-from tfdist.comm.elastic_subgroup import ElasticSubgroup
+from tfdist.comm.named_subgroup import all_ranks, NamedSubgroup
 from tfdist.comm.reducers.reducer_state import ReducerState
-from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import CheckpointError, UsageError
-from tfdist.state.store import assign
+from tfdist.state.store import assign, Recoverable
 from tfdist.step.components import SyncPolicy
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import StepRunner
@@ -32,7 +31,7 @@ from tfdist.sync.policies.traced_exchange import TracedExchange
 _log = logging.getLogger(__name__)
 
 
-class LocalStepPolicy(SyncPolicy):
+class LocalStepPolicy(SyncPolicy, Recoverable):
     """Lets ranks take the steps of a `fit` without waiting for each other.
 
     It counts the steps, and synchronizes metrics and statistics at the end of an epoch and before
@@ -63,23 +62,22 @@ class LocalStepPolicy(SyncPolicy):
         self._sync = sync
         self._runner = runner
         self._group = runner.group
-        self._peers = runner.data_parallel
+        self._partition = runner.model_partition
+        self._peers = self._partition.peers
         self.exchanges = 0
         self.exchange_s = 0.0
         self.handed_bytes = 0
         self._residuals = ReducerState()  # the model's, from its first step on
-        self._elastic_groups: list[ElasticSubgroup] = []
-        self._background: ElasticSubgroup | SubgroupReducer | None = None
+        self._background: NamedSubgroup | None = None
         self._checked_at = 0
         self._exchange_deltas = TracedExchange(runner)
         if sync.features.get(Feature.BACKGROUND_SYNC):
-            self._background = self._split_elastic(by_host=False)
-            if self._background is None and (
-                self._group.compresses or self._group.ranks_per_model > 1
-            ):
-                self._background = self._group.split_reducer(
-                    self._peers.within([range(self._group.size)])
-                )
+            self._background = self._group.split(
+                "background",
+                lambda topology: self._partition.peers_within(all_ranks(topology)),
+                "background",
+            )
+        runner.state.register_recoverable(self)
         self._is_stepping = self._was_interrupted = False
         self._model: keras.Model = None  # until the first step
         self._written: weakref.WeakKeyDictionary[keras.Model, dict[int, tf.Variable]] = (
@@ -217,7 +215,7 @@ class LocalStepPolicy(SyncPolicy):
         """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
         share = self._group.round_barrier(self._purpose, self.samples)
         deltas = self._deltas(share)
-        written = list(map(self._peers.held, self._statistics()))
+        written = list(map(self._partition.held, self._statistics()))
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(
             value.shape.num_elements() * value.dtype.size for value in [*deltas, *values]
@@ -229,7 +227,7 @@ class LocalStepPolicy(SyncPolicy):
                 assign(variable, value)
             else:
                 total.assign(value)
-        self._peers.publish_metrics(written, ends_round=True)
+        self._partition.publish_metrics(written, ends_round=True)
         self._apply(totals)
 
     def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
@@ -240,32 +238,17 @@ class LocalStepPolicy(SyncPolicy):
         if len(packed) == 1:  # a stage has no weight of this fragment
             return resolved(packed)
         self.handed_bytes += packed.nbytes
-        if self._background is None:
-            return self._runner.begin_exchange(packed)
-        return self._background.begin_weighted(
-            packed, self._residuals.within(f"{number}, {packed.nbytes} bytes")
-        )
-
-    def _split_elastic(self, *, by_host: bool) -> ElasticSubgroup | None:
-        subgroup = self._runner.recovery.split(by_host=by_host, repair=self._repair)
-        if subgroup:
-            self._elastic_groups.append(subgroup)
-        return subgroup
-
-    @property
-    def _is_cut_off(self) -> bool:
-        """Whether this rank trains alone until the round ends, since ranks have changed."""
-        return any(subgroup.is_broken for subgroup in self._elastic_groups)
+        state = self._residuals.within(f"{number}, {packed.nbytes} bytes")
+        return self._group["background"].begin_all_reduce(packed, state)
 
     def _check_ranks(self, every_steps: int) -> None:
         """Ends the round of an elastic job early if its ranks change."""
-        if self._elastic_groups and self.steps >= self._checked_at + every_steps:
+        if self._group.repairable and self.steps >= self._checked_at + every_steps:
             self._checked_at = self.steps
-            if self._runner.recovery.needs_repair(or_will=True):
+            if self._runner.recovery.needs_repair(include_pending=True):
                 self.synchronize()
 
-    def _repair(self) -> None:
-        """Makes equal again what has diverged while ranks were cut off; between two rounds."""
+    def repair(self) -> None:
         if self._background is not None:  # a failed all-reduce may have sent a part of them
             self._residuals.rescale(0.0)
 
@@ -313,9 +296,9 @@ class LocalStepPolicy(SyncPolicy):
         for index, statistic in _untrained_weights(self._model).items():
             if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
                 saved[f"statistic{index}"] = self._peers.all_gather_stacked(
-                    first_copy(self._peers.held(statistic)).numpy()
+                    first_copy(self._partition.held(statistic)).numpy()
                 )
-        if self._is_cut_off:
+        if self._group.is_cut_off:
             saved["cut off"] = np.array(True)
         return saved
 
@@ -345,8 +328,8 @@ class LocalStepPolicy(SyncPolicy):
         # The round may end before any step.
         self._residuals = self._runner.compression_state.of_model(model).within("sync")
         if "cut off" in saved:
-            for subgroup in self._elastic_groups:
-                subgroup.stop()
+            for name in self._group.repairable:
+                self._group[name].disconnect()
 
         counts = saved["round"]
         rank = self._peers.rank
@@ -356,7 +339,7 @@ class LocalStepPolicy(SyncPolicy):
             if (
                 is_same_size
                 and f"statistic{index}" in saved
-                and self._peers.held(statistic) is statistic
+                and self._partition.held(statistic) is statistic
             ):
                 assign(statistic, saved[f"statistic{index}"][rank])
 

@@ -55,11 +55,10 @@ class FederatedRounds(WeightAveraging):
         self._is_in_round = False
         # This rank's clients, while it can take over those of a lost rank.
         self._taken: list[int] | None = None
+        self._first_world = self._group.global_world
         # Reading `clients` would create them too early.
         ranks_are_clients = bool(sync.features[Feature.RANK_CLIENTS])
-        self._has_own_data = ranks_are_clients and (
-            self._group.size > 1 or runner.recovery.is_elastic
-        )
+        self._has_own_data = ranks_are_clients and not self._group.global_world.is_alone
         # The step of the round at which each unfinished client ends.
         self._client_ends: list[int] = []
         self._client_state: Snapshot = []  # while resuming or retraining
@@ -80,14 +79,12 @@ class FederatedRounds(WeightAveraging):
         return self.steps if self._is_stepping or self.steps else None
 
     def variables(self) -> list[tf.Variable]:
-        if self._runner.recovery.is_elastic:
-            return [*super().variables(), self._rounds]
-        return super().variables()
+        return [*super().variables(), self._rounds]
 
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
             check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
-            if self._runner.recovery.is_joining:
+            if self._group.is_joining:
                 _log.warning(
                     "This worker joins as a new client. It has no rank yet: do not choose its "
                     "data by `strategy.rank`."
@@ -103,7 +100,7 @@ class FederatedRounds(WeightAveraging):
 
         A joining worker takes part from its second round on.
         """
-        self._input.rank = None if self._runner.recovery.is_joining else self._peers.rank
+        self._input.rank = None if self._group.is_joining else self._peers.rank
         self._input.size = self._peers.size
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
@@ -192,7 +189,7 @@ class FederatedRounds(WeightAveraging):
         self._group.record_fingerprint(tf.constant(0, tf.int64))  # ranks have no batch in common
         if self._runner.recovery.has_just_joined:  # it has traced a synchronous step
             retrace_train_step(model)
-        self._taken = [] if self._runner.recovery.is_elastic and self._sync.clients else None
+        self._taken = [] if self._sync.clients else None
         self._begin_clients(self._input.clients())
         self._totals = [tf.zeros_like(start) for start in self._start]
         self._finished_samples = 0
@@ -259,7 +256,8 @@ class FederatedRounds(WeightAveraging):
 
     def _reduce_round(self) -> None:
         self._share_clients()
-        if self._taken is not None:
+        have_ranks_changed = self._group.global_world is not self._first_world
+        if self._taken is not None and have_ranks_changed:
             self._retrain_lost_clients(self._taken)
         # Ranks take different numbers of steps, and a checkpoint has one state for all.
         seeds = self._seeds()
@@ -277,7 +275,7 @@ class FederatedRounds(WeightAveraging):
             for variable in self._model.variables
             if variable.name == "seed_generator_state"
         ]
-        return [seed for seed in seeds if self._peers.held(seed) is seed]
+        return [seed for seed in seeds if self._partition.held(seed) is seed]
 
     def _round_variables(self) -> list[tf.Variable]:
         return [*super()._round_variables(), *self._moving_averages(), *self._seeds()]
@@ -339,7 +337,7 @@ class FederatedRounds(WeightAveraging):
 
         weights = [*map(unwrap, model.trainable_weights), *statistics_of(model)]
         for index, weight in enumerate(weights):
-            held = self._peers.held(weight)
+            held = self._partition.held(weight)
             assign(held, restored(held, saved[f"round{index}"]))
 
         # With empty counts, no rank's own state is restored.
@@ -367,7 +365,7 @@ class FederatedRounds(WeightAveraging):
         self._weights = [*trained, *statistics_of(model)]
         self._start = [tf.identity(first_copy(weight)) for weight in self._held]
         self._averages = [
-            tf.identity(first_copy(self._peers.held(average)))
+            tf.identity(first_copy(self._partition.held(average)))
             for average in self._moving_averages()
         ]
         if model.optimizer not in self._initial_slots:
@@ -392,7 +390,7 @@ class FederatedRounds(WeightAveraging):
             if value.shape.num_elements():  # else it is of another stage
                 assign(slot, value)
         for average, value in zip(self._moving_averages(), self._averages, strict=False):
-            assign(self._peers.held(average), value)
+            assign(self._partition.held(average), value)
 
     def _purpose(self) -> str:
         return f"end round {self._round + 1}"
@@ -402,4 +400,4 @@ class FederatedRounds(WeightAveraging):
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         super()._apply(totals)
-        update_ema(self._model, self._peers)
+        update_ema(self._model, self._partition)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import optimizers_of
-from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.elastic_subgroup import ElasticSubgroup
+from tfdist.cluster.topology import Topology
 from tfdist.comm.graph_state import distinct
+from tfdist.comm.named_subgroup import NamedSubgroup
+from tfdist.comm.reducers.selection import Groups
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
@@ -33,18 +34,17 @@ class PeriodicAveraging(WeightAveraging):
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
-        hosts: Sequence[Sequence[int]] = ()
-        self._host_group: Subgroup | ElasticSubgroup | None = None
+        self._host_group: NamedSubgroup | None = None
+        self._device_group: NamedSubgroup | None = None
         if sync.scope == "hosts":
-            hosts = self._peers.within(self._group.global_world.topology.groups)
-            self._host_group = self._split_elastic(by_host=True) or self._group.split(hosts)
-
-        may_use_devices = (
-            isinstance(self._host_group, Subgroup) and self._group.ranks_per_model == 1
-        )
-        self._device_group = self._group.split_on_devices(hosts) if may_use_devices else None
+            self._host_group = self._group.split("host", self._by_host, "local steps")
+            if self._group.has_device_subgroups and self._group.ranks_per_model == 1:
+                self._device_group = self._group.split("host devices", self._by_host, "devices")
         self._is_local = self._is_traced_local = self._was_synchronous = False
         self._token = host_variable(0, tf.int64)
+
+    def _by_host(self, topology: Topology) -> Groups:
+        return self._partition.peers_within(topology.groups)
 
     @property
     def pending_steps(self) -> int | None:
@@ -61,7 +61,7 @@ class PeriodicAveraging(WeightAveraging):
     ) -> list[tf.Tensor]:
         if self._host_group is None:
             return gradients
-        if self._device_group is not None and isinstance(self._host_group, Subgroup):
+        if self._device_group is not None:
             share = self._share_of_host(self._host_group, samples)
             with tf.device(self._group.device):
                 return unpack(
@@ -75,17 +75,21 @@ class PeriodicAveraging(WeightAveraging):
             return value
         return tf.reshape(self._all_reduce(tf.reshape(value, [-1]), self._host_group), value.shape)
 
-    def _repair(self) -> None:
-        super()._repair()
+    def repair(self) -> None:
+        super().repair()
         if self._host_group is not None:
             with self.sharing_state():
                 self._runner.initial_values.broadcast(self._slots())
 
-    def _all_reduce(self, flat: tf.Tensor, ranks: Subgroup | ElasticSubgroup) -> tf.Tensor:
-        if isinstance(ranks, ElasticSubgroup):
-            return self._in_order(lambda: ranks.all_reduce(flat))
+    def admit(self, model: keras.Model) -> None:
+        if not self._is_local:
+            self.join(model)  # No round has created the variables that the new workers expect.
+
+    def _all_reduce(self, flat: tf.Tensor, ranks: NamedSubgroup) -> tf.Tensor:
         if not self._runner.updater.is_partitioned:
-            return self._in_order(lambda: self._runner.exchange_dense([flat], ranks)[0])
+            step = self._runner.context.step
+            number = step.num_reductions if step else 0
+            return self._in_order(lambda: ranks.all_reduce_fused([flat], number=number)[0])
         # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the
         # new weights.
         return tf.reshape(
@@ -110,7 +114,7 @@ class PeriodicAveraging(WeightAveraging):
             self._token.assign_add(1)
         return result
 
-    def _share_of_host(self, ranks: Subgroup, samples: tf.Tensor | None) -> tf.Tensor:
+    def _share_of_host(self, ranks: NamedSubgroup, samples: tf.Tensor | None) -> tf.Tensor:
         """Returns this rank's share of its host's samples.
 
         It is the step's barrier too: waiting here for a busy rank has no time-out.
@@ -138,13 +142,10 @@ class PeriodicAveraging(WeightAveraging):
         if is_local != self._is_local:
             self._drain()
         self._is_local = is_local
-        if self._runner.recovery.is_elastic and self._is_local == self._was_synchronous:
-            self._was_synchronous = not self._is_local
+        if self._is_local and self._was_synchronous:
             # A rank that is behind after a failure can catch up only while the state is replicated.
-            if self._is_local:
-                self._group.barrier(lambda: "begin local steps")
-            else:
-                self.join(model)  # all ranks must have the variables that a joining worker expects
+            self._group.barrier(lambda: "begin local steps")
+        self._was_synchronous = not self._is_local
         if self._is_local and not self.steps:
             self._runner.initial_values.broadcast_new()
             self._begin_round(model)

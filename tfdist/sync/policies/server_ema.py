@@ -10,7 +10,7 @@ from tfdist._compat.optimizers.slots import index_of
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError
 from tfdist.state.store import assign
-from tfdist.step.data_parallel import DataParallelGroup
+from tfdist.step.model_partition import ModelPartition
 
 
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
@@ -27,7 +27,7 @@ def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
             )
 
 
-def update_ema(model: keras.Model, peers: DataParallelGroup) -> None:
+def update_ema(model: keras.Model, partition: ModelPartition) -> None:
     """Moves the averages toward the weights, as one step of Keras does."""
     for optimizer in nested(model.optimizer):
         averages = vars(optimizer).get("_model_variables_moving_average")
@@ -36,7 +36,7 @@ def update_ema(model: keras.Model, peers: DataParallelGroup) -> None:
             for weight in model.trainable_weights:
                 average = averages[index_of(optimizer, weight)]
                 if average is not None:
-                    pairs.append((peers.held(unwrap(average)), peers.held(unwrap(weight))))
+                    pairs.append((partition.held(unwrap(average)), partition.held(unwrap(weight))))
 
             # Keras 3 starts them at zero, and knows their first update by the step count, which
             # each client resets.

@@ -69,6 +69,6 @@ class StageState:
 
     def _prefix(self, model: keras.Model) -> str:
         cut = zlib.crc32(
-            str([unwrap(weight).tfdist_places for weight in model.trainable_weights]).encode()
+            str([unwrap(weight).tfdist_stage_ranks for weight in model.trainable_weights]).encode()
         )
         return f"stage {self._group.rank % self._group.ranks_per_model} of cut {cut:08x} "

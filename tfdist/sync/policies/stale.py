@@ -46,7 +46,7 @@ class StaleGradients(LocalStepPolicy):
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         # Its thread must not write residuals after `fit`, or run at exit.
-        if completed and self._background is not None:
+        if completed:
             concurrent.futures.wait(
                 [pending.total for sent in self._in_flight.values() for pending in sent]
             )
@@ -118,9 +118,9 @@ class StaleGradients(LocalStepPolicy):
     def _round_variables(self) -> list[tf.Variable]:
         return self._statistics()
 
-    def _repair(self) -> None:
+    def repair(self) -> None:
         """Starts as a `fit` does, from the mean weights and rank 0's optimizer state."""
-        super()._repair()
+        super().repair()
         self._in_flight = {}
         self._mean_squares = {}
         trained = list(map(unwrap, self._model.trainable_weights))
@@ -145,7 +145,7 @@ class StaleGradients(LocalStepPolicy):
         fingerprint = 0
         for weight in self._model.trainable_weights:
             fingerprint = zlib.crc32(
-                first_copy(self._peers.held(unwrap(weight))).numpy().tobytes(), fingerprint
+                first_copy(self._partition.held(unwrap(weight))).numpy().tobytes(), fingerprint
             )
         fingerprints = self._group.all_gather_stacked(np.array([fingerprint])).ravel().tolist()
         if fingerprints != fingerprints[: self._group.ranks_per_model] * self._peers.size:

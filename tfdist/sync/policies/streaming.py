@@ -148,7 +148,7 @@ class StreamingRounds(PeriodicAveraging):
         self._in_flight = None
         total = future.result()
         self.exchange_s += time.perf_counter() - start_s
-        if self._is_cut_off:  # the end of the round sends these changes again
+        if self._group.is_cut_off:  # the end of the round sends these changes again
             return
         part = self._slices[index]
         mean = total[:-1] / max(total[-1], 1)

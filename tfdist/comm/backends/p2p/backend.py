@@ -86,7 +86,7 @@ class PlannedSubgroup(Subgroup):
         self._gather = PlannedAllReduce(
             self._runner, lambda length, itemsize: ring_all_gather(self.size, length)
         )
-        self._all_reduce = PlannedAllReduce(
+        self.all_reduce_array = PlannedAllReduce(
             self._runner, lambda length, itemsize: ring(self.size, length)
         )
 
@@ -100,7 +100,7 @@ class PlannedSubgroup(Subgroup):
         return self._call(scatter, tensor, name)
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._call(self._all_reduce, tensor, name)
+        return self._call(self.all_reduce_array, tensor, name)
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         def gather(array: np.ndarray) -> np.ndarray:
