@@ -104,7 +104,7 @@ def _kill_all(here: pathlib.Path, launcher: int) -> None:
     for pid in [
         *(int(file.read_text()) for file in here.glob("*.pid")),
         launcher,
-        *(each.pid for each in launched),
+        *(process.pid for process in launched),
     ]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

@@ -153,7 +153,7 @@ class Lab:
         interface = ["--network-interfaces", "eth0"] if len(self.hosts) > 1 else []
         return ["--disable-cache", "-np", str(count), "-H", hosts, *interface]
 
-    def command(self, words: Sequence[str], host: int = 0) -> list[str]:
+    def command(self, argv: Sequence[str], host: int = 0) -> list[str]:
         """A command as it must be started to run on one host."""
         inside = 'hostname "$0"; exec "$@"'
         return [
@@ -167,7 +167,7 @@ class Lab:
             "-c",
             inside,
             self.hosts[host],
-            *words,
+            *argv,
         ]
 
     def environ(self) -> dict[str, str]:
@@ -181,7 +181,7 @@ class Lab:
         }
 
     def run(
-        self, words: Sequence[str], timeout_s: float, environ: dict[str, str] | None = None
+        self, argv: Sequence[str], timeout_s: float, environ: dict[str, str] | None = None
     ) -> str:
         """Runs a command on the first host; what it started is ended when it ends, or after the
         time limit.
@@ -194,7 +194,7 @@ class Lab:
                 output.
         """
         process = subprocess.Popen(
-            self.command(words),
+            self.command(argv),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             stdin=subprocess.DEVNULL,
@@ -211,7 +211,7 @@ class Lab:
             how = f"did not end within {timeout_s:g} s"
         self.end_processes()
         if process.returncode:
-            raise RuntimeError(f"{' '.join(words[:4])} ... {how}:\n{output[-4000:]}")
+            raise RuntimeError(f"{' '.join(argv[:4])} ... {how}:\n{output[-4000:]}")
         return output
 
     def end_processes(self) -> None:
@@ -291,11 +291,11 @@ def _address(index: int) -> str:
     return f"10.231.0.{index + 1}"
 
 
-def _ip(*words: str) -> None:
-    _run("ip", *words)
+def _ip(*arguments: str) -> None:
+    _run("ip", *arguments)
 
 
-def _run(*words: str) -> None:
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
+def _run(*arguments: str) -> None:
+    done = subprocess.run(arguments, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise RuntimeError(f"{' '.join(words)} failed: {done.stderr.strip()}")
+        raise RuntimeError(f"{' '.join(arguments)} failed: {done.stderr.strip()}")

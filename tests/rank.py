@@ -27,7 +27,8 @@ ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
 # Keras 3.15 also warns at the regular end of data of unknown length. The supervisor, which sees no
 # packages, finds no Keras.
 if any(
-    found.version.startswith("3.15.") for found in importlib.metadata.distributions(name="keras")
+    distribution.version.startswith("3.15.")
+    for distribution in importlib.metadata.distributions(name="keras")
 ):
     ALLOWED_WARNINGS += ((r"Your input ran out of data", UserWarning),)
 

@@ -101,7 +101,7 @@ LOSSES = {
     "masked_mean": lambda y, p, layer: masked_mean(y, p),
     "filtered_mean": lambda y, p, layer: tf.reduce_mean(tf.boolean_mask((y - p) ** 2, y > -0.8)),
     "filtered_keras": lambda y, p, layer: keras_mean(
-        *(tf.boolean_mask(each, y[:, 0] > -0.8) for each in (y, p))
+        *(tf.boolean_mask(tensor, y[:, 0] > -0.8) for tensor in (y, p))
     ),
     "root_of_mean": lambda y, p, layer: tf.sqrt(tf.reduce_mean(errors(y, p))),
     "dice": lambda y, p, layer: dice(y, p),
@@ -115,10 +115,10 @@ GRAPH_LOSSES = {"nested_function": nested_function}
 CHANGES = {
     "clipped": lambda gradients, y: tf.clip_by_global_norm(gradients, 0.1)[0],
     "normalized": lambda gradients, y: [
-        each / (tf.norm(tf.reshape(each, [-1])) + 0.1) for each in gradients
+        gradient / (tf.norm(tf.reshape(gradient, [-1])) + 0.1) for gradient in gradients
     ],
     "over_count": lambda gradients, y: [
-        tf.math.divide_no_nan(each, count(y)) for each in gradients
+        tf.math.divide_no_nan(gradient, count(y)) for gradient in gradients
     ],
     "summed_by_hand": lambda gradients, y: tf.distribute.get_replica_context().all_reduce(
         "SUM", gradients
@@ -176,7 +176,7 @@ def train_heads(losses, changes=None, samples=None, batch_size=BATCH, **compiled
     )
     pairs = zip(losses, model.heads, strict=True)
     return {
-        name: np.concatenate([*map(np.ravel, head.get_weights()), [each[name] for each in seen]])
+        name: np.concatenate([*map(np.ravel, head.get_weights()), [logs[name] for logs in seen]])
         for name, head in pairs
     }
 
@@ -187,15 +187,15 @@ def assert_as_one_process(strategy, key, compute):
     # Only one rank has computed the reference, so layer names would differ.
     keras.backend.clear_session()
     with strategy.scope():
-        found = compute()
-    assert found.keys() == expected.keys()
+        actual = compute()
+    assert actual.keys() == expected.keys()
     differing = [
         name
         for name in expected
-        if not np.allclose(found[name], expected[name], rtol=1e-4, atol=1e-5)
+        if not np.allclose(actual[name], expected[name], rtol=1e-4, atol=1e-5)
     ]
     assert not differing, "\n".join(
-        f"{name}: {found[name]}, not {expected[name]}" for name in differing
+        f"{name}: {actual[name]}, not {expected[name]}" for name in differing
     )
 
 

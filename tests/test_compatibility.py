@@ -10,12 +10,14 @@ from tfdist.errors import IncompatibleFeaturesError
 
 
 @pytest.mark.parametrize(
-    "conflict", CONFLICTS, ids=lambda conflict: "+".join(each.name for each in conflict.features)
+    "conflict",
+    CONFLICTS,
+    ids=lambda conflict: "+".join(feature.name for feature in conflict.features),
 )
 def test_a_conflict_is_refused_only_when_all_its_features_are_in_use(conflict):
     first, *others = conflict.features
     with refused(
-        IncompatibleFeaturesError, **{each.name.lower(): 2 for each in conflict.features}
+        IncompatibleFeaturesError, **{feature.name.lower(): 2 for feature in conflict.features}
     ) as caught:
         check_compatible({first: 2}, dict.fromkeys(others, 2))
     assert conflict.reason in str(caught.value)

@@ -55,8 +55,8 @@ def built(tmp_path_factory):
     # runs this fixture for itself.
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(*NOT_SOURCE), dirs_exist_ok=True)
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONWARNINGS"}
-    words = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(source)]
-    subprocess.run(words, check=True, env=environ, stdout=subprocess.DEVNULL)
+    argv = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(source)]
+    subprocess.run(argv, check=True, env=environ, stdout=subprocess.DEVNULL)
     return folder
 
 

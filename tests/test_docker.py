@@ -137,10 +137,10 @@ def test_what_is_copied_is_there_and_not_ignored(dockerfile):
         for line in (ROOT / ".dockerignore").read_text().splitlines()
         if line.startswith("!")
     }
-    for words in re.findall(
+    for sources in re.findall(
         r"^COPY (?!--from)(?:--\S+ )*(.*) \S+$", dockerfile.read_text(), re.MULTILINE
     ):
-        for source in words.split():
+        for source in sources.split():
             assert (ROOT / source).exists(), source
             assert source in allowed, source
 
@@ -199,8 +199,8 @@ def test_the_slurm_script_starts_one_process_a_task(tmp_path):
     stand_in.write_text('#!/bin/sh\necho "$@" "PATH=$PATH" "${#TFDIST_KEY}"\n')
     stand_in.chmod(0o755)
     environ = {"PATH": f"{tmp_path}:/usr/bin:/bin", "TFDIST_ENVIRONMENT": "/shared/environment"}
-    words = ["bash", str(DOCKER / "slurm.sbatch"), "train.py", "--epochs", "3"]
-    output = subprocess.run(words, env=environ, capture_output=True, text=True, check=True).stdout
+    argv = ["bash", str(DOCKER / "slurm.sbatch"), "train.py", "--epochs", "3"]
+    output = subprocess.run(argv, env=environ, capture_output=True, text=True, check=True).stdout
     assert output.startswith(
         "--label --cpu-bind=none python train.py --epochs 3 PATH=/shared/environment/bin:"
     )

@@ -10,9 +10,9 @@ from tfdist import errors
 
 ROOT = pathlib.Path(__file__).parent.parent
 CLASSES = {
-    name: each
-    for name, each in vars(errors).items()
-    if isinstance(each, type) and each is not errors.TfdistError
+    name: member
+    for name, member in vars(errors).items()
+    if isinstance(member, type) and member is not errors.TfdistError
 }
 UNTYPED = {"Exception", "RuntimeError", "TypeError", "ValueError"}
 
@@ -26,7 +26,7 @@ def raised():
 
 
 def test_the_package_raises_its_own_errors():
-    assert not [place for place, name in raised() if name in UNTYPED]
+    assert not [location for location, name in raised() if name in UNTYPED]
     assert {name for _, name in raised()} >= CLASSES.keys()
 
 

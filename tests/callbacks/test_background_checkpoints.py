@@ -40,7 +40,7 @@ def preempted(folder, moments, **kwargs):
     """Compares an undisturbed run with one that is preempted after each of these numbers of steps
     and epochs' ends of a start.
     """
-    whole, expected = run(f"{folder}/whole", 3, Noise(), **kwargs)
+    uninterrupted, expected = run(f"{folder}/whole", 3, Noise(), **kwargs)
     left = []
 
     def count(*args, **kwargs):
@@ -60,7 +60,7 @@ def preempted(folder, moments, **kwargs):
                 **kwargs,
             )
     parts, history = run(f"{folder}/parts", 3, Noise(), **kwargs)
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)
     assert history.epoch == [1, 2]
     np.testing.assert_allclose(history.history["loss"], expected.history["loss"][1:], rtol=1e-6)
 
@@ -69,7 +69,7 @@ def preempted(folder, moments, **kwargs):
 @on_ranks(Layout(2, 1, "mpi"))
 def test_shards_resume_from_a_folder_that_only_rank_0_has_after_its_disk_was_full():
     strategy = HierarchicalStrategy(shard_optimizer=True)
-    whole, _ = run("shared", 3, strategy=strategy)
+    uninterrupted, _ = run("shared", 3, strategy=strategy)
     assert len(list(pathlib.Path("shared").glob("*.1.shard"))) == 2
     with contextlib.ExitStack() as stack:
         fill = keras.callbacks.LambdaCallback(
@@ -85,7 +85,7 @@ def test_shards_resume_from_a_folder_that_only_rank_0_has_after_its_disk_was_ful
             run(f"host{strategy.rank}", 3, fill, strategy=strategy)
     parts, history = run(f"host{strategy.rank}", 3, strategy=strategy)
     assert (history.epoch, os.path.exists("host1")) == ([1, 2], False)
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)
 
 
 @pytest.mark.slow
@@ -191,8 +191,8 @@ def test_only_rank_0_writes_to_a_url():
                     "run",
                     1,
                     *(
-                        keras.callbacks.ModelCheckpoint(each, save_weights_only=True)
-                        for each in paths
+                        keras.callbacks.ModelCheckpoint(path, save_weights_only=True)
+                        for path in paths
                     ),
                     strategy=strategy,
                 )

@@ -224,7 +224,7 @@ def test_on_ranks():
         ours = trained()
     assert ours.history["batch_size"] == [8, 16, 16, 24, 24]
     assert_same_training(
-        [(each, each.history) for each in (ours, tfdist_reference("ramp", trained))]
+        [(result, result.history) for result in (ours, tfdist_reference("ramp", trained))]
     )
     assert_equal_on_all_ranks(strategy, ours.get_weights())
     if strategy.size > 1:

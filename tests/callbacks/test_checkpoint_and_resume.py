@@ -133,7 +133,9 @@ def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp
     """The optimizer's state, the order of samples, random layers and the global generators all
     resume.
     """
-    whole, _ = run(tmp_path / "whole", 5, Noise(), optimizer=optimizer, data=data, dropout=dropout)
+    uninterrupted, _ = run(
+        tmp_path / "whole", 5, Noise(), optimizer=optimizer, data=data, dropout=dropout
+    )
     for epochs in (2, 5):
         np.random.seed(epochs)  # another process, whose generators are elsewhere
         noise = Noise()
@@ -141,15 +143,15 @@ def test_a_resumed_run_equals_an_uninterrupted_one(optimizer, data, dropout, tmp
             tmp_path / "parts", epochs, noise, optimizer=optimizer, data=data, dropout=dropout
         )
     assert history.epoch == [2, 3, 4]
-    assert_same_weights(parts, whole)
-    assert getattr(parts.optimizer, "scale", 1) == getattr(whole.optimizer, "scale", 1)
+    assert_same_weights(parts, uninterrupted)
+    assert getattr(parts.optimizer, "scale", 1) == getattr(uninterrupted.optimizer, "scale", 1)
     assert len(noise.drawn) == 5
     assert len(set(noise.drawn)) == 5
     assert len(files(tmp_path / "parts")) == 2
     other, _ = run(tmp_path / "unshuffled", 5, optimizer=optimizer, dropout=dropout)
     assert any(
         (mine != theirs).any()
-        for mine, theirs in zip(other.get_weights(), whole.get_weights(), strict=True)
+        for mine, theirs in zip(other.get_weights(), uninterrupted.get_weights(), strict=True)
     )
 
 
@@ -172,12 +174,12 @@ def all_callbacks():
 
 @pytest.mark.slow
 def test_callback_state_resumes(tmp_path):
-    whole, whole_history = run(tmp_path / "whole", 7, *all_callbacks(), data=growing)
+    uninterrupted, whole_history = run(tmp_path / "whole", 7, *all_callbacks(), data=growing)
     histories = []
     for epochs in (3, 4, 7):
         parts, history = run(tmp_path / "parts", epochs, *all_callbacks(), data=growing)
         histories.append(history.history)
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)
     for name, values in whole_history.history.items():
         assert [value for history in histories for value in history[name]] == values, name
     assert whole_history.history["batch_size"][-1] > 4
@@ -259,9 +261,9 @@ def test_in_the_middle_of_an_epoch(tmp_path):
         ),
     ):
         kwargs["settings"] = settings
-        whole, whole_history = run(tmp_path / f"{name}-whole", 4, *make(), **kwargs)
+        uninterrupted, whole_history = run(tmp_path / f"{name}-whole", 4, *make(), **kwargs)
         parts, history = crashed(tmp_path / name, 4, positions, make, **kwargs)
-        assert_same_weights(parts, whole)
+        assert_same_weights(parts, uninterrupted)
         assert history.epoch == [2, 3]
         for log, values in whole_history.history.items():
             np.testing.assert_allclose(
@@ -277,7 +279,9 @@ def test_nothing_is_saved_during_accumulation(tmp_path):
         return GradientAccumulation(keras.optimizers.SGD(0.1, momentum=0.9), 3)
 
     settings = {"every_steps": 1, "keep": 99}
-    whole, _ = run(tmp_path / "whole", 3, optimizer=optimizer, data=shuffled, settings=settings)
+    uninterrupted, _ = run(
+        tmp_path / "whole", 3, optimizer=optimizer, data=shuffled, settings=settings
+    )
     assert [path.name for path in files(tmp_path / "whole")][:3] == [
         "epoch-000001.tfdist",
         "epoch-000001-step-00000002.tfdist",
@@ -286,7 +290,7 @@ def test_nothing_is_saved_during_accumulation(tmp_path):
     parts, _ = crashed(
         tmp_path / "parts", 3, [(1, 3)], list, optimizer=optimizer, data=shuffled, settings=settings
     )
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)
 
 
 @pytest.mark.slow
@@ -296,13 +300,13 @@ def test_steps_per_epoch_that_differ_from_the_data(tmp_path):
     def data():
         return {"x": shuffled()["x"].repeat(), "steps_per_epoch": 3, "shuffle": False}
 
-    whole, _ = run(tmp_path / "whole", 4, data=data)
+    uninterrupted, _ = run(tmp_path / "whole", 4, data=data)
     run(tmp_path / "between", 2, data=data)
-    assert_same_weights(run(tmp_path / "between", 4, data=data)[0], whole)
+    assert_same_weights(run(tmp_path / "between", 4, data=data)[0], uninterrupted)
     within, _ = crashed(
         tmp_path / "within", 4, [(1, 2), (3, 1)], list, data=data, settings={"every_steps": 1}
     )
-    assert_same_weights(within, whole)
+    assert_same_weights(within, uninterrupted)
 
 
 class Break(keras.callbacks.Callback):
@@ -336,7 +340,7 @@ def test_a_state_with_nan_is_not_written():
 
 @pytest.mark.slow
 def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
-    whole, _ = run(tmp_path / "whole", 4)
+    uninterrupted, _ = run(tmp_path / "whole", 4)
     run(tmp_path / "parts", 3)
     older, newer = files(tmp_path / "parts")
     newer.write_bytes(newer.read_bytes()[:-100])
@@ -345,7 +349,7 @@ def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
     assert history.epoch == [2, 3]
     assert "epoch-000003.tfdist is damaged" in caplog.text
     assert not list((tmp_path / "parts").glob("*.tmp"))
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)
     for path in files(tmp_path / "parts"):
         flip_a_bit(path)
     before = {path: path.read_bytes() for path in (tmp_path / "parts").iterdir()}
@@ -413,8 +417,8 @@ def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
     assert len((tmp_path / "log.csv").read_text().splitlines()) == 3
     if KERAS_3:  # Keras 2 goes back within the epoch
         # Without it training resumes from the last weights, as if nothing had stopped it.
-        whole, _ = run(tmp_path / "whole", 4)
-        assert_same_weights(run(tmp_path / "runs", 4)[0], whole)
+        uninterrupted, _ = run(tmp_path / "whole", 4)
+        assert_same_weights(run(tmp_path / "runs", 4)[0], uninterrupted)
 
 
 @pytest.mark.slow
@@ -480,7 +484,7 @@ def test_on_ranks():
     for name, optimizer in {
         "dgc": lambda: DGC(0.1, sparsity=0.6, rampup=(), dense_below=10)
     }.items():
-        whole, _ = run(
+        uninterrupted, _ = run(
             shared_folder(strategy, f"{name}-whole"),
             4,
             Noise(),
@@ -505,15 +509,15 @@ def test_on_ranks():
             data=shuffled,
             strategy=strategy,
         )
-        assert_same_weights(parts, whole)
+        assert_same_weights(parts, uninterrupted)
         assert_equal_on_all_ranks(strategy, parts.get_weights())
     # In the middle of an epoch.
     settings = {"every_steps": 2}
     adam = lambda: keras.optimizers.Adam(0.01)  # noqa: E731
     kwargs = {"optimizer": adam, "data": shuffled, "strategy": strategy, "settings": settings}
-    whole, whole_history = run(shared_folder(strategy, "steps-whole"), 3, **kwargs)
+    uninterrupted, whole_history = run(shared_folder(strategy, "steps-whole"), 3, **kwargs)
     parts_of_steps, history = crashed(shared_folder(strategy, "steps"), 3, [(1, 3)], list, **kwargs)
-    assert_same_weights(parts_of_steps, whole)
+    assert_same_weights(parts_of_steps, uninterrupted)
     for log, values in whole_history.history.items():
         np.testing.assert_allclose(history.history[log], values[1:], rtol=1e-6, err_msg=log)
     # A file of three ranks: what two of them had for themselves goes to one.

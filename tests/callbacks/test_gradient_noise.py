@@ -72,12 +72,12 @@ def test_noise_decays_with_the_optimizers_iterations_across_fits():
             )
         return np.diff(np.stack(steps), axis=0)
 
-    whole = train_for(4, 1)
+    uninterrupted = train_for(4, 1)
     np.testing.assert_allclose(
-        [step.std() for step in whole], [1 / (1 + t) for t in range(4)], rtol=0.03
+        [step.std() for step in uninterrupted], [1 / (1 + t) for t in range(4)], rtol=0.03
     )
-    np.testing.assert_allclose(train_for(4, 2), whole, atol=1e-6)
-    assert abs(np.corrcoef(whole[0].ravel(), whole[1].ravel())[0, 1]) < 0.05
+    np.testing.assert_allclose(train_for(4, 2), uninterrupted, atol=1e-6)
+    assert abs(np.corrcoef(uninterrupted[0].ravel(), uninterrupted[1].ravel())[0, 1]) < 0.05
 
 
 @pytest.mark.slow

@@ -113,7 +113,7 @@ def test_matches_the_reference_and_the_covariance():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_it_changes_no_compressed_gradient():
     x = np.random.default_rng(0).normal(size=(16, 200)).astype("float32")
-    found = []
+    weights = []
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=1)
         for callbacks in ([], [NoiseScaleMonitor()]):
@@ -123,9 +123,9 @@ def test_it_changes_no_compressed_gradient():
             history = model.fit(
                 x, 1e-3 * x, batch_size=16, epochs=2, shuffle=False, verbose=0, callbacks=callbacks
             ).history
-            found.append(model.get_weights())
+            weights.append(model.get_weights())
     assert np.isfinite(history["noise_scale"]).all()
-    for with_monitor, without in zip(*found, strict=True):
+    for with_monitor, without in zip(*weights, strict=True):
         np.testing.assert_array_equal(with_monitor, without)
 
 

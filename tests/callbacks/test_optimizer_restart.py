@@ -73,13 +73,13 @@ def test_settings_that_depend_on_the_iterations_are_refused():
 
 
 def restarts(callback, epochs, **kwargs):
-    found = []
+    restart_epochs = []
 
     class Look(keras.callbacks.Callback):
         def on_epoch_begin(self, epoch, logs=None):
             slots = self.model.optimizer.slots("velocity")
             if slots and not any(np.any(slot.numpy()) for slot in slots):
-                found.append(epoch)
+                restart_epochs.append(epoch)
 
     fit(
         build(lambda: LARS(0.0 if callback.get_config()["monitor"] else 0.1)),
@@ -87,7 +87,7 @@ def restarts(callback, epochs, **kwargs):
         [callback, Look()],
         **kwargs,
     )
-    return found
+    return restart_epochs
 
 
 @pytest.mark.slow

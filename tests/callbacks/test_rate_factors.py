@@ -118,14 +118,16 @@ def test_the_rate_follows_initial_epoch_not_the_iterations():
     """Resumed runs began again, and fine-tuning began at the end (tensorflow#49208, #47115,
     horovod#1921).
     """
-    whole = build()
+    uninterrupted = build()
     resumed = build()
-    fit(whole, two())
-    resumed.set_weights(whole.get_weights())
+    fit(uninterrupted, two())
+    resumed.set_weights(uninterrupted.get_weights())
     np.testing.assert_allclose(
         fit(resumed, two(), initial_epoch=3)[0], closed_form(range(3, 6), 4), rtol=1e-6
     )
-    np.testing.assert_allclose(fit(whole, two(), epochs=2)[0], closed_form(range(2), 4), rtol=1e-6)
+    np.testing.assert_allclose(
+        fit(uninterrupted, two(), epochs=2)[0], closed_form(range(2), 4), rtol=1e-6
+    )
 
 
 @pytest.mark.slow
@@ -146,8 +148,10 @@ def test_batches_of_one_update_have_one_rate(by_keras):
         else GradientAccumulation(keras.optimizers.SGD(0.4), 3)
     )
     rates, _ = fit(build(optimizer), two(), steps=5)
-    each = closed_form(range(6), 5)
-    np.testing.assert_allclose(rates, [each[batch - batch % 3] for batch in range(30)], rtol=1e-6)
+    expected = closed_form(range(6), 5)
+    np.testing.assert_allclose(
+        rates, [expected[batch - batch % 3] for batch in range(30)], rtol=1e-6
+    )
 
 
 def optimizers_with_rates_in_their_velocity():
@@ -203,12 +207,12 @@ def test_velocity_without_rates_is_left_alone():
 def test_between_epochs_the_optimizer_holds_the_base(tmp_path):
     class Between(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
-            found.append(float(np.array(self.model.optimizer.learning_rate)))
+            rates.append(float(np.array(self.model.optimizer.learning_rate)))
 
-    found = []
+    rates = []
     model = build()
     fit(model, [StepDecay({0: 0.5}), Between()], epochs=2)
-    assert [*found, float(np.array(model.optimizer.learning_rate))] == pytest.approx(
+    assert [*rates, float(np.array(model.optimizer.learning_rate))] == pytest.approx(
         [0.4, 0.4, 0.4]
     )
 

@@ -80,8 +80,8 @@ def test_logs_are_means_but_it_looks_at_each_batch():
     rollback = RollbackOnDivergence()
     losses = [1.0, 2.0, 9.0, 0.5]
     means = np.cumsum(losses) / np.arange(1, 5)
-    found = [rollback._loss_of_batch(batch, {"loss": mean}) for batch, mean in enumerate(means)]
-    np.testing.assert_allclose(found, losses)
+    actual = [rollback._loss_of_batch(batch, {"loss": mean}) for batch, mean in enumerate(means)]
+    np.testing.assert_allclose(actual, losses)
     with refused(UnsupportedError, logs=["mae"]):
         rollback._loss_of_batch(4, {"mae": 1.0})
 
@@ -222,22 +222,22 @@ def test_wrong_arguments_and_divergence():
 def test_a_joining_worker_rolls_back_with_the_others():
     """It comes in batch 3; the others take snapshots at 0, 2 and 4."""
     ranks = [RollbackOnDivergence(every_steps=2) for _ in range(2)]
-    for each in ranks:
-        each.set_model(fit()[0])
-        each.set_params({"steps": 12, "epochs": 1})
-        each.on_train_begin()
-        each.on_epoch_begin(0)
+    for callback in ranks:
+        callback.set_model(fit()[0])
+        callback.set_params({"steps": 12, "epochs": 1})
+        callback.on_train_begin()
+        callback.on_epoch_begin(0)
     for batch in range(5):
         there = ranks[: 1 + (batch >= 3)]
-        for each in there:
-            each.on_train_batch_begin(batch)
+        for callback in there:
+            callback.on_train_batch_begin(batch)
         if batch == 3:
             restore_replicated(ranks[1:], collect_replicated(ranks[:1]))
-        for each in there:
-            each.on_train_batch_end(batch, {"loss": 1.0})
+        for callback in there:
+            callback.on_train_batch_end(batch, {"loss": 1.0})
         if batch == 3:
             assert ranks[1]._good is None
-    assert [each._good.batch for each in ranks] == [4, 4]
+    assert [callback._good.batch for callback in ranks] == [4, 4]
 
 
 @pytest.mark.slow(except_for=["mpi-2x1"])

@@ -68,10 +68,10 @@ def train(strategy, *callbacks, x=X, y=Y, epochs=1, kind=Pair):
 def test_all_resume_from_a_checkpoint():
     strategy = tfdist.HierarchicalStrategy()
     with tempfile.TemporaryDirectory() as folder:  # rank 0's is the one that is used
-        whole = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
+        uninterrupted = train(strategy, CheckpointAndResume(f"{folder}/whole"), epochs=2)
         train(strategy, CheckpointAndResume(f"{folder}/halves"))
         np.testing.assert_array_equal(
-            train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), whole
+            train(strategy, CheckpointAndResume(f"{folder}/halves"), epochs=2), uninterrupted
         )
 
 
@@ -114,9 +114,9 @@ def test_all_roll_back(every_steps, good_samples):
     strategy = tfdist.HierarchicalStrategy()
     broken = X.copy()
     broken[8] = np.nan
-    found = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
+    actual = train(strategy, RollbackOnDivergence(every_steps=every_steps), x=broken)
     indices = [*range(good_samples), *range(12, 16)]
-    np.testing.assert_allclose(found, train(strategy, x=X[indices], y=Y[indices]), atol=1e-6)
+    np.testing.assert_allclose(actual, train(strategy, x=X[indices], y=Y[indices]), atol=1e-6)
 
 
 @pytest.mark.slow

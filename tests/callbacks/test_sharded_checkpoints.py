@@ -31,7 +31,7 @@ def test_sharded_weights_resume_replicated_and_the_reverse():
     options = {"data": shuffled, "settings": {"every_steps": 2}}
     for saver, loader in (("sharded", "replicated"), ("replicated", "sharded")):
         copy = snapshot(f"{saver} whole", saver, after_steps=4 + 3)
-        whole, expected = run(
+        uninterrupted, expected = run(
             f"{saver} whole",
             2,
             Shrink(),
@@ -39,7 +39,7 @@ def test_sharded_weights_resume_replicated_and_the_reverse():
             strategy=HierarchicalStrategy(**modes[saver]),
             **options,
         )
-        weights = whole.get_weights()
+        weights = uninterrupted.get_weights()
         assert any(pathlib.Path(saver).glob("*-step-*.shard")) == (saver == "sharded")
         parts, history = run(
             saver, 2, Shrink(), strategy=HierarchicalStrategy(**modes[loader]), **options
@@ -82,8 +82,8 @@ def test_a_pipeline_over_ranks_resumes():
             pathlib.Path("run/epoch-000002.tfdist").unlink()
         return model, history.epoch
 
-    whole, _ = train()
+    uninterrupted, _ = train()
     parts, epochs = train()
     assert epochs == [1]
     assert any(pathlib.Path("run").glob("*.shard"))
-    assert_same_weights(parts, whole)
+    assert_same_weights(parts, uninterrupted)

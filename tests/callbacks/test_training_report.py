@@ -36,13 +36,13 @@ def fit(folder, strategy=None, *, optimizer=None, callbacks=(), **kwargs):
 
 def scalars(folder):
     """The numbers in a folder's event files, by name."""
-    found = {}
+    series = {}
     for path in sorted(pathlib.Path(folder).glob("events.*")):
         for record in tf.data.TFRecordDataset(str(path)):
             for value in tf.compat.v1.Event.FromString(record.numpy()).summary.value:
                 assert value.metadata.plugin_data.plugin_name in ("scalars", "")
-                found.setdefault(value.tag, []).append(float(tf.make_ndarray(value.tensor)))
-    return found
+                series.setdefault(value.tag, []).append(float(tf.make_ndarray(value.tensor)))
+    return series
 
 
 def parts_of(row):
@@ -74,16 +74,16 @@ def test_all_outputs_agree(tmp_path):
     report, _, history = fit(
         tmp_path / "run", optimizer=optimizer, callbacks=[LearningRateWarmup(2)]
     )
-    found = scalars(tmp_path / "run")
+    series = scalars(tmp_path / "run")
     for name, values in history.items():
-        np.testing.assert_allclose(found[name], values, rtol=1e-6)
-    assert found["updates"] == [2, 4, 6]
-    assert found["batch_size"] == [24, 24, 24]
-    assert "val_mae" in found
+        np.testing.assert_allclose(series[name], values, rtol=1e-6)
+    assert series["updates"] == [2, 4, 6]
+    assert series["batch_size"] == [24, 24, 24]
+    assert "val_mae" in series
     np.testing.assert_allclose(
-        np.add(found["compute_s"], found["input_s"]), found["step_s"], rtol=1e-5
+        np.add(series["compute_s"], series["input_s"]), series["step_s"], rtol=1e-5
     )
-    assert min(found["step_s"]) > 0
+    assert min(series["step_s"]) > 0
     page = (tmp_path / "run" / "report.html").read_text()
     image = base64.b64decode(re.search(r"base64,([^\"]+)", page)[1])
     assert image == (tmp_path / "run" / "report.png").read_bytes()
@@ -154,9 +154,9 @@ def test_prometheus_is_served_while_training(tmp_path):
         verbose=0,
         callbacks=[asking, TrainingReport(tmp_path, port)],
     )
-    found = dict(re.findall(r"^tfdist_(\w+) (\S+)$", asking.found, re.MULTILINE))
-    assert float(found["loss_scale"]) == 8
-    assert float(found["rows_per_second"]) == pytest.approx(12 / float(found["step_seconds"]))
+    metrics = dict(re.findall(r"^tfdist_(\w+) (\S+)$", asking.found, re.MULTILINE))
+    assert float(metrics["loss_scale"]) == 8
+    assert float(metrics["rows_per_second"]) == pytest.approx(12 / float(metrics["step_seconds"]))
     with pytest.raises(OSError):
         urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics")
 
@@ -210,9 +210,9 @@ def test_parts_of_a_step():
     assert gradients <= last["handed_bytes"] <= gradients + 200  # and the metrics
     assert strategy.extended.group._executor.clock is None
     if strategy.is_chief:  # TensorBoard shows the ranks beside each other
-        found = [scalars(folder / f"rank-{rank}")["step_s"][-1] for rank in range(2)]
-        assert found[0] == pytest.approx(last["step_s"])
-        assert found[1] > 0
+        step_times = [scalars(folder / f"rank-{rank}")["step_s"][-1] for rank in range(2)]
+        assert step_times[0] == pytest.approx(last["step_s"])
+        assert step_times[1] > 0
 
 
 class SlowStep(keras.callbacks.Callback):

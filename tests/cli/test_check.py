@@ -69,23 +69,23 @@ def test_a_failed_trial_reports_its_error(argv, timeout_s, error, clean_environ)
 @pytest.mark.parametrize(("launcher", "is_given"), [("horovodrun", False), ("mpirun", True)])
 def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
     """horovodrun writes all variables into a command line."""
-    given = []
+    has_key = []
 
     def start(argv, env, **_):
-        given.append(KEY in env)
+        has_key.append(KEY in env)
         raise InterruptedError
 
     monkeypatch.setenv(KEY, "secret")
     monkeypatch.setattr(subprocess, "Popen", start)
     with pytest.raises(InterruptedError):
         try_launcher(launcher, Job(2, (), ("x.py",)), 1)
-    assert given == [is_given]
+    assert has_key == [is_given]
 
 
 @pytest.mark.slow
 def test_one_rank_alone():
-    found = probe(create_communicator("local"))
-    assert (found["ranks"], found["sum_is_right"], found["sums_by"], found["bytes_per_s"]) == (
+    report = probe(create_communicator("local"))
+    assert (report["ranks"], report["sum_is_right"], report["sums_by"], report["bytes_per_s"]) == (
         1,
         True,
         "nothing",
@@ -97,8 +97,8 @@ def test_one_rank_alone():
 def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
     communicator = create_communicator("local")
     monkeypatch.setattr(communicator.backend, "name", "tcp")
-    found = probe(communicator)
-    assert (found["engine"], found["sums_by"]) == ("tensorflow", "TCP")
+    report = probe(communicator)
+    assert (report["engine"], report["sums_by"]) == ("tensorflow", "TCP")
 
 
 @pytest.mark.slow

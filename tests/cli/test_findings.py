@@ -76,14 +76,14 @@ def test_two_builds_of_tensorflow_are_reported(builds, monkeypatch):
 
     monkeypatch.setattr(importlib.metadata, "version", version)
     warnings = listed(facts(packages=read_packages()), "warning")
-    assert [each.partition("&& ")[2] for each in warnings] == ["pip install tensorflow==2.22.1"] * (
-        len(builds) - 1
-    )
+    assert [warning.partition("&& ")[2] for warning in warnings] == [
+        "pip install tensorflow==2.22.1"
+    ] * (len(builds) - 1)
 
 
 def trials(mpirun=None, horovodrun=None):
     both = (("mpirun", mpirun), ("horovodrun", horovodrun))
-    return {"trials": tuple(Trial(name, 1.0, found) for name, found in both if found)}
+    return {"trials": tuple(Trial(name, 1.0, outcome) for name, outcome in both if outcome)}
 
 
 MPI = answer("Open MPI v5.0.11")
@@ -195,7 +195,7 @@ def test_no_false_findings(changes, unexpected):
 
 
 def test_the_worst_comes_first():
-    found = find(
+    findings = find(
         facts(packages=without("horovod"), shared_bytes=0, name_resolves=False, **trials(MPI))
     )
-    assert [finding.level for finding in found] == ["failure", "warning", "note"]
+    assert [finding.level for finding in findings] == ["failure", "warning", "note"]

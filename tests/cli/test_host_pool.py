@@ -22,14 +22,14 @@ def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog
     monkeypatch.setattr("tfdist.cli.host_pool._TIMEOUT_S", 0.5)
     script = tmp_path / "hosts.sh"
     script.touch(0o755)
-    for text, found in {
+    for text, expected in {
         "echo a:2; echo b": {"a": 2, "b": 1},
         "echo :2": {"c": 3},
         "exit 3": {"c": 3},
         "sleep 5": {"c": 3},
     }.items():
         script.write_text(f"#!/bin/sh\n{text}\n")
-        assert discover(str(script), {"c": 3}) == found
+        assert discover(str(script), {"c": 3}) == expected
     assert len(caplog.messages) == 3
     assert all(str(script) in message for message in caplog.messages)
     assert discover("/no/such", {"c": 3}) == {"c": 3}

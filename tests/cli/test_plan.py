@@ -54,10 +54,10 @@ def test_json_and_a_plot(files):
     ]
     result = run("plan", files / "model.json", *argv, "--save-network", files / "again.json")
     assert result.exit_code == 0, result.output
-    found = json.loads(result.output)
-    assert list(found["predicted_s"]) == ["2", "4", "8", "16", "32", "64"]
-    assert found["gradient_bytes"] == 8_004_400
-    assert found["predicted_s"]["64"]["hierarchical"] < found["predicted_s"]["64"]["ring"]
+    report = json.loads(result.output)
+    assert list(report["predicted_s"]) == ["2", "4", "8", "16", "32", "64"]
+    assert report["gradient_bytes"] == 8_004_400
+    assert report["predicted_s"]["64"]["hierarchical"] < report["predicted_s"]["64"]["ring"]
     assert (files / "plan.png").stat().st_size > 5000
     assert json.loads((files / "again.json").read_text())["across"] == NETWORK["across"]
 
@@ -96,13 +96,13 @@ def test_sync_policies(files):
     ]
     text = " ".join(run(*argv, "--spread-s", 0).output.split())
     assert "LocalSGD(8)" in text
-    found = json.loads(run(*argv, "--json").output)["sync"]["4"]
+    sync_report = json.loads(run(*argv, "--json").output)["sync"]["4"]
     assert (
-        found["every step"]["sent_bytes"]
-        == 50 * found["DiLoCo(50)"]["sent_bytes"]
+        sync_report["every step"]["sent_bytes"]
+        == 50 * sync_report["DiLoCo(50)"]["sent_bytes"]
         == 2 * 8_004_400 * 3 / 4
     )
-    assert found["DiLoCo(50)"]["step_s"] < found["every step"]["step_s"]
+    assert sync_report["DiLoCo(50)"]["step_s"] < sync_report["every step"]["step_s"]
 
 
 @pytest.mark.slow
@@ -124,9 +124,9 @@ def test_advice(files):
     )
     printed = json.loads(run(*argv, "--step-s", 0.001, "--devices-per-host", 1, "--json").output)
     assert any(remark.startswith("Best: tfdist.distribute(sync=") for remark in printed["said"])
-    found = printed["advice"]
-    assert found["advised"].startswith("sync=tfdist.sync.")
-    named = {each["write"]: each for each in found["settings"]}
+    advice = printed["advice"]
+    assert advice["advised"].startswith("sync=tfdist.sync.")
+    named = {setting["write"]: setting for setting in advice["settings"]}
     assert named["compression='int8'"]["sent_bytes"] == pytest.approx(8_004_400 / 4, rel=0.01)
     assert named[""]["memory_bytes"] == 4 * 8_004_400
 
@@ -202,17 +202,21 @@ def test_layouts_of_pipelines(files):
     result = run("plan", files / "model.keras", *argv, "--step-s", 8, "--json")
     assert result.exit_code == 0, result.output
     layouts = json.loads(result.output)["layouts"]
-    assert [(each["pipelines"], each["stages"]) for each in layouts] == [(4, 1), (2, 2), (1, 4)]
+    assert [(layout["pipelines"], layout["stages"]) for layout in layouts] == [
+        (4, 1),
+        (2, 2),
+        (1, 4),
+    ]
     # By --step-s; this model itself takes milliseconds.
-    assert min(each["step_s"] for each in layouts) > 1
+    assert min(layout["step_s"] for layout in layouts) > 1
     text = run("plan", files / "model.keras", *argv).output
     assert "Best: " in text
     assert "predicted ms" not in text  # the all-reduce table was not asked for
-    for given, message in (
+    for arguments, message in (
         (["model.json"], "has no layers to run"),
         (["model.keras", "--hosts", 200], "batch_size=64, ranks=400"),
     ):
-        result = run("plan", files / given[0], *given[1:], *argv)
+        result = run("plan", files / arguments[0], *arguments[1:], *argv)
         assert result.exit_code == 2
         assert message in " ".join(result.output.replace("│", "").split())
 
@@ -341,8 +345,8 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
         result = run(*argv, "--save-network", saved, "--json")
         assert result.exit_code == 0, result.exception
         if is_first:
-            found = json.loads(result.stdout)["advice"]
-            assert list(found["compressions"]) == [
+            advice = json.loads(result.stdout)["advice"]
+            assert list(advice["compressions"]) == [
                 "none",
                 "bf16",
                 "fp16",
@@ -350,7 +354,7 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
                 "powersgd",
                 "dgc",
             ]
-            assert found["job"]["exchange_s"] == json.loads(saved.read_text())["exchange_s"]
+            assert advice["job"]["exchange_s"] == json.loads(saved.read_text())["exchange_s"]
             text = run(*argv, "--network", saved, "--devices-per-host", 1).output
             assert "per exchange was measured" in text
             assert "model.compile(optimizer=tfdist.optimizers.DGC(flush_momentum=True))" in text

@@ -56,12 +56,12 @@ def test_a_file_with_nested_frozen_shared_and_sparse_layers(plan):
     keras.Model(
         {"tokens": tokens}, shared(frozen(shared(keras.layers.Embedding(1000, 8)(tokens))))
     ).save("model.keras")
-    found = json.loads(
+    report = json.loads(
         plan("model.keras --memory --sequence-length 5 --batch-size 16 --slots 1 --json")
     )
-    parts = found["memory"]["options"][0]["step_bytes"]
+    parts = report["memory"]["options"][0]["step_bytes"]
     assert parts["weights"] == 4 * (8000 + 64 + 72)
-    assert parts["optimizer_state"] == found["gradient_bytes"] == 4 * (8000 + 64)
+    assert parts["optimizer_state"] == report["gradient_bytes"] == 4 * (8000 + 64)
     assert parts["gradients"] == 4 * (2 * 16 * 5 * 8 + 64)
     assert "input_shapes=[(None, None)]" in plan("model.keras --memory", 2)
     assert "needs a KerasHub model" in plan("model.keras --memory --lora-rank 2", 2)
@@ -96,7 +96,9 @@ def test_lora_saves_its_merged_kernel_whatever_the_batch_size():
             [keras.Input((16,)), *(keras.layers.Dense(16, lora_rank=2) for _ in range(2))]
         )
     )
-    assert [each.shape for each in weights_of(layers) if not each.is_trainable] == [(16, 16)] * 2
+    assert [weight.shape for weight in weights_of(layers) if not weight.is_trainable] == [
+        (16, 16)
+    ] * 2
     assert Size(4 * 16 * 16, 0) in layers[1].saved
 
 
@@ -111,8 +113,9 @@ def test_mixed_precision_saves_cast_weights_unless_they_are_sharded():
     model = keras.Sequential(
         [keras.Input((128,)), *(keras.layers.Dense(128, dtype="mixed_bfloat16") for _ in range(2))]
     )
-    found = options(layers_of(model)[0], batch_size=1024)
+    estimates = options(layers_of(model)[0], batch_size=1024)
     assert (
-        found[""].step_bytes.activations - found["shard_weights=True"].step_bytes.activations
+        estimates[""].step_bytes.activations
+        - estimates["shard_weights=True"].step_bytes.activations
         == 2 * 128**2
     )

@@ -87,9 +87,9 @@ def job(request, tmp_path):
             ranks = [psutil.Process(int(log[0])) for log in logs(tmp_path)]
             yield process, ranks
         finally:
-            for each in (process, *ranks):
+            for member in (process, *ranks):
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    each.kill()
+                    member.kill()
 
 
 def test_each_rank_gets_a_signal_once_and_has_the_grace_period(job, tmp_path):

@@ -51,11 +51,11 @@ def test_task_addresses(distribution, addresses):
 def test_steps_have_ports_of_their_own():
     environ = {name: value for name, value in STEP.items() if name != "SLURM_STEP_RESV_PORTS"}
     steps = [(job, step) for job in (7, 8) for step in (0, 1)]
-    found = {
+    addresses = {
         read_addresses({**environ, "SLURM_JOB_ID": str(job), "SLURM_STEP_ID": str(step)})
         for job, step in steps
     }
-    assert len(found) == 4
+    assert len(addresses) == 4
 
 
 def test_an_unknown_task_distribution_is_refused():

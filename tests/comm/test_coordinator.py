@@ -57,14 +57,20 @@ def create_ranks(monkeypatch):
 def on_all(coordinators, function):
     """Runs a function of (coordinator, rank) on all ranks; returns results or exceptions."""
     with ThreadPoolExecutor(len(coordinators)) as pool:
-        futures = [pool.submit(function, each, rank) for rank, each in enumerate(coordinators)]
+        futures = [
+            pool.submit(function, coordinator, rank)
+            for rank, coordinator in enumerate(coordinators)
+        ]
     return [future.exception() or future.result() for future in futures]
 
 
 def test_values_are_exchanged(create_ranks):
-    assert on_all(create_ranks(3), lambda each, rank: each.barrier("add", 10 * rank)) == [30] * 3
     assert (
-        on_all(create_ranks(3), lambda each, rank: each.gather("list", 10 * rank))
+        on_all(create_ranks(3), lambda coordinator, rank: coordinator.barrier("add", 10 * rank))
+        == [30] * 3
+    )
+    assert (
+        on_all(create_ranks(3), lambda coordinator, rank: coordinator.gather("list", 10 * rank))
         == [[0, 10, 20]] * 3
     )
 
@@ -76,14 +82,14 @@ def test_a_rank_whose_thread_has_ended_leaves(monkeypatch):
     monkeypatch.setattr(coordinator, "patch_excepthook", lambda: None)
     shared = {"rows": [None] * 2, "barrier": threading.Barrier(2)}
 
-    def train(each, rank):
+    def train(member, rank):
         if rank == 1:
             return None
         with refused(
             RankMismatchError,
             ranks="rank 1 left (its training function ended); rank 0 was about to: evaluate",
         ):
-            each.barrier("evaluate")
+            member.barrier("evaluate")
         return "refused"
 
     results = {}
@@ -106,7 +112,8 @@ def test_barriers_of_one_process():
 
 def test_different_purposes_are_an_error_on_every_rank(create_ranks):
     errors = on_all(
-        create_ranks(3), lambda each, rank: each.barrier("evaluate" if rank == 1 else "fit")
+        create_ranks(3),
+        lambda coordinator, rank: coordinator.barrier("evaluate" if rank == 1 else "fit"),
     )
     for error in errors:
         assert isinstance(error, RankMismatchError)
@@ -119,7 +126,9 @@ def test_different_purposes_are_an_error_on_every_rank(create_ranks):
 def test_a_rank_that_left_is_named_with_its_reason(create_ranks, caplog):
     errors = on_all(
         create_ranks(2),
-        lambda each, rank: each.leave("ValueError: boom") if rank else each.barrier("fit"),
+        lambda coordinator, rank: (
+            coordinator.leave("ValueError: boom") if rank else coordinator.barrier("fit")
+        ),
     )
     assert errors[0].received == {
         "ranks": "rank 1 left (ValueError: boom); rank 0 was about to: fit"
@@ -128,7 +137,9 @@ def test_a_rank_that_left_is_named_with_its_reason(create_ranks, caplog):
 
 
 def test_all_leave_together(create_ranks, caplog):
-    assert on_all(create_ranks(2), lambda each, rank: each.leave(f"rank {rank} is done")) == [
+    assert on_all(
+        create_ranks(2), lambda coordinator, rank: coordinator.leave(f"rank {rank} is done")
+    ) == [
         None,
         None,
     ]
@@ -136,7 +147,9 @@ def test_all_leave_together(create_ranks, caplog):
 
 
 def test_equal_settings(create_ranks):
-    assert on_all(create_ranks(2), lambda each, rank: each.compare("fit", {"epochs": 2})) == [
+    assert on_all(
+        create_ranks(2), lambda coordinator, rank: coordinator.compare("fit", {"epochs": 2})
+    ) == [
         None,
         None,
     ]
@@ -145,7 +158,7 @@ def test_equal_settings(create_ranks):
 def test_different_settings_are_named(create_ranks):
     errors = on_all(
         create_ranks(3),
-        lambda each, rank: each.compare(
+        lambda coordinator, rank: coordinator.compare(
             "fit", {"fit": {"epochs": 2 + (rank == 2), "shuffle": True}}
         ),
     )
@@ -165,7 +178,10 @@ def test_a_lost_connection_is_explained(create_ranks, monkeypatch):
 def test_a_slow_rank_is_reported_once(create_ranks, monkeypatch, caplog):
     monkeypatch.setattr(monitor, "_WARN_AFTER_S", 0.2)
     with caplog.at_level(logging.WARNING):
-        on_all(create_ranks(2), lambda each, rank: (time.sleep(rank), each.barrier("fit")))
+        on_all(
+            create_ranks(2),
+            lambda coordinator, rank: (time.sleep(rank), coordinator.barrier("fit")),
+        )
     assert caplog.text.count("other ranks, about to: fit") == 1
 
 
@@ -193,7 +209,7 @@ def test_an_uncaught_exception_is_recorded_and_passed_on(monkeypatch):
         sys.excepthook(ValueError, ValueError("boom\nin detail"), None)
     finally:
         coordinator.patch_excepthook.undo()
-    assert [each._failure for each in coordinators] == ["ValueError: boom"] * 2
+    assert [coordinator._failure for coordinator in coordinators] == ["ValueError: boom"] * 2
     assert len(seen) == 1
     assert sys.excepthook is hook
 

@@ -70,8 +70,12 @@ def draw(rng, depth=3):
 @pytest.mark.slow
 def test_values_keep_their_types_and_contents():
     for value in [*LEAVES, *(draw(random.Random(seed)) for seed in range(500))]:
-        found = loads(dumps(value))
-        assert (type(found), repr(found), dumps(found)) == (type(value), repr(value), dumps(value))
+        restored = loads(dumps(value))
+        assert (type(restored), repr(restored), dumps(restored)) == (
+            type(value),
+            repr(value),
+            dumps(value),
+        )
     assert loads(dumps(-(10**5000))) == -(10**5000)
     assert loads(dumps(np.ones(2))).flags.writeable
 

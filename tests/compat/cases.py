@@ -286,7 +286,7 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
         "steps": len(steps),
         "weights": weights_of(model),
         "logs": logs,
-        "callbacks": {type(each).__name__: _state(each) for each in callbacks},
+        "callbacks": {type(callback).__name__: _state(callback) for callback in callbacks},
     }
 
 

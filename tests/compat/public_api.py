@@ -29,12 +29,18 @@ def parameters(thing):
     function = thing.__init__ if inspect.isclass(thing) else thing
     if not inspect.isroutine(function) or inspect.ismethoddescriptor(function):
         return []
-    found = [
-        each for each in inspect.signature(function).parameters.values() if each.name != "self"
+    declared = [
+        parameter
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.name != "self"
     ]
     return [
-        [each.name, each.kind.name, None if each.default is each.empty else _show(each.default)]
-        for each in found
+        [
+            parameter.name,
+            parameter.kind.name,
+            None if parameter.default is parameter.empty else _show(parameter.default),
+        ]
+        for parameter in declared
     ]
 
 
@@ -56,7 +62,7 @@ def describe(api_page):
     each command.
     """
     names = [f"tfdist.{name}" for name in dir(tfdist)]
-    for package in [each for each in map(resolve, names) if hasattr(each, "__path__")]:
+    for package in [member for member in map(resolve, names) if hasattr(member, "__path__")]:
         names += [
             f"{package.__name__}.{name}"
             for name, value in vars(package).items()
@@ -65,7 +71,7 @@ def describe(api_page):
     for name, members in _DIRECTIVE.findall(api_page):
         thing = resolve(name)
         listed = re.findall(r"\w+", members)[1:] or [
-            each for each in vars(thing) if members and not each.startswith("_")
+            member for member in vars(thing) if members and not member.startswith("_")
         ]
         names += [name, *(f"{name}.{member}" for member in listed if hasattr(thing, member))]
     return {name: parameters(resolve(name)) for name in names} | options()

@@ -48,7 +48,7 @@ def optimizers():
 
 def step(optimizer, weights, gradient):
     with tf.GradientTape() as tape:
-        loss = tf.reduce_sum([tf.reduce_sum(each * gradient) for each in weights])
+        loss = tf.reduce_sum([tf.reduce_sum(weight * gradient) for weight in weights])
     optimizer.minimize(loss, weights, tape=tape)
 
 

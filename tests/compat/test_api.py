@@ -79,9 +79,9 @@ def test_nothing_public_is_missing(release):
     with archive(release) as file:
         api = json.loads(file.read("api.json"))
     commands = public_api.options()
-    found = []
+    problems = []
     for name, before in api.items():
-        found += differences(
+        problems += differences(
             name,
             before,
             commands[name] if " " in name else public_api.parameters(public_api.resolve(name)),
@@ -91,7 +91,7 @@ def test_nothing_public_is_missing(release):
         "tfdist.optimizers.LARS",
         "tfdist run",
     } <= api.keys()
-    assert found == CHANGED_DEFAULTS.get(release, [])
+    assert problems == CHANGED_DEFAULTS.get(release, [])
 
 
 @pytest.mark.every_stack

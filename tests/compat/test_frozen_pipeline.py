@@ -41,8 +41,8 @@ def plain_weights():
 @pytest.mark.parametrize("release", ["0.1.0", "1.0.0"])
 def test_it_resumes_as_a_plain_model_would(release, tmp_path, caplog):
     model = frozen_pipeline.train(unpack(f"frozen_pipeline/{release}", tmp_path), 3)
-    for found, expected in zip(frozen_pipeline.weights(model), plain_weights(), strict=True):
-        np.testing.assert_allclose(found.numpy(), expected.numpy(), rtol=1e-4, atol=1e-5)
+    for actual, expected in zip(frozen_pipeline.weights(model), plain_weights(), strict=True):
+        np.testing.assert_allclose(actual.numpy(), expected.numpy(), rtol=1e-4, atol=1e-5)
     assert "may have trained frozen weights" in caplog.text
 
 
@@ -66,10 +66,10 @@ def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_pa
         arrays = dict(file) | {f"last{index}": 2 * file[f"v{index}"] for index in range(len(last))}
     with path.open("wb") as file:
         np.savez(file, **arrays)
-    for found, expected in zip(
+    for actual, expected in zip(
         frozen_pipeline.weights(frozen_pipeline.train(tmp_path, 2)), last, strict=True
     ):
-        np.testing.assert_array_equal(found.numpy(), 2 * expected)
+        np.testing.assert_array_equal(actual.numpy(), 2 * expected)
 
 
 class Constant(keras.optimizers.schedules.LearningRateSchedule):
@@ -96,8 +96,8 @@ OPTIMIZERS = {
 def numbered(model):
     """The arrays of a checkpoint in which each variable has a value of its own."""
     return {
-        f"v{index}": np.full(each.shape, index + 1.0)
-        for index, each in enumerate(training_variables(model))
+        f"v{index}": np.full(variable.shape, index + 1.0)
+        for index, variable in enumerate(training_variables(model))
     }
 
 
@@ -134,7 +134,9 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         "kept v 0/steps": np.ones(()),
     }
     migrated = adapt(Checkpoint({"format": 3, "model": signature(old)}, arrays), new, "")
-    shapes = {f"v{index}": tuple(each.shape) for index, each in enumerate(training_variables(new))}
+    shapes = {
+        f"v{index}": tuple(variable.shape) for index, variable in enumerate(training_variables(new))
+    }
     assert migrated.shapes == shapes | {"kept v 0/steps": ()}
     load(old, arrays)
     load(new, migrated.arrays)
@@ -199,8 +201,8 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
 def test_assignments_to_the_copy_act_as_they_did_on_a_plain_clone(seed):
     changed = frozen_pipeline.with_changes(frozen_pipeline.network())
     old, new = (
-        PipelineModel(each, ["CPU:0"] * 2, "gpipe", balance=[2, 1])
-        for each in (frozen_pipeline.network(), changed)
+        PipelineModel(network, ["CPU:0"] * 2, "gpipe", balance=[2, 1])
+        for network in (frozen_pipeline.network(), changed)
     )
 
     def layers(model):

@@ -74,13 +74,15 @@ def signature(thing):
     """Names and defaults: what types they have, the type checker sees."""
     if not callable(thing) or (isinstance(thing, type) and issubclass(thing, Exception)):
         return ""
-    given = inspect.signature(thing)
+    current_signature = inspect.signature(thing)
     parameters = [
-        each.replace(annotation=each.empty)
-        for name, each in given.parameters.items()
+        parameter.replace(annotation=parameter.empty)
+        for name, parameter in current_signature.parameters.items()
         if name != "self"
     ]
-    return str(given.replace(parameters=parameters, return_annotation=given.empty))
+    return str(
+        current_signature.replace(parameters=parameters, return_annotation=current_signature.empty)
+    )
 
 
 if __name__ == "__main__":

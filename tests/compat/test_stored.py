@@ -32,16 +32,16 @@ def saved_models():
             )
 
 
-def assert_close(found, expected, path):
+def assert_close(actual, expected, path):
     """Compares what is expected; the state of a callback may have gained entries."""
     if isinstance(expected, dict):
         for key, value in expected.items():
-            assert_close(found[key], value, f"{path}/{key}")
+            assert_close(actual[key], value, f"{path}/{key}")
     elif expected is None:
-        assert found is None, path
+        assert actual is None, path
     else:
-        assert np.shape(found) == np.shape(expected), path
-        np.testing.assert_allclose(found, expected, err_msg=path, **TOLERANCE)
+        assert np.shape(actual) == np.shape(expected), path
+        np.testing.assert_allclose(actual, expected, err_msg=path, **TOLERANCE)
 
 
 def assert_resumes(release, name, strategy, folder):
@@ -99,10 +99,10 @@ def test_the_state_of_each_feature_resumes():
     for release in RELEASES[1:]:
         folder = unpack(f"features/{release}", f"{release}-{rank}")
         for name in feature_cases.FEATURES:
-            found = feature_cases.train(name, folder / name, 3)
-            assert found["epochs"] == [2]
+            actual = feature_cases.train(name, folder / name, 3)
+            assert actual["epochs"] == [2]
             assert_close(
-                found, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}"
+                actual, json.loads((folder / f"{name}.json").read_text()), f"{release}/{name}"
             )
     assert not [
         record.getMessage() for record in logged.buffer if "AutoGraph" in record.getMessage()

@@ -112,14 +112,14 @@ def tf_keras_program():
 
     def train():
         model = build(tf.keras)
-        found = [
+        results = [
             *fit(model, tf.keras.optimizers.Adam(0.01, clipnorm=0.1)),
             model.predict(X, batch_size=8, verbose=0),
         ]
-        found += fit(
+        results += fit(
             build(tf.keras, with_custom_step(tf.keras)), tf.keras.optimizers.legacy.SGD(0.1)
         )
-        return found
+        return results
 
     def train_with_lars():
         optimizer = tfdist.optimizers.LARS(1.0)

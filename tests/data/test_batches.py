@@ -23,7 +23,7 @@ def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
     """
     for replica in range(num_replicas):
         (start, end), (first, last) = (
-            shard_bounds(each, replica, num_replicas) for each in (size, size + 1)
+            shard_bounds(batch_size, replica, num_replicas) for batch_size in (size, size + 1)
         )
         assert end - start <= last - first
 

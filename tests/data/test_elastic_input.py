@@ -34,15 +34,17 @@ def create_group():
 
 
 def check_shards(source, group, expected):
-    for index, (element, whole) in enumerate(zip(source.dataset, expected, strict=True)):
-        group.all_reduce_max = lambda length, whole=whole: tf.constant(whole.shape[1], tf.int64)
+    for index, (element, global_batch) in enumerate(zip(source.dataset, expected, strict=True)):
+        group.all_reduce_max = lambda length, global_batch=global_batch: tf.constant(
+            global_batch.shape[1], tf.int64
+        )
         shards = []
         size = 2 + index % 2
         for rank in range(size):
             group.global_world = world(rank, size)
             shards += source.shards(element)
         tf.nest.map_structure(
-            np.testing.assert_array_equal, tf.nest.map_structure(_join, *shards), whole
+            np.testing.assert_array_equal, tf.nest.map_structure(_join, *shards), global_batch
         )
 
 
@@ -91,8 +93,8 @@ def test_only_prefetched_batches_are_decoded_twice():
     for element in source.dataset:
         group.global_world = world(2, 3)
         source.shards(element)
-    assert sorted(each for each in decoded if each % 12 >= 8) == [
-        each for each in range(480) if each % 12 >= 8
+    assert sorted(sample for sample in decoded if sample % 12 >= 8) == [
+        sample for sample in range(480) if sample % 12 >= 8
     ]
     assert len(decoded) <= 160 + 5 * 6
 

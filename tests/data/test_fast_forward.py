@@ -63,7 +63,7 @@ def train(name, *callbacks):
         [keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
     )
     model.compile(keras.optimizers.SGD(0.2), "mse")
-    data, validation = (each.batch(2) for each in DATA[name]())
+    data, validation = (dataset.batch(2) for dataset in DATA[name]())
     history = model.fit(
         data,
         validation_data=validation,
@@ -94,7 +94,7 @@ def train_sharing(case, *callbacks, transform=lambda samples: samples):
     model.compile(keras.optimizers.SGD(0.2), "mse")
     # Keras 2 makes only one pass.
     samples = shuffled(count=12 if keras.__version__ >= "3" else 24)
-    given = {}
+    arguments = {}
     hooks = {}
     data = transform(samples).batch(2)
     if "callback" in case:
@@ -104,10 +104,10 @@ def train_sharing(case, *callbacks, transform=lambda samples: samples):
         )
         hooks["on_epoch_end"] = lambda *_: model.evaluate(data, verbose=0)
     if "steps" in case:
-        given = {"steps_per_epoch": 2, "validation_data": samples.take(4).batch(2)}
+        arguments = {"steps_per_epoch": 2, "validation_data": samples.take(4).batch(2)}
     callbacks = [*callbacks, keras.callbacks.LambdaCallback(**hooks)]
     history = model.fit(
-        data, epochs=6, shuffle=False, verbose=0, callbacks=callbacks, **given
+        data, epochs=6, shuffle=False, verbose=0, callbacks=callbacks, **arguments
     ).history
     return history.get("val_loss", [0])[-1], model.get_weights()[0].item()
 

@@ -40,11 +40,11 @@ def read(source):
 )
 def test_shards_of_a_rank(rank, size, num_local, expected):
     shards = read(global_input(tf.data.Dataset.range(11).batch(8), rank, size, num_local))
-    found = [
+    actual = [
         tuple(p.numpy().tolist() for p in e) if num_local > 1 else e.numpy().tolist()
         for e in shards
     ]
-    assert found == expected
+    assert actual == expected
 
 
 def test_nested_ragged_and_sparse_batches():
@@ -136,6 +136,6 @@ def test_only_datasets_are_explained():
 
 
 def test_strings_are_padded_to_the_longest_sample():
-    words = tf.data.Dataset.range(4).map(lambda count: tf.fill([count], "word"))
-    source = global_input(words.padded_batch(4, padding_values="?"), size=2)
+    tokens = tf.data.Dataset.range(4).map(lambda count: tf.fill([count], "word"))
+    source = global_input(tokens.padded_batch(4, padding_values="?"), size=2)
     assert source.padding == ((b"?", (1,)),)

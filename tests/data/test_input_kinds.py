@@ -402,7 +402,7 @@ def test_a_seeded_shuffle_gives_the_order_of_plain_keras():
         model.fit(
             shuffle(tf.data.Dataset.from_tensor_slices((x, y))), epochs=2, shuffle=False, verbose=0
         )
-        return np.concatenate([each.ravel() for each in model.get_weights()])
+        return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
     strategy = tfdist.HierarchicalStrategy()
     # The order depends on the global seed too, which the strategy sets.

@@ -305,12 +305,12 @@ def traced(function, *batch):
 def test_per_sample_functions_give_the_same_on_a_shard(name):
     function, batch = traced(*FINE[name])
     assert why_not_per_sample(function.graph) == ""
-    whole = function(*batch)
+    unsharded = function(*batch)
     # Which values are computed together depends on their number.
     tolerance = 1e-5 if name == "rounded" else 0
     for start, end in ((0, SAMPLES), (0, 1), (2, 5), (3, 7), (4, 4)):
-        part = function(*(each[start:end] if each.shape.rank else each for each in batch))
-        for one, other in zip(whole, part, strict=True):
+        part = function(*(tensor[start:end] if tensor.shape.rank else tensor for tensor in batch))
+        for one, other in zip(unsharded, part, strict=True):
             if one.dtype == tf.string:
                 assert one[start:end].numpy().tolist() == other.numpy().tolist()
             else:

@@ -66,13 +66,15 @@ def test_grain_is_read_in_part(kind, layout):
     batches = read_grain(PARTIAL_READS[kind](source))
     assert len(batches) == len(expected)
     ranks = [ShardReader(batches, World(rank, topology)) for rank in range(size)]
-    for index, whole in enumerate(expected):
-        found = [rank[index] for rank in ranks]
-        assert len({int(each[FINGERPRINT_KEY][0]) for each in found}) == 1
+    for index, global_batch in enumerate(expected):
+        rank_batches = [rank[index] for rank in ranks]
+        assert len({int(shard[FINGERPRINT_KEY][0]) for shard in rank_batches}) == 1
         shards = [
-            found[rank][SHARDS_KEY][local] for rank in range(size) for local in range(num_local)
+            rank_batches[rank][SHARDS_KEY][local]
+            for rank in range(size)
+            for local in range(num_local)
         ]
-        for mine, other in zip(zip(*shards, strict=True), whole, strict=True):
+        for mine, other in zip(zip(*shards, strict=True), global_batch, strict=True):
             np.testing.assert_array_equal(np.concatenate(mine), other)
     num_samples = sum(len(labels) for _, labels in expected)
     assert len(source.fetched) <= 1.05 * num_samples + size * num_local

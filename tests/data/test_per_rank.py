@@ -148,6 +148,6 @@ def check_the_same_data_on_all_ranks_warns(strategy):
     model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
     assert (
-        any("all ranks seem to have the same samples" in each for each in warnings)
+        any("all ranks seem to have the same samples" in warning for warning in warnings)
         == strategy.is_chief
     )

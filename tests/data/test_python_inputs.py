@@ -69,7 +69,7 @@ def build():
 def trained(model, data, **kwargs):
     """The results of `fit`, `evaluate` and `predict`, each on newly created data."""
     history = model.fit(data(), validation_data=data(), epochs=2, verbose=0, **kwargs).history
-    weights = [each.ravel() for each in model.get_weights()]
+    weights = [weight.ravel() for weight in model.get_weights()]
     return [
         *history.values(),
         *weights,
@@ -78,9 +78,9 @@ def trained(model, data, **kwargs):
     ]
 
 
-def assert_same(found, expected):
-    assert len(found) == len(expected)
-    for mine, other in zip(found, expected, strict=True):
+def assert_same(actual, expected):
+    assert len(actual) == len(expected)
+    for mine, other in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5)
 
 
@@ -156,12 +156,12 @@ def pairs(count=ROWS):
     """A grain dataset of samples, and the list of those that were fetched."""
     import grain
 
-    whole = Rows()
+    unsharded = Rows()
     fetched = []
 
     def fetch(number):
         fetched.append(number)
-        return whole.x[number], whole.y[number]
+        return unsharded.x[number], unsharded.y[number]
 
     return grain.MapDataset.range(count).shuffle(seed=1).map(fetch), fetched
 
@@ -185,8 +185,10 @@ def test_grain_datasets():
     model.fit(data.batch(BATCH), epochs=4, shuffle=False, verbose=0)
     read = strategy.extended.group.all_gather_stacked(np.array([len(fetched)])).sum()
     assert 4 * ROWS <= read <= 1.05 * 4 * ROWS, read
-    whole = trained(model, lambda: pairs()[0].batch(BATCH).map(lambda batch: batch), shuffle=False)
-    assert len(whole) == len(expected)
+    unsharded = trained(
+        model, lambda: pairs()[0].batch(BATCH).map(lambda batch: batch), shuffle=False
+    )
+    assert len(unsharded) == len(expected)
     other = data.shuffle(seed=strategy.rank).batch(BATCH)
     fails_on_all_ranks(model, other, "it is shuffled with a different seed", shuffle=False)
 
@@ -223,11 +225,11 @@ def check_resumes(data, name=""):
     """
     strategy = HierarchicalStrategy()
     kwargs = {"data": data, "strategy": strategy, "settings": {"every_steps": 1}}
-    whole, _ = run(shared_folder(strategy, f"whole{name}"), 3, **kwargs)
+    uninterrupted, _ = run(shared_folder(strategy, f"whole{name}"), 3, **kwargs)
     # Killed in the second epoch, resumed to the end of that one, and resumed again to the end.
     crashed(shared_folder(strategy, f"parts{name}"), 2, [(1, 2)], list, **kwargs)
     parts, _ = run(shared_folder(strategy, f"parts{name}"), 3, **kwargs)
-    for mine, other in zip(parts.get_weights(), whole.get_weights(), strict=True):
+    for mine, other in zip(parts.get_weights(), uninterrupted.get_weights(), strict=True):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 

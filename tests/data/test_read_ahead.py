@@ -59,10 +59,10 @@ def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     numbers, texts = next(batches)
     assert [part.device[-5:] for part in numbers.values] == ["CPU:0", "CPU:1"]
     assert texts.values[0].dtype == tf.string
-    place = batches.position()
+    position = batches.position()
     expected = [[part.numpy().tolist() for part in numbers.values] for numbers, _ in batches]
     assert expected == [[[4, 5], [6, 7]], [[8, 9], [10, 11]]]
-    batches.seek(place)
+    batches.seek(position)
     assert [
         [part.numpy().tolist() for part in numbers.values] for numbers, _ in batches
     ] == expected

@@ -80,10 +80,10 @@ def test_ranks_read_what_one_process_reads(chain):
     for size, num_local in (
         LAYOUTS if os.environ.get("TFDIST_ALL_LAYOUTS") else LAYOUTS[turn : turn + 1]
     ):
-        found = list(joined_batches(make, size, num_local))
-        assert len(found) == len(expected)
-        for batch, whole in zip(found, expected, strict=True):
-            tf.nest.map_structure(np.testing.assert_array_equal, batch, whole)
+        actual = list(joined_batches(make, size, num_local))
+        assert len(actual) == len(expected)
+        for batch, global_batch in zip(actual, expected, strict=True):
+            tf.nest.map_structure(np.testing.assert_array_equal, batch, global_batch)
 
 
 def samples_of(create_source):

@@ -7,14 +7,16 @@ def chain(*kinds, **nodes):
     """A chain from its source to its end; a kind may be a `Node` without inputs."""
     node = None
     for kind in kinds:
-        given = nodes.get(kind, Node(kind))
-        node = Node(given.kind, (node,) if node else (), given.why_global, given.element_bytes)
+        template = nodes.get(kind, Node(kind))
+        node = Node(
+            template.kind, (node,) if node else (), template.why_global, template.element_bytes
+        )
     return node
 
 
 def scopes(plan):
     short = {"global": "all", "unmapped": "before", "local": "own"}
-    return [f"{each.node.kind}: {short[each.scope]}" for each in plan.walk()]
+    return [f"{step.node.kind}: {short[step.scope]}" for step in plan.walk()]
 
 
 @pytest.mark.parametrize(

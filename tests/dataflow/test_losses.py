@@ -142,7 +142,7 @@ def check_the_argument_overrides_the_analysis():
 
     start = dense(2, 1)
     start.build((None, 4))
-    start = np.concatenate([each.ravel() for each in start.get_weights()])
+    start = np.concatenate([weight.ravel() for weight in start.get_weights()])
     right, summed, averaged = (
         step(reduction, "sum_over_constant") for reduction in ("auto", "sum", "mean")
     )

@@ -159,7 +159,7 @@ class Job:
 
     def ranks(self) -> dict[int, int]:
         """How many steps each living rank has done, by its process."""
-        found = {}
+        steps_by_pid = {}
         for log in self.folder.glob("*.log"):
             pid, *steps = log.read_text().split("\n")
             if (
@@ -167,8 +167,8 @@ class Job:
                 and psutil.pid_exists(int(pid))
                 and psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
             ):
-                found[int(pid)] = len(steps) - 1 - steps.count("saves")
-        return found
+                steps_by_pid[int(pid)] = len(steps) - 1 - steps.count("saves")
+        return steps_by_pid
 
     def trained(self) -> list[int]:
         """Those of them that have just done a step: one that was left out lives on until it has
@@ -274,20 +274,20 @@ class Job:
 
         weights = [np.load(file) for file in self.folder.glob("weights*.npz")]
         lines = list(csv.DictReader(open(self.folder / "log.csv")))
-        found = [] if weights else ["no rank came to the end"]
-        for each in weights:
+        problems = [] if weights else ["no rank came to the end"]
+        for rank_weights in weights:
             difference = max(
-                abs(each[name] - theirs).max()
-                for name, theirs in zip(each.files, expected, strict=True)
+                abs(rank_weights[name] - theirs).max()
+                for name, theirs in zip(rank_weights.files, expected, strict=True)
             )
-            found += [f"weights differ by {difference:.1e}"] if difference > 1e-5 else []
-        found += (
+            problems += [f"weights differ by {difference:.1e}"] if difference > 1e-5 else []
+        problems += (
             []
             if [int(line["epoch"]) for line in lines] == list(range(EPOCHS))
             else [f"log.csv has {len(lines)} epochs"]
         )
-        found += [] if load(self.folder / "checkpoints") else ["no checkpoint"]
-        return found + (
+        problems += [] if load(self.folder / "checkpoints") else ["no checkpoint"]
+        return problems + (
             [] if self.process.returncode == 0 else [f"exit code {self.process.returncode}"]
         )
 
@@ -314,7 +314,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as name:
         subprocess.run([sys.executable, __file__, "--train", name], check=True)
         with np.load(pathlib.Path(name, "weights-1.npz")) as file:
-            expected = [file[each] for each in file.files]
+            expected = [file[name] for name in file.files]
     print(why_not() or "On three test hosts.", flush=True)
     with contextlib.nullcontext() if why_not() else Lab(len(SLOTS)) as lab:
         while events < options.events:

@@ -26,9 +26,9 @@ def test_horovod_restarts_among_the_remaining_ranks():
     pytest.importorskip("horovod")
     expected = plain_reference("long elastic fit", train_long)
     strategy = tfdist.distribute(communicator="horovod")
-    found = train_long([Slow(), Death(30 if strategy.rank == 0 else 999, "callback")])
+    actual = train_long([Slow(), Death(30 if strategy.rank == 0 else 999, "callback")])
     assert strategy.size == 3
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -82,9 +82,9 @@ def test_mpi_continues_with_the_remaining_ranks(tmp_path):
     )
     assert done.returncode == 0, done.stderr[-3000:]
     with np.load(tmp_path / "found.npz") as file:
-        found = [file[name] for name in file.files]
+        actual = [file[name] for name in file.files]
     for mine, theirs in zip(
-        found, plain_reference("short elastic fit", lambda: train_long(epochs=10)), strict=True
+        actual, plain_reference("short elastic fit", lambda: train_long(epochs=10)), strict=True
     ):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 

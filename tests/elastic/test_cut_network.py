@@ -51,7 +51,7 @@ def test_only_the_majority_of_a_partitioned_network_continues():
         ]  # fmt: skip
         assert [rank.stdout.readline() for rank in ranks] == ["ready\n"] * 3
         lab.cut(0)
-        found = [rank.stdout.readline() for rank in ranks]
+        lines = [rank.stdout.readline() for rank in ranks]
         for rank in ranks:
             rank.communicate()
-    assert found == ["0\n", "2\n", "2\n"]
+    assert lines == ["0\n", "2\n", "2\n"]

@@ -100,8 +100,8 @@ def fit(model, *data, **arguments):
     return [*model.get_weights(), *(np.array(history[name]) for name in sorted(history))]
 
 
-def assert_close(found, expected, atol=1e-5):
-    for mine, theirs in zip(found, expected, strict=True):
+def assert_close(actual, expected, atol=1e-5):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=atol)
 
 
@@ -110,7 +110,7 @@ def train_on_dataset(decoded, callbacks=()):
         pair = tf.numpy_function(
             lambda i: decoded.append(i) or (X[i], Y[i]), [index], [tf.float32] * 2, stateful=False
         )
-        return tuple(tf.ensure_shape(each, [WIDTH]) for each in pair)
+        return tuple(tf.ensure_shape(tensor, [WIDTH]) for tensor in pair)
 
     model = create_model()
     model.compile(keras.optimizers.SGD(0.5, momentum=0.9), "mse", steps_per_execution=2)
@@ -203,9 +203,9 @@ def check_partial_reads(compression, atol, jit=False, **options):
     expected = plain_reference("elastic rows", lambda: train_on_rows(Rows()))
     rows = Rows()
     strategy = distribute(compression=compression, **options)
-    found = train_on_rows(rows, [Churn()], jit)
-    assert_close(found, expected, atol)
-    assert np.abs(found[2] - expected[2]).max() > atol / 100, "nothing was compressed"
+    actual = train_on_rows(rows, [Churn()], jit)
+    assert_close(actual, expected, atol)
+    assert np.abs(actual[2] - expected[2]).max() > atol / 100, "nothing was compressed"
     assert max(rows.sizes) == len(
         range(strategy.extended.group.world.first_replica, BATCH, strategy.num_replicas_in_sync)
     )
@@ -251,7 +251,9 @@ def residual_of(model):
     variables = model.distribute_strategy.extended.runner.compression_state.of_model(
         model
     ).variables
-    state = {name.rpartition("/")[2]: each.value.numpy() for name, each in variables.items()}
+    state = {
+        name.rpartition("/")[2]: variable.value.numpy() for name, variable in variables.items()
+    }
     if "matrix" in state:
         return state["matrix"] - state["basis"] @ state["sent"].T
     flat = state["bucket"] if state else model.optimizer.slot("residual", model.weights[0]).numpy()
@@ -292,7 +294,7 @@ def check_conservation(strategy, optimizer, jit=False):
     gather = strategy.extended.group.all_gather_stacked
     assert (gather(weights) == weights).all()
     residuals = [*gather(residual_of(model)), np.load("lost.npy"), np.load("behind.npy")]
-    assert all(np.abs(each).max() > 1e-3 for each in residuals)
+    assert all(np.abs(residual).max() > 1e-3 for residual in residuals)
     np.testing.assert_allclose(
         sum(residuals) - weights, EPOCHS * sum(map(gradient, range(STEPS))), atol=1e-4
     )
@@ -326,9 +328,11 @@ def test_local_steps_are_compressed_once_a_second_host_joins():
     strategy = distribute(per_host=2, compression="int8", sync=LocalSGD(2))
     model = linear_model(keras.optimizers.SGD(1.0))
     # So that lost local steps change nothing.
-    x, y = (np.repeat(each[:1], len(X), 0) for each in (X, Y))
+    x, y = (np.repeat(array[:1], len(X), 0) for array in (X, Y))
     weights, _ = fit(model, x, y, batch_size=BATCH, callbacks=[Churn()])
     assert (strategy.extended.group.all_gather_stacked(weights) == weights).all()
     assert residual_of(model).any()
-    each = np.outer(X[0], Y[0])
-    np.testing.assert_allclose(-weights, EPOCHS * STEPS * each, atol=4 * np.abs(each).max() / 127)
+    gradient = np.outer(X[0], Y[0])
+    np.testing.assert_allclose(
+        -weights, EPOCHS * STEPS * gradient, atol=4 * np.abs(gradient).max() / 127
+    )

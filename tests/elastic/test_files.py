@@ -202,10 +202,10 @@ def test_too_few_ranks_stop_and_resume_later(dies_at, place, tmp_path):
     assert second.returncode == 0, second.stderr
     assert f" in {place}" in second.stderr
     # The first part of its losses was counted by the one rank that was left.
-    found = {
+    losses = {
         int(epoch): float(loss)
         for epoch, loss in re.findall(r"^(\d),([\d.]+)", (tmp_path / "log.csv").read_text(), re.M)
     }
-    assert found == pytest.approx(
+    assert losses == pytest.approx(
         dict(enumerate(plain_reference("shortly", train_shortly))), rel=1e-5
     )

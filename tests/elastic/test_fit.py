@@ -134,9 +134,9 @@ def test_the_remaining_ranks_match_one_process():
         return send(self, view, destination)
 
     TcpTransport.send = send_or_die
-    found = train(death)
+    actual = train(death)
     assert (strategy.size, strategy.rank) == (1, 0)
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -213,7 +213,7 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
     strategy = tfdist.distribute()
     own_file = pathlib.Path(f"{os.getpid()}.keras")
     own_log = own_file.with_suffix(".csv")
-    found = train_long(
+    actual = train_long(
         [Slow(), keras.callbacks.ModelCheckpoint(own_file), keras.callbacks.CSVLogger(own_log)]
     )
     assert own_log.read_text().splitlines()[-1].startswith("23,")
@@ -223,7 +223,7 @@ def test_another_rank_joins_and_trains_as_if_it_had_always_been_there():
         [1],
     ]
     assert not strategy.extended.group.has_constants
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -283,7 +283,7 @@ def check_later_fit(kind):
     has_begun = pathlib.Path("has_begun")
     while JOINING in os.environ and not has_begun.exists():
         time.sleep(0.1)  # or it might join an earlier one
-    found = train_twice(
+    actual = train_twice(
         kind,
         [
             Slow(most=2),
@@ -291,7 +291,7 @@ def check_later_fit(kind):
         ],
     )
     assert strategy.size == 2
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -391,7 +391,7 @@ def train_on_whole_batches(callbacks=()):
 def test_a_step_that_depends_on_the_number_of_ranks_is_retraced():
     expected = plain_reference("elastic whole batches", train_on_whole_batches)
     strategy = tfdist.distribute()
-    found = train_on_whole_batches([Death(5 if strategy.rank == 1 else 99, "callback")])
+    actual = train_on_whole_batches([Death(5 if strategy.rank == 1 else 99, "callback")])
     assert strategy.extended.runner.recovery.num_retraces == 1
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)

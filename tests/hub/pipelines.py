@@ -34,10 +34,10 @@ def text_and_lora():
             [history["loss"], history["val_loss"], *map(np.ravel, task.get_weights())]
         )
 
-    found = results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b"))
+    actual = results(lambda task: PipelineModel(task, ["CPU:0"] * 2, "1f1b"))
     expected = plain_reference("text and LoRA", lambda: results(lambda task: task))
-    assert found[0] == expected[0]
-    np.testing.assert_allclose(found[1], expected[1], atol=1e-5)
+    assert actual[0] == expected[0]
+    np.testing.assert_allclose(actual[1], expected[1], atol=1e-5)
 
     masked = keras_hub.models.DistilBertMaskedLM(tiny.classifier().backbone)
     pipeline = PipelineModel(masked, ["CPU:0"] * 2, "gpipe", balance="parameters")

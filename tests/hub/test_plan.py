@@ -21,7 +21,7 @@ def causal_lm():
             layers, remarks = trace_layers(f"{folder}/model.keras", tiny.LENGTH, lora_rank)
         parts = options(layers)[""].step_bytes
         # Dense for the tied table too.
-        assert parts.gradients == sum(each.numpy().nbytes for each in model.trainable_weights)
+        assert parts.gradients == sum(weight.numpy().nbytes for weight in model.trainable_weights)
         assert parts.activations > 0
         assert ["--lora-rank" in remark for remark in remarks] == ([] if lora_rank else [True]), (
             remarks

@@ -27,13 +27,13 @@ def unordered_updates() -> Iterator[list[str]]:
     Raises:
         RuntimeError: If none of them updates a variable.
     """
-    found: list[str] = []
+    violations: list[str] = []
     with context.collect_graphs(optimized=True) as graphs:
-        yield found
+        yield violations
     if not any(node.op.startswith(_WRITES) for graph in graphs for node in graph.node):
         raise RuntimeError("No function that updates a variable was first run in here.")
     for graph in graphs:
-        found += unordered(graph)
+        violations += unordered(graph)
 
 
 def unordered(graph: GraphDef) -> list[str]:
@@ -123,7 +123,7 @@ class _Graph:
                         if self._nodes[name].op == "NextIteration"
                         else map(_name, self._nodes[name].input)
                     )
-                    stack += [(name, True), *((each, False) for each in inputs)]
+                    stack += [(name, True), *((input_name, False) for input_name in inputs)]
         return order
 
 

@@ -72,10 +72,10 @@ class Shapes(keras.Model):
 def test_ragged_and_sparse_predictions():
     def predict():
         rows = tf.ragged.constant([[1.0], [], [2.0, 3.0, 4.0], [5.0], [6.0, 7.0], [8.0, 9.0, 1.0]])
-        found = Shapes().predict(tf.data.Dataset.from_tensor_slices(rows).batch(5), verbose=0)
-        ragged = found.pop("ragged")
-        sparse = tf.sparse.to_dense(found.pop("sparse"))
-        return found | {
+        actual = Shapes().predict(tf.data.Dataset.from_tensor_slices(rows).batch(5), verbose=0)
+        ragged = actual.pop("ragged")
+        sparse = tf.sparse.to_dense(actual.pop("sparse"))
+        return actual | {
             "values": ragged.values.numpy(),
             "lengths": ragged.row_lengths().numpy(),
             "sparse": sparse.numpy(),

@@ -23,9 +23,9 @@ def assert_as_in_one_process(name, run):
             model.compile(keras.optimizers.SGD(0.5), "mse")
         return tf.nest.flatten([run(model), model.get_weights()])
 
-    found = results(tfdist.HierarchicalStrategy())
+    actual = results(tfdist.HierarchicalStrategy())
     for ours, plain in zip(
-        found, plain_reference(name, lambda: results(tf.distribute.get_strategy())), strict=True
+        actual, plain_reference(name, lambda: results(tf.distribute.get_strategy())), strict=True
     ):
         np.testing.assert_allclose(ours, plain, atol=TOLERANCE)
 

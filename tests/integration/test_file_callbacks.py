@@ -41,12 +41,14 @@ def test_files_are_written_once():
     log = keras.callbacks.CSVLogger("log.csv")
     board = keras.callbacks.TensorBoard("board", histogram_freq=1)
     checkpoint = keras.callbacks.ModelCheckpoint("model.keras", monitor="loss", save_best_only=True)
-    whole, history = fit([[log, board], checkpoint])  # Keras takes lists of lists
+    uninterrupted, history = fit([[log, board], checkpoint])  # Keras takes lists of lists
     assert checkpoint.best == min(history.history["loss"])
-    assert checkpoint.model is whole
+    assert checkpoint.model is uninterrupted
     # Whoever does not write it reads the last one all the same.
     for mine, other in zip(
-        whole.get_weights(), keras.models.load_model("model.keras").get_weights(), strict=True
+        uninterrupted.get_weights(),
+        keras.models.load_model("model.keras").get_weights(),
+        strict=True,
     ):
         np.testing.assert_array_equal(mine, other)
     assert len(written) == (4 if strategy.is_chief or not KERAS_3 else 0)
@@ -88,5 +90,5 @@ def test_files_are_written_once():
     parts, history = fit(backup())
     assert history.epoch == [2, 3]
     assert_equal_on_all_ranks(strategy, parts.get_weights())
-    for mine, theirs in zip(parts.get_weights(), whole.get_weights(), strict=True):
+    for mine, theirs in zip(parts.get_weights(), uninterrupted.get_weights(), strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)

@@ -138,7 +138,9 @@ def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
     if evaluates:
         losses_seen.append(np.ravel(model.evaluate(X, labels, **kwargs))[0])
     return {"loss": losses_seen} | {
-        case: np.concatenate([each.ravel() for each in model.get_layer(names[case]).get_weights()])
+        case: np.concatenate(
+            [weight.ravel() for weight in model.get_layer(names[case]).get_weights()]
+        )
         for case in losses
     }
 
@@ -146,9 +148,9 @@ def trained(losses, sample_weight=None, optimizer=None, evaluates=True):
 def assert_same(key, compute):
     expected = plain_reference(("losses", key), compute)
     with tfdist.HierarchicalStrategy().scope():
-        found = compute()
+        actual = compute()
     for case in reversed(expected):
-        np.testing.assert_allclose(found[case], expected[case], rtol=1e-5, atol=1e-5, err_msg=case)
+        np.testing.assert_allclose(actual[case], expected[case], rtol=1e-5, atol=1e-5, err_msg=case)
 
 
 @pytest.mark.slow
@@ -170,12 +172,12 @@ def test_losses_are_those_of_one_process():
         batches = strategy.experimental_distribute_dataset(
             tf.data.Dataset.from_tensor_slices((ONE_HOT, X[:, :3])).batch(BATCH)
         )
-        found = [
+        actual = [
             float(strategy.reduce("SUM", strategy.run(loss, batch), axis=None)) for batch in batches
         ]
         means = ((ONE_HOT - X[:, :3]) ** 2).mean(1)
         np.testing.assert_allclose(
-            found,
+            actual,
             [means[start : start + BATCH].mean() for start in range(0, SAMPLES, BATCH)],
             rtol=1e-5,
         )

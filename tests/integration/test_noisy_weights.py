@@ -33,14 +33,14 @@ def test_noise_on_a_weight_is_the_same_on_all_ranks():
 @pytest.mark.slow
 def test_constraints_and_gradients_do_not_count_as_random():
     weight = tf.Variable([1.0, 2.0])
-    found = []
+    results = []
 
     @tf.function(autograph=False)
     def step():
         with tf.GradientTape() as tape:
             loss = tf.reduce_sum(tf.nn.dropout(weight, 0.5) ** 2)
         update = 0.1 * tape.gradient(loss, weight)
-        found.extend(
+        results.extend(
             map(
                 _is_random,
                 [0.0, tf.clip_by_norm(weight, 1.0), update, update + tf.random.normal([2])],
@@ -48,4 +48,4 @@ def test_constraints_and_gradients_do_not_count_as_random():
         )
 
     step()
-    assert found == [False, False, False, True]
+    assert results == [False, False, False, True]

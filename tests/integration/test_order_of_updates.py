@@ -44,12 +44,12 @@ def test_weights_are_read_before_they_are_updated():
     # No labels, and unequal shards.
     samples = np.random.default_rng(0).normal(size=(39, 6)).astype("float32")
     for batch_size in (8, 13):
-        with unordered_updates() as found:
+        with unordered_updates() as unordered:
             with strategy.scope():
                 model = Critic()
                 model.compile(keras.optimizers.SGD(0.1))
             model.fit(samples, batch_size=batch_size, shuffle=False, verbose=0)
-        assert not found, "\n".join(found)
+        assert not unordered, "\n".join(unordered)
 
 
 @on_ranks(Layout(1, 2))
@@ -73,10 +73,10 @@ def test_a_custom_training_loop_that_all_reduces_gradients_itself():
         tf.data.Dataset.from_tensor_slices(tf.ones([39, 6])).batch(8)
     )
     run = tf.function(lambda samples: strategy.run(step, args=(samples,)))
-    with unordered_updates() as found:
+    with unordered_updates() as unordered:
         for batch in dataset:
             run(batch)
-    assert not found, "\n".join(found)
+    assert not unordered, "\n".join(unordered)
 
 
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
@@ -94,13 +94,13 @@ def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
         return sums["twice"], tape.gradient(loss, number)
 
     twice, gradient = (
-        strategy.experimental_local_results(each)
-        for each in tf.function(lambda: strategy.run(gradients))()
+        strategy.experimental_local_results(per_replica)
+        for per_replica in tf.function(lambda: strategy.run(gradients))()
     )
     # loss = n * 21 * (1 + 2): 63 by the first factor, and 21 * (1 + 2) through the sums, from both
     # replicas.
-    assert [float(each) for each in twice] == [6.0] * len(twice)
-    assert [float(each) for each in gradient] == [126.0] * len(gradient)
+    assert [float(value) for value in twice] == [6.0] * len(twice)
+    assert [float(value) for value in gradient] == [126.0] * len(gradient)
 
 
 def test_an_unordered_read_and_write_is_found():
@@ -124,6 +124,6 @@ def test_branches_of_a_condition_need_no_order():
         tf.cond(x > 0, lambda: variable.assign(x), lambda: variable.assign_add(x))
         return variable.read_value()
 
-    with unordered_updates() as found:
+    with unordered_updates() as unordered:
         choose(tf.constant(2.0))
-    assert not found
+    assert not unordered

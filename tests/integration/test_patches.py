@@ -87,8 +87,8 @@ def is_of_tfdist(value):
 
 
 def undo_all():
-    for each in reversed(patches.PATCHES):
-        each.undo()
+    for patch in reversed(patches.PATCHES):
+        patch.undo()
 
 
 @pytest.mark.slow
@@ -96,7 +96,7 @@ def test_every_patch_has_a_reason():
     importlib.import_module("tfdist.strategy.hierarchical")
     importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")
     assert {"patch_model_methods", "patch_losses", "patch_epoch_iterator"} <= {
-        each.name for each in patches.PATCHES
+        patch.name for patch in patches.PATCHES
     }
     assert [patch.name for patch in patches.PATCHES if not patch.reason] == []
 
@@ -112,8 +112,8 @@ def test_patches_are_undone_and_installed_again():
         np.testing.assert_allclose(train(), expected, atol=1e-5)
     layer = dense(2, 1)
     metric = define_metric()
-    installed = {each.name for each in patches.PATCHES if each._originals}
-    targets = {(owner, name) for each in patches.PATCHES for owner, name, _ in each._originals}
+    installed = {patch.name for patch in patches.PATCHES if patch._originals}
+    targets = {(owner, name) for patch in patches.PATCHES for owner, name, _ in patch._originals}
     assert {(keras.Model, "fit"), (OwnCall, "__call__"), (metric, "update_state")} <= targets
 
     undo_all()
@@ -129,4 +129,4 @@ def test_patches_are_undone_and_installed_again():
 
     with tfdist.HierarchicalStrategy().scope():
         np.testing.assert_allclose(train(), expected, atol=1e-5)
-    assert {each.name for each in patches.PATCHES if each._originals} == installed
+    assert {patch.name for patch in patches.PATCHES if patch._originals} == installed

@@ -43,7 +43,7 @@ def test_each_replica_draws_other_numbers():
     for run in (tf.function(lambda: strategy.run(draw)), lambda: strategy.run(draw)):
         for first, second in zip(run(), run(), strict=True):
             drawn = np.concatenate(
-                [strategy.gather(each, axis=0).numpy() for each in (first, second)]
+                [strategy.gather(tensor, axis=0).numpy() for tensor in (first, second)]
             )
             assert len(np.unique(drawn, axis=0)) == 2 * strategy.num_replicas_in_sync
     with strategy.scope():
@@ -83,5 +83,5 @@ def test_what_a_layer_draws_once_is_the_same_on_all_ranks():
     strategy.run(lambda: eager(tf.ones((1, 8))))
     tf.function(lambda: strategy.run(lambda: traced(tf.ones((1, 8)))))()
     assert_equal_on_all_ranks(
-        strategy, [each.numpy() for each in (eager.of_build, traced.of_build, traced.of_call)]
+        strategy, [tensor.numpy() for tensor in (eager.of_build, traced.of_build, traced.of_call)]
     )

@@ -30,7 +30,7 @@ def plain(structure):
 
 def check_reduce(strategy):
     count = strategy.num_replicas_in_sync
-    found = strategy.run(tf.function(values))
+    actual = strategy.run(tf.function(values))
     numbers = range(count)
     total = sum(numbers)
     mean = sum(numbers) / count
@@ -40,15 +40,15 @@ def check_reduce(strategy):
         "int32": total,
         "float16": total,
     }
-    assert plain(strategy.reduce("SUM", found, axis=None)) == sums
+    assert plain(strategy.reduce("SUM", actual, axis=None)) == sums
     means = {
         "int64": mean + 1,
         "in a list": [mean, [[mean] * 3] * 2],
         "int32": mean,
         "float16": mean,
     }
-    assert plain(strategy.reduce("MEAN", found, axis=None)) == means
-    matrix = found["in a list"][1]
+    assert plain(strategy.reduce("MEAN", actual, axis=None)) == means
+    matrix = actual["in a list"][1]
     assert plain(strategy.reduce("SUM", matrix, axis=0)) == [2 * total] * 3
     assert plain(strategy.reduce("MEAN", matrix, axis=0)) == [mean] * 3
     assert strategy.reduce("MEAN", 3.0, axis=None) == 3.0
@@ -67,8 +67,8 @@ def check_gather(strategy):
         word = "b" * 3 + tf.strings.as_string(replica())
         return {"numbers": tf.fill((replica() + 1, 2), replica()), "words": tf.fill((1,), word)}
 
-    found = strategy.gather(strategy.run(tf.function(rows)), axis=0)
-    assert plain(found) == {
+    actual = strategy.gather(strategy.run(tf.function(rows)), axis=0)
+    assert plain(actual) == {
         "numbers": [[number] * 2 for number in numbers for _ in range(number + 1)],
         "words": [f"bbb{number}".encode() for number in numbers],
     }
@@ -84,19 +84,19 @@ def check_samples_are_gathered_in_batch_order(strategy):
     batches = strategy.experimental_distribute_dataset(
         tf.data.Dataset.from_tensor_slices(rows).batch(7)
     )
-    found = [
+    actual = [
         strategy.gather(strategy.run(lambda batch: 2 * batch, (batch,)), axis=0).numpy()
         for batch in batches
     ]
-    np.testing.assert_array_equal(np.concatenate(found), 2 * rows)
+    np.testing.assert_array_equal(np.concatenate(actual), 2 * rows)
 
 
 def check_values_from_function(strategy):
     values = strategy.experimental_distribute_values_from_function(
         lambda context: tf.constant(context.replica_id_in_sync_group)
     )
-    found = strategy.gather(strategy.run(lambda value: value[None], (values,)), axis=0)
-    assert plain(found) == list(range(strategy.num_replicas_in_sync))
+    actual = strategy.gather(strategy.run(lambda value: value[None], (values,)), axis=0)
+    assert plain(actual) == list(range(strategy.num_replicas_in_sync))
 
 
 def check_collectives_inside_replicas(strategy):

@@ -61,10 +61,10 @@ def train(strategy, kind, *layers, **compiled):
 def test_a_gradient_step_by_hand_is_that_of_one_process():
     expected = plain_reference("step by hand", lambda: train(tf.distribute.get_strategy(), ByHand))
     for compiled in ({}, {"run_eagerly": True}):
-        for found, other in zip(
+        for actual, other in zip(
             train(HierarchicalStrategy(), ByHand, **compiled), expected, strict=True
         ):
-            np.testing.assert_allclose(found, other, atol=1e-5)
+            np.testing.assert_allclose(actual, other, atol=1e-5)
 
 
 class Perturbed(keras.Sequential):

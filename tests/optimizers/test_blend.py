@@ -93,8 +93,8 @@ def test_rates_noise_and_restarts_reach_both():
     assert len(reset_moments(blend, HierarchicalStrategy(), None, ())) == 4 * 3
     assert int(blend.second_optimizer.iterations.numpy()) == 0
     first, second = (
-        float(rate_variable(each).numpy())
-        for each in (blend.inner_optimizer, blend.second_optimizer)
+        float(rate_variable(optimizer).numpy())
+        for optimizer in (blend.inner_optimizer, blend.second_optimizer)
     )
     blend.learning_rate = 100 * first  # as a callback does, between two steps
     again = Blend.from_config(blend.get_config())

@@ -100,8 +100,8 @@ def test_saving_and_loading_resume_exactly(name, tmp_path):
     again = keras.models.load_model(tmp_path / "model.keras")
     for mine, other in zip(state(model.optimizer), state(again.optimizer), strict=True):
         np.testing.assert_array_equal(mine, other)
-    for each in (model, again):
-        each.fit(*data, batch_size=8, shuffle=False, verbose=0)
+    for candidate in (model, again):
+        candidate.fit(*data, batch_size=8, shuffle=False, verbose=0)
     for mine, other in zip(model.get_weights(), again.get_weights(), strict=True):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 

@@ -50,13 +50,15 @@ def test_golden_steps():
     """
     w = tf.Variable(0.0)
     optimizer = RMSpropToSGD(0.5, momentum=0.0, rmsprop_rate=0.25, rho=0.0, epsilon=1e-12)
-    found = []
+    weights = []
     for share in (0.0, 0.25, 0.5, 0.75, 1.0):
         optimizer.sgd_share.assign(share)
         apply(optimizer, [tf.constant(2.0)], [w])
-        found.append(float(w.numpy()))
+        weights.append(float(w.numpy()))
     # RMSprop's step is 0.25 whatever the gradient is, SGD's is 0.5 * 2.
-    np.testing.assert_allclose(found, np.cumsum([-0.25, -0.4375, -0.625, -0.8125, -1.0]), rtol=1e-6)
+    np.testing.assert_allclose(
+        weights, np.cumsum([-0.25, -0.4375, -0.625, -0.8125, -1.0]), rtol=1e-6
+    )
 
 
 def test_with_the_whole_share_it_is_momentum_sgd():

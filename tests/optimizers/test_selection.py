@@ -70,8 +70,11 @@ def test_message_round_trip(indices, half):
     lengths = [10] * len(indices)
     dtype = tf.float16 if half else tf.float32
     pairs = [
-        (tf.constant(sorted(each), tf.int32), tf.cast(tf.constant(each, tf.float32) / 8, dtype))
-        for each in indices
+        (
+            tf.constant(sorted(selected), tf.int32),
+            tf.cast(tf.constant(selected, tf.float32) / 8, dtype),
+        )
+        for selected in indices
     ]
     message = join(pairs, lengths)
     assert message.shape[1] == dtype.size + 4

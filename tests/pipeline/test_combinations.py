@@ -34,7 +34,7 @@ DATA = some_data(28)
 TWO = Layout(2, 1, "mpi")
 FOUR = Layout(4, 1, "mpi")
 # Each of two pipelines splits its own half of a batch into micro-batches.
-INTERLEAVED = [each[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for each in DATA]
+INTERLEAVED = [array[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for array in DATA]
 
 
 def staged(strategy, optimizer, schedule="1f1b", balance=(1, 1), build=tanh_chain, **options):
@@ -133,7 +133,7 @@ def drained(stages, schedule, spans, data=INTERLEAVED):
     """The weights of a pipeline that drains after each span of batches."""
     reference = Accumulating(stages, schedule, 2)
     for start, stop in spans:
-        reference.train(*(each[4 * start : 4 * stop] for each in data), 2)
+        reference.train(*(array[4 * start : 4 * stop] for array in data), 2)
     return [w for stage in reference.w for w in stage]
 
 
@@ -180,8 +180,8 @@ def test_rollback_with_batches_in_flight():
         labels = DATA[1].copy()
         rollback = RollbackOnDivergence(every_steps=3)
         labels[sample] = np.nan
-        found = trained(model, rollback, data=(DATA[0], labels), epochs=1)
-        assert_close(found, drained(4, "spectrain", spans, DATA))
+        actual = trained(model, rollback, data=(DATA[0], labels), epochs=1)
+        assert_close(actual, drained(4, "spectrain", spans, DATA))
         assert rollback.rollbacks == 1
         reset(model, start)
 
@@ -197,12 +197,12 @@ def test_dgc_within_a_stage_is_dgc_on_as_many_ranks():
         return DGC(0.1, sparsity=0.75, rampup=(), dense_below=0, global_clipnorm=0.5)
 
     strategy = tfdist.HierarchicalStrategy(pipelined=2)
-    found = resumed(
+    actual = resumed(
         staged(strategy, optimizer, balance=(1, 2)), staged(strategy, optimizer, balance=(2, 1))
     )
     with refused(IncompatibleFeaturesError, tied_over_ranks=True, dgc="DGC"):
         trained(staged(strategy, optimizer, balance=(2, 2), build=tied))
-    assert_close(found, tfdist_reference("DGC on two ranks", two_dgc_ranks))
+    assert_close(actual, tfdist_reference("DGC on two ranks", two_dgc_ranks))
 
 
 def two_dgc_ranks():
@@ -239,12 +239,12 @@ def test_compression_keeps_a_residual_for_each_stage():
         strategy = tfdist.HierarchicalStrategy(pipelined=ranks, compression="int8")
     with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
         model = staged(strategy, sgd, "spectrain")
-        found = trained(model, CheckpointAndResume("whole", every_steps=3))
-        assert_close(resumed(staged(strategy, sgd, "spectrain")), found, 1e-7)
+        actual = trained(model, CheckpointAndResume("whole", every_steps=3))
+        assert_close(resumed(staged(strategy, sgd, "spectrain")), actual, 1e-7)
     exact = drained(2, "spectrain", [(0, 3), (3, 7)] * 2)
     assert (
         1e-5
-        < max(np.abs(one - other).max() for one, other in zip(found, exact, strict=True))
+        < max(np.abs(one - other).max() for one, other in zip(actual, exact, strict=True))
         < 0.01
     )
 
@@ -281,6 +281,6 @@ def test_preemption_and_replay_with_a_batch_read_ahead():
     )
     reset(model, start)
     rollback = RollbackOnDivergence(every_steps=4, skip_batches=False)
-    found = trained(model, Once(5, lambda logs: logs.update(loss=np.nan)), rollback, **arguments)
+    actual = trained(model, Once(5, lambda logs: logs.update(loss=np.nan)), rollback, **arguments)
     assert rollback.rollbacks == 1
-    assert_close(found, drained(2, "spectrain", [(0, 4), (4, 7)], DATA))
+    assert_close(actual, drained(2, "spectrain", [(0, 4), (4, 7)], DATA))

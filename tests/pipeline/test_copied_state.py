@@ -75,8 +75,8 @@ def test_frozen_weights_lora_and_changed_attributes():
     assert len(model.trainable_weights) == len(fine_tuned().trainable_weights)
     np.testing.assert_allclose(fit(model, data)["loss"], plain.history["loss"], rtol=1e-5)
     assert_close(model.unpipelined().get_weights(), plain.get_weights())
-    assert not {id(unwrap(each)) for each in model.weights} & {
-        id(unwrap(each)) for each in model.unpipelined().weights
+    assert not {id(unwrap(weight)) for weight in model.weights} & {
+        id(unwrap(weight)) for weight in model.unpipelined().weights
     }
 
 
@@ -125,8 +125,8 @@ def test_nested_models_that_were_trained():
     data = some_data(samples=4)
     base = keras.Sequential([keras.Input((6,)), dense(6, 1), dense(6, 2)])
     head = Head()
-    for each in (base, head):
-        fit(compiled(each), data, epochs=1)
+    for submodel in (base, head):
+        fit(compiled(submodel), data, epochs=1)
     base.layers[0].trainable = False
     plain = keras.Sequential([keras.Input((6,)), base, head])
     model = PipelineModel(plain, TWO_STAGES, balance=[1, 1])

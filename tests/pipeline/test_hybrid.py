@@ -98,12 +98,12 @@ def test_samples_of_uneven_shards_weigh_the_same():
     def trained(model):
         return [weights_and_logs(model, some_data(samples=rows), batch_size=4) for rows in (11, 9)]
 
-    found = trained(pipelined(schedule="stash")[1])
+    actual = trained(pipelined(schedule="stash")[1])
     expected = tfdist_reference(
         "uneven shards",
         lambda: trained(compiled(PipelineModel(chain(), 2, "stash", balance="parameters"))),
     )
-    for (weights, logs), (expected_weights, expected_logs) in zip(found, expected, strict=True):
+    for (weights, logs), (expected_weights, expected_logs) in zip(actual, expected, strict=True):
         assert_close(weights, expected_weights)
         for name, values in expected_logs.items():
             np.testing.assert_allclose(logs[name], values, rtol=1e-4, err_msg=name)
@@ -282,4 +282,6 @@ def test_an_empty_shard_does_not_reach_batch_normalization():
         else refused(InvalidArgumentError, local_batch_size=0)
     ):
         fit(model, some_data(samples=9), batch_size=8)
-    assert all(np.isfinite(first_copy(unwrap(each)).numpy()).all() for each in model.model.weights)
+    assert all(
+        np.isfinite(first_copy(unwrap(weight)).numpy()).all() for weight in model.model.weights
+    )

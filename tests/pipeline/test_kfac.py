@@ -57,24 +57,26 @@ class Positions(keras.layers.Layer):
 
 def of_all_blocks():
     layers = keras.layers
-    words = keras.Input((4,), dtype="int32")
+    tokens = keras.Input((4,), dtype="int32")
     twice = dense(4, 3, activation="tanh")
     x = layers.Reshape((2, 2, 3))(
-        Positions()(layers.Embedding(9, 3, embeddings_initializer=init(1))(words))
+        Positions()(layers.Embedding(9, 3, embeddings_initializer=init(1))(tokens))
     )
     x = layers.Flatten()(layers.Conv2D(2, (1, 2), kernel_initializer=init(2))(x))
-    return keras.Model(words, dense(1, 4)(twice(twice(x))))
+    return keras.Model(tokens, dense(1, 4)(twice(twice(x))))
 
 
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_uneven_microbatches_have_the_factors_of_their_batch():
-    given = {
+    arguments = {
         "data": (np.random.default_rng(0).integers(9, size=(15, 4), dtype="int32"), DATA[1][:15]),
         "batch_size": 5,
     }
     model = compiled(PipelineModel(of_all_blocks(), 2, "1f1b", 2, [6, 2], recompute=True), scaled())
-    assert_close(trained(model, **given), trained(compiled(of_all_blocks(), kfac()), **given))
+    assert_close(
+        trained(model, **arguments), trained(compiled(of_all_blocks(), kfac()), **arguments)
+    )
 
 
 class Preconditioned(Accumulating):
@@ -126,13 +128,14 @@ def test_sharded_stages_with_a_tied_layer_accumulation_and_xla():
     def optimizer():
         return LossScaleOptimizer(GradientAccumulation(kfac(), 2), 4.0, 3)
 
-    given = {"data": some_data(35), "batch_size": 5}
+    arguments = {"data": some_data(35), "batch_size": 5}
     expected = tfdist_reference(
-        "tied K-FAC", lambda: trained(compiled(tied(4), GradientAccumulation(kfac(), 2)), **given)
+        "tied K-FAC",
+        lambda: trained(compiled(tied(4), GradientAccumulation(kfac(), 2)), **arguments),
     )
     strategy = tfdist.HierarchicalStrategy(pipelined=2, shard_optimizer=True)
     assert_close(
-        trained(staged(strategy, optimizer, "gpipe", (2, 2), tied, jit_compile=True), **given),
+        trained(staged(strategy, optimizer, "gpipe", (2, 2), tied, jit_compile=True), **arguments),
         expected,
     )
     assert_close(
@@ -184,7 +187,7 @@ def test_factors_stay_due_after_an_overflow():
     """Without inverses, the first update changes nothing."""
     model = pipeline(2, "stash", 1, LossScaleOptimizer(GradientAccumulation(kfac(), 1), 64.0))
     trained(model, data=(DATA[0][:4], DATA[1][:4] * np.nan), epochs=1)
-    given = {"data": some_data(4), "epochs": 1}
+    arguments = {"data": some_data(4), "epochs": 1}
     expected = Preconditioned(2, "stash")
-    expected.train(*given["data"], 2)
-    assert_close(trained(model, **given), [w for stage in expected.w for w in stage])
+    expected.train(*arguments["data"], 2)
+    assert_close(trained(model, **arguments), [w for stage in expected.w for w in stage])

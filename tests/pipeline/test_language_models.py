@@ -35,9 +35,11 @@ class Reversible(L.Layer):
         self.built = True
 
     def call(self, x, reverse=False):
-        found = tf.matmul(x, self.table, transpose_b=True) if reverse else tf.gather(self.table, x)
-        found._keras_mask = getattr(x, "_keras_mask", None) if reverse else tf.not_equal(x, 0)
-        return found
+        outputs = (
+            tf.matmul(x, self.table, transpose_b=True) if reverse else tf.gather(self.table, x)
+        )
+        outputs._keras_mask = getattr(x, "_keras_mask", None) if reverse else tf.not_equal(x, 0)
+        return outputs
 
     def compute_mask(self, inputs, mask=None):
         return None
@@ -46,9 +48,9 @@ class Reversible(L.Layer):
 @registered
 class Gate(L.Layer):
     def call(self, x, gate):
-        found = x * gate[..., None]
-        found._keras_mask = getattr(x, "_keras_mask", None)
-        return found
+        outputs = x * gate[..., None]
+        outputs._keras_mask = getattr(x, "_keras_mask", None)
+        return outputs
 
     def compute_mask(self, inputs, mask=None):
         return None
@@ -136,7 +138,7 @@ def test_tied_embeddings_and_a_masked_loss_over_ranks():
         model = PipelineModel(language_model(), schedule="gpipe", microbatches=2)
         assert_close(trained(model), plain)
     if strategy.is_chief and len(strategy.devices) == 2:
-        assert [first_copy(unwrap(each)).device[-5:] for each in model.model.weights[:2]] == [
+        assert [first_copy(unwrap(weight)).device[-5:] for weight in model.model.weights[:2]] == [
             "CPU:0",
             "CPU:1",
         ]
@@ -202,8 +204,8 @@ def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
     assert [len(part.model.weights) for part in top_level._hidden.cut.parts] == [4, 6]
     top_level.compile_from_config(model.get_compile_config())
     top_level.load_weights(path)
-    for each in (loaded, top_level):
-        assert_close(each.unpipelined().get_weights(), plain.get_weights())
+    for candidate in (loaded, top_level):
+        assert_close(candidate.unpipelined().get_weights(), plain.get_weights())
 
 
 @pytest.mark.slow

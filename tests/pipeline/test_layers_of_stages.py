@@ -25,15 +25,15 @@ L = keras.layers
 
 def of_all_kinds():
     """Words and numbers go in; each stage has a layer that is not a plain matrix."""
-    words = keras.Input((5,), dtype="int32", name="words")
+    tokens = keras.Input((5,), dtype="int32", name="words")
     numbers = keras.Input((5, 3), name="numbers")
     start = keras.initializers.RandomNormal(0, 0.3, seed=1)
-    x = L.Embedding(7, 3, embeddings_initializer=start)(words)
+    x = L.Embedding(7, 3, embeddings_initializer=start)(tokens)
     x = L.Concatenate()([x, numbers])
     x = L.LSTM(6, kernel_initializer=start, recurrent_initializer="identity")(x)
     x = L.BatchNormalization()(dense(6, 2)(x))
     return keras.Model(
-        [words, numbers], [dense(1, 3, name="first")(x), dense(2, 4, name="second")(x)]
+        [tokens, numbers], [dense(1, 3, name="first")(x), dense(2, 4, name="second")(x)]
     )
 
 

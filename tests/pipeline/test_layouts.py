@@ -23,8 +23,10 @@ FAST = Network(Link(0.0, 1e12), Link(0.0, 1e12), 1e12)
 def test_literal_times(stages, minibatches, network, host_of, expected):
     costs = [StageCost(1.0, 2.0, 1.0)] * stages
     for plan in (gpipe, eager_1f1b):
-        found = passes_s(plan(stages, minibatches), costs, [tuple(range(stages))], host_of, network)
-        assert found == pytest.approx(expected, abs=1e-6), plan.__name__
+        actual = passes_s(
+            plan(stages, minibatches), costs, [tuple(range(stages))], host_of, network
+        )
+        assert actual == pytest.approx(expected, abs=1e-6), plan.__name__
 
 
 def test_ranks_on_gpus_of_their_own_do_not_slow_each_other_down():

@@ -75,9 +75,9 @@ def test_all_stages_join_each_all_reduce_of_a_loss():
     strategy = tfdist.HierarchicalStrategy(pipelined=ranks)
     for case in (("1f1b", 1), ("stash", 3)):
         with strategy.scope():
-            found = results(None, *case)
+            actual = results(None, *case)
         assert_close(
-            found,
+            actual,
             tfdist_reference(
                 f"ignored labels: {ranks} stages, {case[0]}",
                 lambda case=case: results(["CPU:0"] * ranks, *case),

@@ -91,10 +91,10 @@ def test_masks_cross_stages():
 def test_masks_cross_ranks():
     plain = expected()
     with HierarchicalStrategy(pipelined=2).scope():
-        found = trained(
+        actual = trained(
             PipelineModel(classifier(), schedule="1f1b", microbatches=2, balance=[1, 5])
         )
-    assert_close(found, plain)
+    assert_close(actual, plain)
 
 
 @pytest.mark.slow

@@ -38,7 +38,11 @@ class Accumulating(Reference):
     def update(self, k, i, gradients):
         self.pending[k].append(gradients)
         if len(self.pending[k]) == self.count:
-            super().update(k, i, [np.mean(each, 0) for each in zip(*self.pending[k], strict=True)])
+            super().update(
+                k,
+                i,
+                [np.mean(accumulated, 0) for accumulated in zip(*self.pending[k], strict=True)],
+            )
             self.averages[k] = [
                 (old + new) / 2
                 for old, new in zip(self.averages[k] or self.w[k], self.w[k], strict=True)
@@ -128,7 +132,7 @@ def test_each_stage_accumulates_across_epochs():
 
 class Overflowing(Accumulating):
     def update(self, k, i, gradients):
-        super().update(k, i, [np.nan_to_num(each) for each in gradients])
+        super().update(k, i, [np.nan_to_num(gradient) for gradient in gradients])
 
 
 @pytest.mark.slow
@@ -154,8 +158,8 @@ class Adam(Reference):
     def update(self, k, i, gradients):
         self.gradients[k].insert(0, gradients)
         for n, past in enumerate(zip(*self.gradients[k], strict=True)):
-            first = sum(0.1 * 0.9**age * each for age, each in enumerate(past))
-            second = sum(0.01 * 0.99**age * each**2 for age, each in enumerate(past))
+            first = sum(0.1 * 0.9**age * gradient for age, gradient in enumerate(past))
+            second = sum(0.01 * 0.99**age * gradient**2 for age, gradient in enumerate(past))
             self.v[k][n] = (
                 -0.01
                 * (1 - 0.99 ** len(past)) ** 0.5

@@ -182,7 +182,11 @@ def test_inputs_and_labels_are_those_of_the_first_rank():
     """The others read something else, as where data are changed at random."""
     data = some_data(samples=48)
     strategy, model = over(2, branching, "1f1b")
-    fit(model, data if strategy.is_chief else [np.zeros_like(each) for each in data], batch_size=12)
+    fit(
+        model,
+        data if strategy.is_chief else [np.zeros_like(array) for array in data],
+        batch_size=12,
+    )
     expected = plain_reference(
         "first rank's data", lambda: weights_and_logs(compiled(branching()), data, batch_size=12)
     )
@@ -255,7 +259,7 @@ def by_policy(dataset, policy):
     options = tf.data.Options()
     data = some_data(48)
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy[policy]
-    return dataset.map(lambda rows: tuple(tf.gather(each, rows) for each in data)).with_options(
+    return dataset.map(lambda rows: tuple(tf.gather(array, rows) for array in data)).with_options(
         options
     )
 
@@ -272,9 +276,9 @@ def assert_trains_on(batches, model, dataset):
     warnings.filterwarnings("ignore", "Your input ran out of data")
     weights, logs = plain_reference(f"rows {batches}", plain)
     model.model.set_weights(chain().get_weights())
-    found = fit(model, [dataset], batch_size=None)
+    history = fit(model, [dataset], batch_size=None)
     assert_close(model.model.get_weights(), weights)
-    assert_close([found[name] for name in logs], logs.values(), 1e-4)
+    assert_close([history[name] for name in logs], logs.values(), 1e-4)
 
 
 @pytest.mark.slow
@@ -327,11 +331,11 @@ def test_pipelines_without_data_change_no_trainable_weight():
                 alone := compiled(PipelineModel(build(), ["CPU:0"] * 2, schedule, 1, "parameters")),
                 data,
             )
-            return [each.numpy() for each in alone.trainable_weights]
+            return [weight.numpy() for weight in alone.trainable_weights]
 
         assert_close(
-            [each.numpy() for each in model.trainable_weights],
+            [weight.numpy() for weight in model.trainable_weights],
             tfdist_reference(f"one reader, {schedule}", one_process),
             1e-4,
         )
-        assert all(np.isfinite(each).all() for each in model.get_weights())
+        assert all(np.isfinite(weight).all() for weight in model.get_weights())

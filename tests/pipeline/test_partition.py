@@ -26,21 +26,21 @@ def bottleneck(costs, starts):
     ],
 )
 def test_literal_tables(costs, stages, expected):
-    found = partition(costs, stages)
-    assert bottleneck(costs, found) == bottleneck(costs, expected)
+    actual = partition(costs, stages)
+    assert bottleneck(costs, actual) == bottleneck(costs, expected)
     if 0 not in costs:
-        assert found == expected
+        assert actual == expected
 
 
 @given(costs=st.lists(st.integers(0, 20), min_size=1, max_size=8), data=st.data())
 def test_no_other_cut_is_better(costs, data):
     stages = data.draw(st.integers(1, len(costs)))
-    found = partition(costs, stages)
-    assert len(found) == stages
-    assert found[0] == 0
-    assert all(one < other for one, other in itertools.pairwise([*found, len(costs)]))
+    actual = partition(costs, stages)
+    assert len(actual) == stages
+    assert actual[0] == 0
+    assert all(one < other for one, other in itertools.pairwise([*actual, len(costs)]))
     every = ([0, *cuts] for cuts in itertools.combinations(range(1, len(costs)), stages - 1))
-    assert bottleneck(costs, found) == min(bottleneck(costs, cuts) for cuts in every)
+    assert bottleneck(costs, actual) == min(bottleneck(costs, cuts) for cuts in every)
 
 
 def test_wrong_numbers():

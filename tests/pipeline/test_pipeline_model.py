@@ -241,13 +241,13 @@ def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
             keras.Sequential([keras.Input((3,)), *layers]), 4, schedule, 2, [1] * 4
         )
         model.compile(keras.optimizers.SGD(0.0, momentum=0.9), "mse", metrics=["mae"])
-        each = Each()
-        fit(model, (x, x), callbacks=[each])
-        assert each.losses == [0.0] * 24
+        recorder = Each()
+        fit(model, (x, x), callbacks=[recorder])
+        assert recorder.losses == [0.0] * 24
         check_traces_once(model, (x, x))
         if schedule != "gpipe":
-            fit(model, (x[:11], x[:11]), callbacks=[each])
-            assert each.losses == [0.0] * 30
+            fit(model, (x[:11], x[:11]), callbacks=[recorder])
+            assert recorder.losses == [0.0] * 30
 
 
 @pytest.mark.slow

@@ -31,8 +31,8 @@ def test_a_saved_model_resumes():
             loaded = keras.models.load_model(path)
         assert (loaded.schedule, loaded.microbatches, loaded.recompute) == (schedule, 2, True)
         assert_close(loaded.model.get_weights(), model.model.get_weights(), 0)
-        for each in (model, loaded):
-            fit(each, data)
+        for candidate in (model, loaded):
+            fit(candidate, data)
         assert_close(loaded.model.get_weights(), model.model.get_weights())
         assert type(loaded.unpipelined()) is type(build())
 
@@ -60,9 +60,9 @@ def check_evaluation_runs_on_the_devices_of_the_stages():
     model = compiled(PipelineModel(chain(), 2, balance=[2, 2]), jit_compile=True)
     assert model.get_compile_config()["jit_compile"] is True
     graph = tf.function(model.call).get_concrete_function(tf.TensorSpec([2, 6])).graph
-    assert [each.device[-5:] for each in graph.get_operations() if each.type == "MatMul"] == [
-        "CPU:0"
-    ] * 2 + ["CPU:1"] * 2
+    assert [
+        operation.device[-5:] for operation in graph.get_operations() if operation.type == "MatMul"
+    ] == ["CPU:0"] * 2 + ["CPU:1"] * 2
 
 
 def check_single_batches_and_interruptions():

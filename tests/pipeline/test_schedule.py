@@ -125,14 +125,18 @@ def test_literal_rounds():
 @given(minibatches=st.integers(1, 20))
 def test_rounds_are_the_schedule_two_clocks_at_a_time(stages, minibatches):
     """Whether it is known from the beginning when it ends, or not."""
-    found = []
+    passes = []
     for number in range(minibatches + stages - 1):
         last = minibatches - 1 if number >= minibatches else None
         active = active_passes(stages, number, last)
-        found += [(number, slot.stage, slot.direction, number - slot.clock // 2) for slot in active]
+        passes += [
+            (number, slot.stage, slot.direction, number - slot.clock // 2) for slot in active
+        ]
     expected = [
         (slot.clock // 2, *slot[1:]) for slot in one_forward_one_backward(stages, minibatches)
     ]
-    assert sorted(found) == sorted(expected)
+    assert sorted(passes) == sorted(expected)
     clock_of = {slot[1:]: slot.clock for slot in one_forward_one_backward(stages, minibatches)}
-    assert all(clock_of[one[1:]] <= clock_of[other[1:]] for one, other in itertools.pairwise(found))
+    assert all(
+        clock_of[one[1:]] <= clock_of[other[1:]] for one, other in itertools.pairwise(passes)
+    )

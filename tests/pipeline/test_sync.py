@@ -55,13 +55,13 @@ def diloco(schedule, rounds):
             for first, stop in itertools.pairwise(drains):
                 pipeline.train(
                     *(
-                        each[np.arange(28).reshape(7, 2, 2)[first:stop, half].ravel()]
-                        for each in DATA
+                        array[np.arange(28).reshape(7, 2, 2)[first:stop, half].ravel()]
+                        for array in DATA
                     ),
                     1,
                 )
         for i, w in enumerate(start):
-            delta = w - np.mean([each.w[i // 2][i % 2] for each in pipelines], 0)
+            delta = w - np.mean([pipeline.w[i // 2][i % 2] for pipeline in pipelines], 0)
             velocity[i] = 0.9 * velocity[i] + delta
             start[i] = w - 0.7 * (delta + 0.9 * velocity[i])
     return start
@@ -91,12 +91,12 @@ def test_asynchronous_pipelines_resume_within_a_round():
 
     with pytest.raises(InterruptedError):
         trained(model, CheckpointAndResume("run", every_steps=3), Interrupt())
-    found = trained(
+    actual = trained(
         model,
         CheckpointAndResume("run", every_steps=3),
         keras.callbacks.LambdaCallback(on_train_begin=evaluate),
     )
-    assert_close(found, diloco("stash", [(0, 3, 4), (4, 7)] * 2))
+    assert_close(actual, diloco("stash", [(0, 3, 4), (4, 7)] * 2))
 
 
 def over_ranks(build, balance, microbatches=2, **options):
@@ -131,14 +131,14 @@ def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
         snapshot("whole", "part", after_steps=7 + 5),
         noting(losses),
     ]
-    found = train(sync, optimizer, **over_ranks(four_calls, [2, 2]), data=data, callbacks=saving)
-    by_rank = found.distribute_strategy.extended.group.all_gather_stacked(np.array(losses))
+    actual = train(sync, optimizer, **over_ranks(four_calls, [2, 2]), data=data, callbacks=saving)
+    by_rank = actual.distribute_strategy.extended.group.all_gather_stacked(np.array(losses))
     np.testing.assert_array_equal(by_rank[::2], by_rank[1::2])  # first stages log the loss too
     with between_hosts(ranks_a_host=2):
         expected = train(DiLoCo(4, start_step=1, scope="hosts"), optimizer, four_calls, data=data)
-    assert distance(found, expected) < 1e-5
+    assert distance(actual, expected) < 1e-5
     np.testing.assert_allclose(
-        found.history.history["loss"], expected.history.history["loss"], rtol=1e-4
+        actual.history.history["loss"], expected.history.history["loss"], rtol=1e-4
     )
     other = train(
         sync,
@@ -171,8 +171,8 @@ def two_layers():
 def test_stages_have_stale_gradients_and_skip_together():
     sync = BoundedStaleness(2)
     data = overflowing(9)
-    found = train_and_resume("stale", sync, scaled, **over_ranks(two_layers, [1, 1], 1), data=data)
-    assert distance(found, train(sync, scaled, two_layers, data=data)) < 1e-5
+    actual = train_and_resume("stale", sync, scaled, **over_ranks(two_layers, [1, 1], 1), data=data)
+    assert distance(actual, train(sync, scaled, two_layers, data=data)) < 1e-5
 
 
 @pytest.mark.slow
@@ -180,10 +180,10 @@ def test_stages_have_stale_gradients_and_skip_together():
 def test_stages_stream_compressed_fragments():
     settings = over_ranks(four_calls, [2, 2], 1, compression="int8")
     with between_hosts(ranks_a_host=2):
-        found = train_and_resume("fragments", DiLoCo(4, fragments=4), **settings)
+        actual = train_and_resume("fragments", DiLoCo(4, fragments=4), **settings)
         assert (
             0
-            < distance(found, train(DiLoCo(4, fragments=4, scope="hosts"), build=four_calls))
+            < distance(actual, train(DiLoCo(4, fragments=4, scope="hosts"), build=four_calls))
             < 0.02
         )
 
@@ -193,13 +193,13 @@ def test_stages_stream_compressed_fragments():
 def test_stages_compress_their_deltas_and_average_statistics():
     data = some_rows(56)
     with between_hosts(ranks_a_host=2):
-        found = train_and_resume(
+        actual = train_and_resume(
             "deltas",
             LocalSGD(4),
             **over_ranks(normalized, [2, 1], 1, compression="int8"),
             data=data,
         )
-    np.testing.assert_allclose(found.model.get_weights()[2], data[0][-8:].mean(0), atol=1e-6)
+    np.testing.assert_allclose(actual.model.get_weights()[2], data[0][-8:].mean(0), atol=1e-6)
 
 
 @pytest.mark.slow
@@ -209,18 +209,18 @@ def test_the_pipelines_of_a_host_shard_and_accumulate_together():
         return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
 
     sync = LocalSGD(3, scope="hosts")
-    data = tuple(each[:48] for each in overflowing(9))
+    data = tuple(array[:48] for array in overflowing(9))
     expected = tfdist_reference(
         "one host", lambda: trained(compiled(two_layers(), optimizer()), data=data, batch_size=8)
     )
-    found = train(
+    actual = train(
         sync,
         optimizer,
         **over_ranks(two_layers, [1, 1], 1, shard_optimizer="hosts"),
         data=data,
         **XLA,
     )
-    assert_close(found.model.get_weights(), expected)
+    assert_close(actual.model.get_weights(), expected)
     with refused(UnsupportedError, model="Sequential", pipelined=2):
         train(sync, options={"pipelined": 2})
     with between_hosts(), refused(UnsupportedError, pipeline_across_hosts=(0, 1)):
@@ -273,9 +273,9 @@ def test_pipelines_share_out_simulated_clients():
                 before_batch(1, 1, interrupt),
             ],
         )
-    found = run(**settings, callbacks=[CheckpointAndResume("clients", every_steps=1)])
-    assert found.history.epoch == [1]
-    assert distance(found, run(build=two_layers)) < 1e-5
+    actual = run(**settings, callbacks=[CheckpointAndResume("clients", every_steps=1)])
+    assert actual.history.epoch == [1]
+    assert distance(actual, run(build=two_layers)) < 1e-5
 
 
 @pytest.mark.slow
@@ -287,9 +287,9 @@ def test_sharded_kfac_of_a_host_resumes():
     strategy = HierarchicalStrategy(
         sync=LocalSGD(4, scope="hosts"), pipelined=2, shard_optimizer="hosts"
     )
-    found = resumed(staged(strategy, optimizer), staged(strategy, optimizer))
+    actual = resumed(staged(strategy, optimizer), staged(strategy, optimizer))
     assert_close(
-        found,
+        actual,
         tfdist_reference("K-FAC on one host", lambda: trained(compiled(two_layers(), optimizer()))),
     )
 
@@ -302,7 +302,7 @@ def test_an_unfinished_client_resumes_with_its_own_statistics():
         CheckpointAndResume("whole", every_steps=1),
         snapshot("whole", "part", after_steps=4 + 2),
     ]
-    whole = train(federated(), **settings, callbacks=saving)
-    found = train(federated(), **settings, callbacks=[CheckpointAndResume("part", every_steps=1)])
-    assert found.history.epoch == [1]
-    assert distance(found, whole) == 0
+    uninterrupted = train(federated(), **settings, callbacks=saving)
+    actual = train(federated(), **settings, callbacks=[CheckpointAndResume("part", every_steps=1)])
+    assert actual.history.epoch == [1]
+    assert distance(actual, uninterrupted) == 0

@@ -43,30 +43,36 @@ def network(bytes_per_s):
     ],
 )
 def test_recommendation(bytes_per_s, step_s, memory_bytes, taken):
-    found = predict_settings(
+    predictions = predict_settings(
         Job(MODEL, hosts=2, ranks_per_host=2, step_s=step_s), network(bytes_per_s), COMPRESSIONS
     )
-    advised = advise(found, memory_bytes)
-    assert (advised and advised.write) == taken, found
+    advised = advise(predictions, memory_bytes)
+    assert (advised and advised.write) == taken, predictions
 
 
 def test_predictions_by_hand():
     """Two ranks on two hosts: each sends half of the array, twice."""
     wire = Network(Link(0, 1e12), Link(0, 1e8), 1e12)
-    found = {
-        each.write: each
-        for each in predict_settings(
+    predictions = {
+        setting.write: setting
+        for setting in predict_settings(
             Job([10**7] * 10, 2, 1, step_s=0.3), wire, {"bf16": Compression(2, 0.1)}
         )
     }
     # Two thirds of a step hide some of it.
-    assert found[""].step_s == pytest.approx(0.3 + 1.0 - 0.2, rel=0.01)
-    assert found["compression='bf16'"].step_s == pytest.approx(0.4 + 0.5 - 0.4 * 2 / 3, rel=0.01)
-    assert found["shard_optimizer=True"].step_s == pytest.approx(0.3 + 0.5 - 0.2 + 0.5, rel=0.01)
-    assert found["sync=tfdist.sync.LocalSGD(8)"].step_s == pytest.approx(0.3 + 1.0 / 8, rel=0.01)
-    assert found[""].sent_bytes == 10**8 == 2 * found["compression='bf16'"].sent_bytes
-    assert found[""].memory_bytes == 4 * 10**8  # weights, gradients, and Adam's two
-    assert found["shard_optimizer=True"].memory_bytes == 3 * 10**8
+    assert predictions[""].step_s == pytest.approx(0.3 + 1.0 - 0.2, rel=0.01)
+    assert predictions["compression='bf16'"].step_s == pytest.approx(
+        0.4 + 0.5 - 0.4 * 2 / 3, rel=0.01
+    )
+    assert predictions["shard_optimizer=True"].step_s == pytest.approx(
+        0.3 + 0.5 - 0.2 + 0.5, rel=0.01
+    )
+    assert predictions["sync=tfdist.sync.LocalSGD(8)"].step_s == pytest.approx(
+        0.3 + 1.0 / 8, rel=0.01
+    )
+    assert predictions[""].sent_bytes == 10**8 == 2 * predictions["compression='bf16'"].sent_bytes
+    assert predictions[""].memory_bytes == 4 * 10**8  # weights, gradients, and Adam's two
+    assert predictions["shard_optimizer=True"].memory_bytes == 3 * 10**8
 
 
 def test_the_overhead_is_paid_per_exchange():
@@ -74,8 +80,8 @@ def test_the_overhead_is_paid_per_exchange():
     twice = {"powersgd": Compression(60, 0.0, messages=2)}
     without, with_cost = (
         {
-            each.write: each.step_s
-            for each in predict_settings(Job([10**6], 2, 1, 0.1, exchange_s=cost_s), wire, twice)
+            setting.write: setting.step_s
+            for setting in predict_settings(Job([10**6], 2, 1, 0.1, exchange_s=cost_s), wire, twice)
         }
         for cost_s in (0, 0.05)
     )
@@ -88,7 +94,8 @@ def test_the_overhead_is_paid_per_exchange():
 
 def test_one_process_needs_nothing():
     assert [
-        each.write for each in predict_settings(Job(MODEL, 1, 1, 0.1), network(1e9), COMPRESSIONS)
+        setting.write
+        for setting in predict_settings(Job(MODEL, 1, 1, 0.1), network(1e9), COMPRESSIONS)
     ] == [""]
     same = [Setting("a", 2, 1.0, 0, 0), Setting("b", 1, 1.05, 0, 0), Setting("c", 0, 1.2, 0, 0)]
     assert advise(same).write == "b"
@@ -102,35 +109,42 @@ def test_the_default_is_left_where_nothing_is_clearly_faster():
 def predicted(compressions, **changed):
     job = Job([9 * 10**7, 10**7], 2, 1, step_s=3.0)._replace(**changed)
     return {
-        each.write: each
-        for each in predict_settings(job, Network(Link(0, 1e15), Link(0, 1e8), 1e15), compressions)
+        setting.write: setting
+        for setting in predict_settings(
+            job, Network(Link(0, 1e15), Link(0, 1e8), 1e15), compressions
+        )
     }
 
 
 def test_nothing_hides_packing_copying_and_the_last_bucket():
-    found = predicted({"none": Compression(1, 0.2), "int8": Compression(4, 0.7)}, copy_s=4e-9)
-    assert found[""].step_s == pytest.approx(3 + 0.2 + 0.4 + 0.1)
-    assert (found[""].low_s, found[""].high_s) == pytest.approx(
+    predictions = predicted({"none": Compression(1, 0.2), "int8": Compression(4, 0.7)}, copy_s=4e-9)
+    assert predictions[""].step_s == pytest.approx(3 + 0.2 + 0.4 + 0.1)
+    assert (predictions[""].low_s, predictions[""].high_s) == pytest.approx(
         (3.1 / 1.15 + 0.6 / 1.5, 3.1 * 1.15 + 0.6 * 1.5)
     )
-    assert found["compression='int8'"].step_s == pytest.approx(3 + 0.7 + 0.1 + 0.025)
-    assert "compression='none'" not in found
+    assert predictions["compression='int8'"].step_s == pytest.approx(3 + 0.7 + 0.1 + 0.025)
+    assert "compression='none'" not in predictions
 
 
 def test_combinations():
-    found = predicted({**COMPRESSIONS, "dgc": Compression(300, 0.1)})
+    predictions = predicted({**COMPRESSIONS, "dgc": Compression(300, 0.1)})
     # Weights travel whole.
-    assert found["shard_optimizer=True, compression='int8'"].sent_bytes == 10**8 * (1 / 8 + 1 / 2)
-    assert found["sync=tfdist.sync.BoundedStaleness(3), compression='int8'"].sent_bytes == 10**8 / 4
-    assert [write for write in found if "dgc" in write.lower()] == [DGC]
-    assert not any("sync" in write and "powersgd" in write for write in found)
+    assert predictions["shard_optimizer=True, compression='int8'"].sent_bytes == 10**8 * (
+        1 / 8 + 1 / 2
+    )
+    assert (
+        predictions["sync=tfdist.sync.BoundedStaleness(3), compression='int8'"].sent_bytes
+        == 10**8 / 4
+    )
+    assert [write for write in predictions if "dgc" in write.lower()] == [DGC]
+    assert not any("sync" in write and "powersgd" in write for write in predictions)
 
 
 def test_dgc_is_a_mild_change_only_from_momentum_sgd():
     for slots, changes in ((1, 1), (2, 2)):
-        found = predicted({"dgc": Compression(300, 0.001, 1)}, slots=slots, step_s=0.1)
-        assert (found[DGC].changes, found[DGC].memory_bytes) == (changes, 4 * 10**8)
-        assert "flush_momentum=True" in advise(list(found.values())).write
+        predictions = predicted({"dgc": Compression(300, 0.001, 1)}, slots=slots, step_s=0.1)
+        assert (predictions[DGC].changes, predictions[DGC].memory_bytes) == (changes, 4 * 10**8)
+        assert "flush_momentum=True" in advise(list(predictions.values())).write
 
 
 @pytest.mark.parametrize(
@@ -153,16 +167,18 @@ def test_every_codec_is_within_25_percent_of_the_benchmark():
     }
     assert stored
     for case in stored.values():
-        codecs = {name: Compression(**each) for name, each in case["compressions"].items()}
-        found = {
-            each.write: each
-            for each in predict_settings(
+        codecs = {name: Compression(**fields) for name, fields in case["compressions"].items()}
+        predictions = {
+            setting.write: setting
+            for setting in predict_settings(
                 Job(**case["job"]), Network.from_dict(case["network"]), codecs
             )
         }
         for name, write in writes.items():
-            assert 1000 * found[write].step_s == pytest.approx(case["measured_ms"][name], rel=0.25)
+            assert 1000 * predictions[write].step_s == pytest.approx(
+                case["measured_ms"][name], rel=0.25
+            )
         assert (
-            1000 * found["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s
+            1000 * predictions["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s
             > case["measured_ms"]["local+int8"]
         )

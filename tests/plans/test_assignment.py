@@ -22,17 +22,18 @@ def test_assignments(costs, ranks, expected):
     assert assign_to_ranks(costs, ranks) == expected
 
 
-def busiest(costs, ranks, found):
+def busiest(costs, ranks, assignment):
     return max(
-        sum(cost for cost, rank in zip(costs, found, strict=True) if rank == each)
-        for each in range(ranks)
+        sum(cost for cost, rank in zip(costs, assignment, strict=True) if rank == owner)
+        for owner in range(ranks)
     )
 
 
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
 def test_the_highest_load_is_within_grahams_bound(costs, ranks):
     best = min(
-        busiest(costs, ranks, found) for found in itertools.product(range(ranks), repeat=len(costs))
+        busiest(costs, ranks, assignment)
+        for assignment in itertools.product(range(ranks), repeat=len(costs))
     )
     new = busiest(costs, ranks, assign_to_ranks(costs, ranks))
     assert new <= best * (4 / 3 - 1 / (3 * ranks)) + 1e-9

@@ -46,13 +46,13 @@ def table(rows):
 
 def options(layers, batch_size=8, slots=2, hosts=1, ranks_per_host=4):
     return {
-        each.write: each
-        for each in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))
+        option.write: option
+        for option in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))
     }
 
 
 def estimate_of(name):
-    batch_size = int(given[1]) if (given := re.search(r"at batch (\d+)", name)) else 8
+    batch_size = int(match[1]) if (match := re.search(r"at batch (\d+)", name)) else 8
     kind, shape, *rest = name.split(", ")
     count, width = map(int, shape.split(" x "))
     ranks = int(re.match(r"\d*", rest[-1])[0] or 1)
@@ -87,9 +87,10 @@ def test_the_estimate_is_within_15_percent_of_the_benchmark(name):
 
 
 def test_what_each_option_divides():
-    found = options(kernels(8), batch_size=17, hosts=2, ranks_per_host=2)
+    estimates = options(kernels(8), batch_size=17, hosts=2, ranks_per_host=2)
     assert [
-        (name, *(size / KERNEL for size in each.step_bytes[:3])) for name, each in found.items()
+        (name, *(size / KERNEL for size in option.step_bytes[:3]))
+        for name, option in estimates.items()
     ] == [
         ("", 8, 8, 16),
         ("shard_optimizer='hosts'", 8, 8, 8),
@@ -97,8 +98,8 @@ def test_what_each_option_divides():
         ("shard_weights='hosts'", 4, 4 + 2, 8),
         ("shard_weights=True", 2, 2 + 2, 4),
     ]
-    assert {each.step_bytes.activations for each in found.values()} == {(8 + 2) * 5 * 1000}
-    assert found["shard_weights=True"].host_bytes - found[""].host_bytes == 8 * KERNEL
+    assert {option.step_bytes.activations for option in estimates.values()} == {(8 + 2) * 5 * 1000}
+    assert estimates["shard_weights=True"].host_bytes - estimates[""].host_bytes == 8 * KERNEL
     assert list(options(kernels(8), ranks_per_host=1)) == [""]
 
 
@@ -127,15 +128,20 @@ def test_tied_frozen_and_quantized_weights():
 
 
 def test_a_table_is_never_gathered_and_its_gradient_is_sparse():
-    for name, each in options(table(10**6), slots=0).items():
-        assert each.step_bytes[:2] == (64e6 if name else 256e6, 2 * 8 * 256)
-        assert each.step_bytes.buffers < 5e6
+    for name, option in options(table(10**6), slots=0).items():
+        assert option.step_bytes[:2] == (64e6 if name else 256e6, 2 * 8 * 256)
+        assert option.step_bytes.buffers < 5e6
 
 
 def test_a_pipeline_is_as_large_as_its_fullest_stage():
-    found = estimate_pipeline(Training(kernels(4), 8, 2, 1, 2), [0, 1])
-    assert found.step_bytes[:4] == ((4 + 3) * KERNEL, 6 * KERNEL, 6 * KERNEL, 3 * 8000 + 2 * 4000)
-    assert found.host_bytes - found.runtime_bytes == 9 * KERNEL
+    estimate = estimate_pipeline(Training(kernels(4), 8, 2, 1, 2), [0, 1])
+    assert estimate.step_bytes[:4] == (
+        (4 + 3) * KERNEL,
+        6 * KERNEL,
+        6 * KERNEL,
+        3 * 8000 + 2 * 4000,
+    )
+    assert estimate.host_bytes - estimate.runtime_bytes == 9 * KERNEL
 
 
 def test_the_fewest_hosts():

@@ -57,7 +57,7 @@ def test_messages_are_bounded_and_add_no_padding(tensors, shard_bytes):
     assert max(map(longest, messages)) < shard_bytes + 256
     assert sum(map(longest, messages)) <= longest(chunks) + 256 * len(messages)
     for index, size in enumerate(sizes_bytes):
-        spans = [span for each, span in chunks if each == index]
+        spans = [span for chunk_index, span in chunks if chunk_index == index]
         assert spans
         assert [0, *(span.stop for span in spans)] == [*(span.start for span in spans), size]
         assert not any(span.start % 256 for span in spans)

@@ -25,5 +25,7 @@ def test_every_rank_is_in_one_group_and_all_neighbours_are_paired(pipelines, sta
         assert sorted(rank for group in groups for rank in group) == list(range(pipelines * stages))
         pairs += [group for group in groups if len(group) == 2]
     assert sorted(pairs) == sorted(
-        (each[k], each[k + 1]) for each in ranks for k in range(stages - 1)
+        (pipeline_ranks[k], pipeline_ranks[k + 1])
+        for pipeline_ranks in ranks
+        for k in range(stages - 1)
     )

@@ -68,7 +68,7 @@ def check_resumes(
                 **options,
             )
         stops.append(len(done))
-        model.set_weights([np.zeros_like(each) for each in model.get_weights()])
+        model.set_weights([np.zeros_like(weight) for weight in model.get_weights()])
     train(model, CheckpointAndResume(model.name), count, **options)
     # Keras cannot end an epoch without a step, so one that may be the last is run again and undone.
     if replays:

@@ -76,7 +76,7 @@ def _elastic_needs_keras_3(options):
     [
         ("horovodrun -np 2", [1]),
         ("tensorflow -np 2 --min-np 2", [0]),
-        *((each, [0, 1]) for each in ELASTIC),
+        *((launcher, [0, 1]) for launcher in ELASTIC),
     ],
 )
 def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):

@@ -100,13 +100,15 @@ def check(hosts, compression, options, *, sent=None, **training):
         model = fit(strategy, [count], **training)
     with tf.GradientTape() as tape:
         loss = tf.reduce_mean(linear(Y, plain(X)))
-    gradients = [tf.convert_to_tensor(each).numpy() for each in tape.gradient(loss, plain.weights)]
+    gradients = [
+        tf.convert_to_tensor(gradient).numpy() for gradient in tape.gradient(loss, plain.weights)
+    ]
     weights = model.get_weights()
     errors = [
         np.abs(old - STEPS * g - new).max()
         for old, g, new in zip(plain.get_weights(), gradients, weights, strict=True)
     ]
-    error = max(errors) / max(np.abs(each).max() for each in gradients)
+    error = max(errors) / max(np.abs(gradient).max() for gradient in gradients)
     assert (compression != "powersgd") * 1e-3 < error < ERRORS[compression], error
     assert_equal_on_all_ranks(strategy, weights)
     if sent is not None:

@@ -39,11 +39,13 @@ class Shares(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         variables = sharded_among(training_variables_of(self.model))
         assert len(variables) >= 6
-        for each in variables:
-            assert each.layout.ranks == self.model.distribute_strategy.size
-            assert not each.is_whole
-            for held in (each.shard, each.backup):
-                assert np.size(read_copy(held)) <= each.layout.padded_rows * each.layout.width
+        for variable in variables:
+            assert variable.layout.ranks == self.model.distribute_strategy.size
+            assert not variable.is_whole
+            for held in (variable.shard, variable.backup):
+                assert (
+                    np.size(read_copy(held)) <= variable.layout.padded_rows * variable.layout.width
+                )
 
 
 def train(*callbacks, epochs=2, diverges=False, validates=False, **compiled):
@@ -64,8 +66,8 @@ def train(*callbacks, epochs=2, diverges=False, validates=False, **compiled):
     return [*model.get_weights(), *model.history.history.get("val_loss", [])[-1:]]
 
 
-def assert_close(found, expected):
-    for mine, theirs in zip(found, expected, strict=True):
+def assert_close(actual, expected):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, equal_nan=False)
 
 
@@ -77,9 +79,9 @@ def test_rank_0_is_killed_and_another_reads_alone():
         on_train_batch_end=lambda _, logs: strategy.rank == 1 and reader.model.get_weights()
     )
     with strategy.scope():
-        found = train(killed_after(2 if strategy.rank == 0 else 99), reader, Shares())
+        actual = train(killed_after(2 if strategy.rank == 0 else 99), reader, Shares())
     assert strategy.size == 2
-    assert_close(found, plain_reference("elastic weights", train))
+    assert_close(actual, plain_reference("elastic weights", train))
 
 
 @pytest.mark.slow
@@ -106,10 +108,10 @@ def test_a_rank_is_lost_after_the_update_and_before_a_rollback_with_xla():
             death.check("backup") or back_up(variables)
         )
     with strategy.scope():
-        found = train(RollbackOnDivergence(every_steps=3), death, diverges=True, jit_compile=True)
+        actual = train(RollbackOnDivergence(every_steps=3), death, diverges=True, jit_compile=True)
     assert strategy.size == 2
     assert_close(
-        found,
+        actual,
         tfdist_reference(
             "elastic weights, rolled back",
             lambda: train(RollbackOnDivergence(every_steps=3), diverges=True),
@@ -130,7 +132,7 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
     saved = keras.saving.load_model("model.keras")
     np.testing.assert_equal(
         *(
-            [each.numpy() for each in (*one.weights, *one.optimizer.variables)]
+            [variable.numpy() for variable in (*one.weights, *one.optimizer.variables)]
             for one in (model, saved)
         )
     )
@@ -152,11 +154,11 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
 
     try:
         with strategy.scope():
-            found = decaying(Shares(), disturbance)
+            actual = decaying(Shares(), disturbance)
     except SystemExit:
         os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
     assert strategy.size == 1
-    assert_close(found, tfdist_reference("elastic weights, decayed", decaying))
+    assert_close(actual, tfdist_reference("elastic weights, decayed", decaying))
 
 
 @pytest.mark.slow
@@ -168,8 +170,8 @@ def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
     with strategy.scope(), refused(StateLostError, variable=...):
         train(checkpoints, wait, killed_after(6 if strategy.rank < 2 else 99))
     with HierarchicalStrategy(communicator="local", elastic=False).scope():
-        found = train(CheckpointAndResume("saved"))
-    assert_close(found, plain_reference("elastic weights", train))
+        actual = train(CheckpointAndResume("saved"))
+    assert_close(actual, plain_reference("elastic weights", train))
 
 
 @pytest.mark.slow

@@ -51,8 +51,8 @@ def fit(model, *callbacks):
     return state_of(model)
 
 
-def assert_close(found, expected):
-    for mine, theirs in zip(found, expected, strict=True):
+def assert_close(actual, expected):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 

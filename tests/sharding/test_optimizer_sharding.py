@@ -63,7 +63,7 @@ def train(optimizer, callbacks=(), fits=1):
     """
     keras.utils.set_random_seed(1)
     x, y = np.random.default_rng(0).normal(size=(2, 48, 12)).astype("float32")
-    found = []
+    results = []
     hidden = [keras.layers.Dense(units, "tanh") for units in (12, 12, 6)]
     model = keras.Sequential([keras.Input((12,)), *hidden, keras.layers.Dense(12)])
     model.compile(OPTIMIZERS[optimizer](), "mse")
@@ -71,15 +71,15 @@ def train(optimizer, callbacks=(), fits=1):
         model.fit(
             x, y, batch_size=12, epochs=2, shuffle=False, verbose=0, callbacks=list(callbacks)
         )
-        found += [*model.get_weights(), *optimizer_state(model.optimizer)]
-    return found
+        results += [*model.get_weights(), *optimizer_state(model.optimizer)]
+    return results
 
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharded():
     slots = Slots()
-    found = {}
+    results = {}
     for optimizer in OPTIMIZERS:
         needs_tfdist = optimizer in ("LARS", "clipped", "average inside")
         reference = tfdist_reference if needs_tfdist else plain_reference
@@ -88,15 +88,15 @@ def test_weights_are_those_of_one_process_and_of_an_optimizer_that_is_not_sharde
         )
         strategy = HierarchicalStrategy(shard_optimizer=True)
         with strategy.scope():
-            found[optimizer] = train(optimizer, [slots], fits=2)
+            results[optimizer] = train(optimizer, [slots], fits=2)
         assert slots.share <= 1.25 / strategy.size, optimizer
-        for mine, theirs in zip(found[optimizer], expected, strict=True):
+        for mine, theirs in zip(results[optimizer], expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
     # Gradients are reduced to their owners for the first, and to all ranks for the second.
     for optimizer in ("Adam", "clipped"):
         with HierarchicalStrategy().scope():
             expected = train(optimizer)
-        for mine, theirs in zip(found[optimizer][: len(expected)], expected, strict=True):
+        for mine, theirs in zip(results[optimizer][: len(expected)], expected, strict=True):
             np.testing.assert_allclose(mine, theirs, rtol=0, atol=1e-6, err_msg=optimizer)
     # On three ranks, a kernel that has not a row for each.
     with HierarchicalStrategy(shard_optimizer=True).scope():
@@ -143,8 +143,8 @@ def test_gradients_of_unknown_shape():
             f"positions {optimizer}", lambda optimizer=optimizer: train_positions(optimizer)
         )
         with HierarchicalStrategy(shard_optimizer=True).scope():
-            found = train_positions(optimizer)
-        for mine, theirs in zip(found, expected, strict=True):
+            actual = train_positions(optimizer)
+        for mine, theirs in zip(actual, expected, strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 
 
@@ -171,8 +171,8 @@ def test_train_on_batch_callbacks_and_unknown_state():
 def check_train_on_batch():
     expected = plain_reference("sharded batches", train_on_batches)
     with HierarchicalStrategy(shard_optimizer=True).scope():
-        found = train_on_batches()
-    for mine, theirs in zip(found, expected, strict=True):
+        actual = train_on_batches()
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
@@ -212,7 +212,7 @@ def test_saved_models_hold_the_whole_optimizer_state():
     executor.to_owners = lambda *args: sent.append(args) or to_owners(*args)
     with strategy.scope():
         weights = keras.callbacks.ModelCheckpoint("model.weights.h5", save_weights_only=True)
-        found = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()])
+        actual = train("Adam", [keras.callbacks.ModelCheckpoint("model.keras"), weights, Reader()])
         assert bool(sent) == (keras.__version__ >= "3")  # else each rank gets all reduced gradients
         OPTIMIZERS["DGC"] = lambda: DGC(0.1)
         with refused(IncompatibleFeaturesError, sharding=True, dgc="DGC"):
@@ -220,7 +220,7 @@ def test_saved_models_hold_the_whole_optimizer_state():
     saved = keras.saving.load_model(pathlib.Path("model.keras"))
     for mine, theirs in zip(
         [*saved.get_weights(), *(unwrap(v).numpy() for v in saved.optimizer.variables)],
-        found,
+        actual,
         strict=True,
     ):
         np.testing.assert_array_equal(mine, theirs)
@@ -228,7 +228,7 @@ def test_saved_models_hold_the_whole_optimizer_state():
 
 def check_callbacks_that_change_optimizer_state():
     x = np.random.default_rng(0).normal(size=(48, 12)).astype("float32")
-    x[24:30], found = np.nan, []
+    x[24:30], weights = np.nan, []
     for is_sharded in (False, True):
         keras.utils.set_random_seed(1)
         with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
@@ -247,8 +247,8 @@ def check_callbacks_that_change_optimizer_state():
             callbacks=callbacks,
         ).history
         assert history["rollbacks"] == [1, 2]
-        found.append(model.get_weights())
-    for mine, theirs in zip(*found, strict=True):
+        weights.append(model.get_weights())
+    for mine, theirs in zip(*weights, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
@@ -256,11 +256,11 @@ def check_callbacks_that_change_optimizer_state():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_half_precision():
     keras.mixed_precision.set_global_policy("mixed_float16")
-    found = []
+    weights = []
     for is_sharded in (False, True):
         with HierarchicalStrategy(shard_optimizer=is_sharded).scope():
-            found.append(train("Adam"))
-    for mine, theirs in zip(*found, strict=True):
+            weights.append(train("Adam"))
+    for mine, theirs in zip(*weights, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
@@ -282,17 +282,17 @@ def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
     for name, optimizer in makes.items():
         settings = {"optimizer": optimizer, "data": shuffled, "settings": {"every_steps": 2}}
         copy = snapshot(f"{name} whole", f"{name} parts", after_steps=4 + 3)
-        whole, _ = run(f"{name} whole", 3, copy, strategy=strategy, **settings)
+        uninterrupted, _ = run(f"{name} whole", 3, copy, strategy=strategy, **settings)
         if strategy.is_chief:
             shutil.copytree(f"{name} parts", f"{name} alone")
             alone, _ = run(
                 f"{name} alone", 3, strategy=HierarchicalStrategy(communicator="local"), **settings
             )
-            for mine, theirs in zip(alone.get_weights(), whole.get_weights(), strict=True):
+            for mine, theirs in zip(alone.get_weights(), uninterrupted.get_weights(), strict=True):
                 np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=name)
         strategy.extended.group.barrier(lambda: "resume together")
         together, _ = run(f"{name} parts", 3, strategy=strategy, **settings)
-        assert_same_weights(together, whole)
+        assert_same_weights(together, uninterrupted)
 
 
 ELEMENTWISE = {
@@ -307,8 +307,8 @@ def train_large(optimizer, is_looked_up, callbacks=()):
     generator = np.random.default_rng(0)
     first = keras.layers.Embedding(41, 6) if is_looked_up else keras.layers.Dense(50, "tanh")
     # Each token once per batch: Keras's optimizers treat each occurrence as a separate gradient.
-    words = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
-    x = words if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
+    tokens = np.concatenate([generator.permutation(41)[:36].reshape(12, 3) for _ in range(4)])
+    x = tokens if is_looked_up else generator.normal(size=(48, 41)).astype("float32")
     model = keras.Sequential(
         [keras.Input(x.shape[1:]), first, keras.layers.Flatten(), keras.layers.Dense(2)]
     )
@@ -333,8 +333,8 @@ def check_large(strategy, optimizer, *, is_looked_up):
         ("large", optimizer, is_looked_up), lambda: train_large(optimizer, is_looked_up)
     )
     with strategy.scope():
-        found = train_large(optimizer, is_looked_up, [slots])
-    for mine, theirs in zip(found, expected, strict=True):
+        actual = train_large(optimizer, is_looked_up, [slots])
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=f"{optimizer}, {is_looked_up=}")
     return slots.share
 

@@ -189,11 +189,13 @@ def test_compression_kfac_and_a_rollback_to_before_a_loss():
         return keras.optimizers.SGD(0.1, 0.9)
 
     def check(name, optimizer, callbacks=(), deaths=(), **settings):
-        found = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
+        actual = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
         expected = tfdist_reference(
             ("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings)
         )
-        np.testing.assert_allclose(found, expected, atol=2e-4, err_msg=name)  # the rounding of fp16
+        np.testing.assert_allclose(
+            actual, expected, atol=2e-4, err_msg=name
+        )  # the rounding of fp16
 
     check("K-FAC", lambda: GradientAccumulation(KFAC(0.1, damping=0.1), 2))
     check("eager", lambda: keras.optimizers.Adafactor(0.01), run_eagerly=True)
@@ -229,7 +231,7 @@ def test_compiling_for_fewer_ranks_leaves_no_trace():
             *model.get_weights(),
         ]
 
-    found = train(
+    actual = train(
         strategy,
         killed_after(2 if strategy.rank == 1 else 99),
         jit_compile=True,
@@ -237,7 +239,7 @@ def test_compiling_for_fewer_ranks_leaves_no_trace():
     )
     assert sizes == [2, 3, 2, 3, 2]
     for mine, theirs in zip(
-        found,
+        actual,
         plain_reference("precompiled", lambda: train(tf.distribute.get_strategy())),
         strict=True,
     ):
@@ -287,8 +289,8 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
             model, other = (
                 keras.Sequential([keras.Input((8,)), keras.layers.Dense(1)]) for _ in range(2)
             )
-            for each in (model, other):
-                each.compile(keras.optimizers.SGD(0.05, 0.9), "mse")
+            for candidate in (model, other):
+                candidate.compile(keras.optimizers.SGD(0.05, 0.9), "mse")
         interruption = keras.callbacks.LambdaCallback(on_train_batch_begin=interrupt)
         model.fit(
             *some_rows(36),
@@ -300,9 +302,9 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
         return model.get_weights()
 
     strategy = HierarchicalStrategy(shard_optimizer=True)
-    found = train(strategy, killed_after(3 if strategy.rank == 0 else 99))
+    actual = train(strategy, killed_after(3 if strategy.rank == 0 else 99))
     for mine, theirs in zip(
-        found,
+        actual,
         plain_reference("interrupted", lambda: train(tf.distribute.get_strategy())),
         strict=True,
     ):

@@ -22,9 +22,9 @@ X, Y = some_data(16)
 
 def placements(model):
     return [
-        each.tfdist_placement
-        for each in all_variables(model)
-        if getattr(each, "tfdist_placement", None) and each.shape.rank == 2
+        variable.tfdist_placement
+        for variable in all_variables(model)
+        if getattr(variable, "tfdist_placement", None) and variable.shape.rank == 2
     ]
 
 
@@ -40,7 +40,7 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
     with strategy.scope():
         model = mlp()
         model.compile("adam", "mse")
-    assert not any(each.is_on_device for each in placements(model))
+    assert not any(placement.is_on_device for placement in placements(model))
     forward = tf.function(lambda x: model(x))
     seen = []
     look = keras.callbacks.LambdaCallback(
@@ -49,7 +49,7 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
     model.fit(X, Y, batch_size=8, shuffle=False, verbose=0, callbacks=[look])
     predicted = model.predict(X, verbose=0)
     assert len(placements(model)) == 6
-    assert not any(each.is_whole for each in placements(model))
+    assert not any(placement.is_whole for placement in placements(model))
     assert_close([*seen[1:], model(X)], [predicted] * (1 + strategy.rank))
 
     with tempfile.TemporaryDirectory() as folder:
@@ -61,7 +61,7 @@ def test_one_rank_alone_saves_loads_and_calls_the_model():
         expected = model.get_weights()
         if strategy.is_chief:
             model.load_weights(f"{folder}/model.weights.h5")
-        assert not any(each.is_on_device for each in placements(model))
+        assert not any(placement.is_on_device for placement in placements(model))
         np.testing.assert_allclose(
             model.evaluate(X, Y, verbose=0), np.mean((predicted - Y) ** 2), rtol=1e-5
         )
@@ -88,7 +88,7 @@ def test_export_and_callbacks_that_change_optimizer_state():
         fit=fit,
         reference=tfdist_reference,
     )
-    assert not any(each.is_whole for each in placements(model))
+    assert not any(placement.is_whole for placement in placements(model))
 
     def read_in_thread(batch, logs):
         with refused(UsageError, thread=...), concurrent.futures.ThreadPoolExecutor() as pool:

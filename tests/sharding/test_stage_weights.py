@@ -26,13 +26,13 @@ class Shares(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch, logs=None):
         variables = [
-            each
-            for each in sharded_among(training_variables_of(self.model))
-            if each.shape == (6, 6)
+            variable
+            for variable in sharded_among(training_variables_of(self.model))
+            if variable.shape == (6, 6)
         ]
-        sizes = np.array([np.size(read_copy(each.shard)) for each in variables])
+        sizes = np.array([np.size(read_copy(variable.shard)) for variable in variables])
         assert len(variables) >= 4
-        assert not any(each.is_whole for each in variables)
+        assert not any(variable.is_whole for variable in variables)
         assert (
             np.sort(self.model.distribute_strategy.extended.group.all_gather_stacked(sizes).T)
             == [0, 0, 18, 18]
@@ -76,8 +76,8 @@ def train(
     ]
 
 
-def assert_close(found, expected):
-    for mine, theirs in zip(found, expected, strict=True):
+def assert_close(actual, expected):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5, equal_nan=False)
 
 
@@ -85,10 +85,10 @@ def assert_close(found, expected):
 @on_ranks(Layout(4, 1, "mpi"))
 def test_two_pipelines_train_and_validate_as_one_process():
     with sharding(pipelined=2).scope(), traced_messages() as messages:
-        found = train("1f1b", validation_data=some_data(8), callbacks=[Shares()])
+        actual = train("1f1b", validation_data=some_data(8), callbacks=[Shares()])
     assert (6, 6) in messages["reduce_scatter"]
     assert_close(
-        found, plain_reference("stage weights", lambda: train(validation_data=some_data(8)))
+        actual, plain_reference("stage weights", lambda: train(validation_data=some_data(8)))
     )
 
 
@@ -98,9 +98,9 @@ def test_asynchronous_schedules():
     strategy = sharding(devices=["CPU:0"], pipelined=2)
     for schedule in ("stash", "spectrain"):
         with strategy.scope():
-            found = train(schedule, epochs=1, callbacks=[Shares()])
+            actual = train(schedule, epochs=1, callbacks=[Shares()])
         assert_close(
-            found,
+            actual,
             tfdist_reference(
                 ("stage weights", schedule), lambda schedule=schedule: train(schedule, epochs=1)
             ),
@@ -125,21 +125,21 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
         )
 
     tokens = np.arange(64, dtype="int32").reshape(16, 4) ** 2 % 31
-    given = {
+    arguments = {
         "build": varied,
         "optimizer": optimizer,
         "data": (tokens, TARGETS[:16]),
         "balance": (4, 3),
     }
     with sharding(pipelined=2).scope():
-        found = train("gpipe", jit_compile=True, **given)
+        actual = train("gpipe", jit_compile=True, **arguments)
 
     def look_up(layer, indices):
         # Reading the full table makes its gradient dense, as a pipeline's is.
         return tf.one_hot(indices, 32) @ (1.0 * layer.embeddings)
 
     with mock.patch.object(keras.layers.Embedding, "call", look_up):
-        assert_close(found, tfdist_reference("varied stage weights", lambda: train(**given)))
+        assert_close(actual, tfdist_reference("varied stage weights", lambda: train(**arguments)))
 
 
 @pytest.mark.slow
@@ -156,25 +156,25 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
             ]
         )
 
-    given = {
+    arguments = {
         "build": build,
         "optimizer": lambda: keras.optimizers.Adafactor(0.01),
         "balance": (1, 3),
     }
     strategy = sharding(pipelined=2)
     with strategy.scope():
-        train("gpipe", epochs=1, callbacks=[CheckpointAndResume("saved")], **given)
-        found = train(
+        train("gpipe", epochs=1, callbacks=[CheckpointAndResume("saved")], **arguments)
+        actual = train(
             "gpipe",
             callbacks=[
                 CheckpointAndResume("saved"),
                 keras.callbacks.ModelCheckpoint("model.keras"),
             ],
-            **given,
+            **arguments,
         )
     strategy.extended.group.barrier(lambda: "finish reading")
     with HierarchicalStrategy(pipelined=2).scope():
-        assert_close(found, train("gpipe", **given))
+        assert_close(actual, train("gpipe", **arguments))
 
 
 @pytest.mark.slow

@@ -35,19 +35,19 @@ def sharding(**options):
 @contextlib.contextmanager
 def traced_messages():
     """The layouts of the tensors of each kind of collective."""
-    found = collections.defaultdict(list)
+    layouts = collections.defaultdict(list)
 
     def spy(name):
         def record(self, first, *args, original=getattr(ShardCollectives, name)):  # noqa: B008
-            found[name].append(args[0][:2] if args else len(first))
-            found["order"].append(name)
+            layouts[name].append(args[0][:2] if args else len(first))
+            layouts["order"].append(name)
             return original(self, first, *args)
 
         return record
 
     names = ("all_gather", "reduce_scatter", "look_up", "all_gather_numbers")
     with mock.patch.multiple(ShardCollectives, **{name: spy(name) for name in names}):
-        yield found
+        yield layouts
 
 
 def check(

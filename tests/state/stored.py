@@ -63,8 +63,8 @@ def save(folder, about, arrays, group=None, keep=2):
     writer = CheckpointWriter(storage_at(folder), group, keep)
     writer.prepare(
         {
-            name: each if isinstance(each, Shard) else Shard.whole(each)
-            for name, each in arrays.items()
+            name: array if isinstance(array, Shard) else Shard.whole(array)
+            for name, array in arrays.items()
         },
         about,
     )
@@ -74,8 +74,8 @@ def save(folder, about, arrays, group=None, keep=2):
 
 def load(folder):
     """The metadata and whole arrays of the newest checkpoint; None if there is none."""
-    found = newest(storage_at(folder), Group())
-    return found and (found[1].about, {name: found[1].whole(name) for name in found[1].shapes})
+    latest = newest(storage_at(folder), Group())
+    return latest and (latest[1].about, {name: latest[1].whole(name) for name in latest[1].shapes})
 
 
 def files(folder):

@@ -23,14 +23,16 @@ from tfdist.state.storage import Folder, storage_at, StorageError
 WHOLE = np.arange(77, dtype=np.float32)
 
 
-def part_of(group, whole=WHOLE):
-    span = range(len(whole) * group.rank // group.size, len(whole) * (group.rank + 1) // group.size)
-    return Shard(whole[span.start : span.stop], whole.shape, span, must_be_finite=True)
+def part_of(group, full_array=WHOLE):
+    span = range(
+        len(full_array) * group.rank // group.size, len(full_array) * (group.rank + 1) // group.size
+    )
+    return Shard(full_array[span.start : span.stop], full_array.shape, span, must_be_finite=True)
 
 
-def save_parts(folder, epoch, whole=WHOLE):
+def save_parts(folder, epoch, full_array=WHOLE):
     return on_threads(
-        2, lambda group: save(folder, at_epoch(epoch), {"v0": part_of(group, whole)}, group)
+        2, lambda group: save(folder, at_epoch(epoch), {"v0": part_of(group, full_array)}, group)
     )
 
 
@@ -52,12 +54,14 @@ def test_any_number_of_ranks_reads_what_any_number_wrote(
         assert save(tmp_path / str(0 if is_shared else group.rank), at_epoch(1), state, group)
 
     def read(group):
-        _, found = newest(Folder(tmp_path / str(0 if is_shared else group.rank)), group)
+        _, checkpoint = newest(Folder(tmp_path / str(0 if is_shared else group.rank)), group)
         span = part_of(group).span
         mine = range(group.rank, writers, readers)
-        np.testing.assert_array_equal(found.read("v0", span), WHOLE[span])
-        np.testing.assert_array_equal(found.sum_rows("own1", mine, span), rows[mine].sum(0)[span])
-        np.testing.assert_equal({name: found.whole(name) for name in others}, others)
+        np.testing.assert_array_equal(checkpoint.read("v0", span), WHOLE[span])
+        np.testing.assert_array_equal(
+            checkpoint.sum_rows("own1", mine, span), rows[mine].sum(0)[span]
+        )
+        np.testing.assert_equal({name: checkpoint.whole(name) for name in others}, others)
 
     on_threads(writers, write)
     on_threads(readers, read)
@@ -117,11 +121,11 @@ def test_rank_0_commits_without_a_collective_but_only_with_all_shards(
 
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_nan_on_one_rank_or_a_full_disk_commits_nothing(is_shared, tmp_path):
-    def write(group, whole):
+    def write(group, full_array):
         return save(
             tmp_path / str(0 if is_shared else group.rank),
             at_epoch(1),
-            {"v0": part_of(group, whole)},
+            {"v0": part_of(group, full_array)},
             group,
         )
 

@@ -354,14 +354,14 @@ def strategy_of(features):
 
 
 def optimizer_of(features):
-    given = {"global_clipnorm": 0.5} if features.clips else {}
-    given |= {"use_ema": True, "ema_momentum": 0.5} if features.ema else {}
-    given |= {"gradient_accumulation_steps": 2} if features.accumulation == "argument" else {}
+    arguments = {"global_clipnorm": 0.5} if features.clips else {}
+    arguments |= {"use_ema": True, "ema_momentum": 0.5} if features.ema else {}
+    arguments |= {"gradient_accumulation_steps": 2} if features.accumulation == "argument" else {}
     optimizer = {
-        "Adam": lambda: keras.optimizers.Adam(0.003, epsilon=1e-2, **given),
+        "Adam": lambda: keras.optimizers.Adam(0.003, epsilon=1e-2, **arguments),
         "SGD": lambda: keras.optimizers.SGD(0.01, 0.9),
         "DGC": lambda: optimizers.DGC(0.01, 0.9, sparsity=0.8, rampup=(), momentum_masking=False),
-        "LARS": lambda: optimizers.LARS(0.01, trust_coefficient=0.1, **given),
+        "LARS": lambda: optimizers.LARS(0.01, trust_coefficient=0.1, **arguments),
         "KFAC": lambda: optimizers.KFAC(
             0.003, damping=0.3, factor_update_steps=1, inverse_update_steps=2
         ),
@@ -393,11 +393,11 @@ def model_of(features):
     initial = model.get_weights()
     if features.pipeline:
         schedule = features.pipeline.split()[0]
-        given = (
+        arguments = (
             {"async_microbatches": features.async_microbatches} if features.is_asynchronous else {}
         )
         model = PipelineModel(
-            model, None, schedule, 2 if schedule == "1f1b" else 1, [1, 2], **given
+            model, None, schedule, 2 if schedule == "1f1b" else 1, [1, 2], **arguments
         )
     how = {
         "jit_compile": features.xla,
@@ -416,13 +416,15 @@ def train(features, folder):
     x = codes @ np.random.default_rng(9).normal(size=(2, INPUTS)) * (np.arange(INPUTS) % 8 == 0)
     strategy = strategy_of(features)
     for is_interrupted in [True, False] if features.checkpoints == "resumed" else [False]:
-        given = (
+        fit_callbacks = (
             [callbacks.CheckpointAndResume(folder, every_steps=2)] if features.checkpoints else []
         )
-        given += [callbacks.RollbackOnDivergence(every_steps=2)] if features.rollback else []
-        given += [before_batch(1, 2, interrupt)] if is_interrupted else []
+        fit_callbacks += (
+            [callbacks.RollbackOnDivergence(every_steps=2)] if features.rollback else []
+        )
+        fit_callbacks += [before_batch(1, 2, interrupt)] if is_interrupted else []
         if features.loses_a_rank:
-            given.append(
+            fit_callbacks.append(
                 before_batch(
                     0, 1, lambda: this_rank() == 1 and os.kill(os.getpid(), signal.SIGKILL)
                 )
@@ -436,7 +438,7 @@ def train(features, folder):
                 BATCH,
                 EPOCHS,
                 0,
-                given,
+                fit_callbacks,
                 shuffle=False,
             )
     assert features.checkpoints != "resumed" or model.history.epoch == [1]

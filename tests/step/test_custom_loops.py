@@ -121,8 +121,8 @@ def test_loops():
     ):
         expected = plain_reference(("loops", loop.__name__), lambda loop=loop: trained(loop))
         with tfdist.HierarchicalStrategy().scope():
-            found = trained(loop)
-        for mine, other in zip(found, expected, strict=True):
+            actual = trained(loop)
+        for mine, other in zip(actual, expected, strict=True):
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-6, err_msg=loop.__name__)
 
 

@@ -215,9 +215,9 @@ def test_a_step_written_for_one_process():
         # If one rank has computed the reference, layer names would differ.
         keras.backend.clear_session()
         with tfdist.HierarchicalStrategy().scope():
-            found = trained(make)
-        assert len(found) == len(expected)
-        for mine, other in zip(found, expected, strict=True):
+            actual = trained(make)
+        assert len(actual) == len(expected)
+        for mine, other in zip(actual, expected, strict=True):
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5, err_msg=make.__name__)
 
 

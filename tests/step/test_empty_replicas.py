@@ -42,10 +42,10 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
     # Only one rank has computed the reference, so layer names would differ.
     keras.backend.clear_session()
     for compiled in ({}, {"run_eagerly": True}):
-        for found, other in zip(
+        for actual, other in zip(
             train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True
         ):
-            np.testing.assert_allclose(found, other, atol=1e-5)
+            np.testing.assert_allclose(actual, other, atol=1e-5)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ PACKAGE = pathlib.Path(tfdist.__file__).parent
 
 
 def modules_of(stack):
-    paths = [pathlib.Path(each.filename) for each in stack]
+    paths = [pathlib.Path(summary.filename) for summary in stack]
     return [
         ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
         for path in paths
@@ -46,12 +46,14 @@ def test_a_gradient_never_returns_to_a_higher_layer():
         if event != "call" or frame.f_code.co_name != "numpy_function":
             return
         stack = traceback.extract_stack(frame)
-        entry = next((index for index, each in enumerate(stack) if each.name == "exchange"), None)
+        entry = next(
+            (index for index, summary in enumerate(stack) if summary.name == "exchange"), None
+        )
         if entry is not None:
             # The replica waits in a thread of its own, inside the optimizer.
             waiting = [
-                modules_of(traceback.extract_stack(each))
-                for thread, each in sys._current_frames().items()
+                modules_of(traceback.extract_stack(top_frame))
+                for thread, top_frame in sys._current_frames().items()
                 if thread != threading.get_ident()
             ]
             hooks = [

@@ -79,14 +79,14 @@ def launch(sets, layout, folder):
 def run(sets, folder):
     """Yields each set with its results. Sets of one layout share a job, unless they are elastic."""
     jobs = collections.defaultdict(list)
-    for each in dict.fromkeys(sets):
+    for features in dict.fromkeys(sets):
         layout = Layout(
-            each.ranks,
+            features.ranks,
             2,
-            each.launcher,
-            lost=(1,) if each.loses_a_rank and not each.conflicts else (),
+            features.launcher,
+            lost=(1,) if features.loses_a_rank and not features.conflicts else (),
         )
-        jobs[layout, each.elastic and each].append(each)
+        jobs[layout, features.elastic and features].append(features)
     # A server would end with the thread that started it.
     preloaded()
     plain_server()
@@ -146,7 +146,7 @@ def drawn():
 def test_random_sets_of_features(tmp_path):
     sets = drawn()
     verdicts = {}
-    oracles = dict(run([each.oracle for each in sets if not each.conflicts], tmp_path))
+    oracles = dict(run([features.oracle for features in sets if not features.conflicts], tmp_path))
     for features, results in run(sets, tmp_path):
         text = verdicts[sets[features]] = verdict(features, results, oracles.get(features.oracle))
         print(f"set {sets[features]}: {features}: {text}", flush=True)

@@ -84,7 +84,7 @@ class Custom(keras.Sequential):
         gradients = tape.gradient(loss, self.trainable_weights)
         if self.program().change:
             gradients = CHANGES[self.program().change](
-                [tf.convert_to_tensor(each) for each in gradients], y
+                [tf.convert_to_tensor(gradient) for gradient in gradients], y
             )
         self.optimizer.apply_gradients(zip(gradients, self.trainable_weights, strict=True))
         return self.compute_metrics(x, y, predictions, None) | {"cost": loss}
@@ -151,7 +151,7 @@ def data_of(program: Program):
             [" ".join(rng.choice(WORDS, rng.integers(1, 7))) for _ in range(program.samples)]
         )
     weights = rng.uniform(size=program.samples).astype("float32")
-    given = {
+    fit_arguments = {
         "none": {},
         "of samples": {"sample_weight": weights},
         "some are 0": {"sample_weight": np.where(weights < 0.4, 0, weights)},
@@ -160,7 +160,7 @@ def data_of(program: Program):
     return (
         x,
         labels if program.loss == "ignored labels" else np.eye(CLASSES, dtype="float32")[labels],
-        given,
+        fit_arguments,
     )
 
 
@@ -173,9 +173,9 @@ def trained(program: Program, strategy: tf.distribute.Strategy):
             loss_of(program),
             metrics=[METRICS[program.metric]()] if program.metric else [],
         )
-    x, y, given = data_of(program)
+    x, y, fit_arguments = data_of(program)
     history = model.fit(
-        x, y, batch_size=program.batch_size, epochs=2, shuffle=False, verbose=0, **given
+        x, y, batch_size=program.batch_size, epochs=2, shuffle=False, verbose=0, **fit_arguments
     ).history
     return [
         *(weight.numpy() for weight in model.trainable_weights),
@@ -200,16 +200,16 @@ def is_valid(program: Program) -> bool:
 
 def drawn() -> list[Program]:
     """Distinct programs, the same on all ranks."""
-    found: list[Program] = []
+    selected: list[Program] = []
 
     @seed(SEED)
     @settings(max_examples=3 * COUNT, database=None, phases=[Phase.generate])
     @given(PROGRAMS.map(made_valid).filter(is_valid))
     def draw(program: Program) -> None:
-        found.append(program)
+        selected.append(program)
 
     draw()
-    distinct = list(dict.fromkeys(found))[:COUNT]
+    distinct = list(dict.fromkeys(selected))[:COUNT]
     assert len(distinct) == COUNT
     return distinct
 

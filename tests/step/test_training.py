@@ -150,11 +150,11 @@ def evaluate_and_predict(strategy):
         }
 
     with strategy.scope():
-        found = results_of(mlp())
+        actual = results_of(mlp())
     for name, expected in plain_reference(
         "evaluate and predict", lambda: results_of(mlp())
     ).items():
-        np.testing.assert_allclose(found[name], expected, rtol=1e-4, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(actual[name], expected, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
 class Record(keras.callbacks.Callback):
@@ -288,8 +288,8 @@ def batch_norm_statistics_are_those_of_all_replicas(strategy):
         # Each replica normalises by its own samples, as everywhere; the mean that it keeps is still
         # that of all samples.
         else:
-            place = next(i for i, name in enumerate(results[1][0].names) if "moving_mean" in name)
-            means = [model.get_weights()[place] for model, _ in results]
+            index = next(i for i, name in enumerate(results[1][0].names) if "moving_mean" in name)
+            means = [model.get_weights()[index] for model, _ in results]
             np.testing.assert_allclose(*means, atol=1e-5)
 
 

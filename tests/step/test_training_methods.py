@@ -73,9 +73,9 @@ def built_by_a_subclass(strategy):
 
 def averaged_weights(strategy):
     kwargs = {"use_ema": True, "ema_momentum": 0.9, "ema_overwrite_frequency": EMA_FREQUENCY}
-    found = [fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, **kwargs)))]
+    results = [fit(compiled(strategy, lambda: keras.optimizers.SGD(0.05, **kwargs)))]
     if KERAS_3:
-        found.append(
+        results.append(
             fit(
                 compiled(
                     strategy,
@@ -83,7 +83,7 @@ def averaged_weights(strategy):
                 )
             )
         )
-    return found
+    return results
 
 
 def weights_of_one_rank_and_an_evaluation_within(strategy):
@@ -104,13 +104,13 @@ def once_more(strategy):
     """A notebook that trains a model, clears the session, trains a new one, and compiles that
     again.
     """
-    found = [weights_of_one_rank_and_an_evaluation_within(strategy)]
+    results = [weights_of_one_rank_and_an_evaluation_within(strategy)]
     keras.backend.clear_session()
     model = compiled(strategy)
-    found.append(fit(model))
+    results.append(fit(model))
     with strategy.scope():
         model.compile(keras.optimizers.SGD(0.01), "mae")
-    return [*found, fit(model), model.get_weights()]
+    return [*results, fit(model), model.get_weights()]
 
 
 def divided_by_the_script(strategy):
@@ -136,13 +136,13 @@ def zipped_in_other_sizes(strategy):
         tuple(tf.data.Dataset.from_tensor_slices(X).batch(size) for size in (8, 6))
     )
     sums = tf.function(lambda batch: [tf.reduce_sum(part, 0) for part in batch])
-    found = []
+    results = []
     for batch in strategy.experimental_distribute_dataset(data):
         assert all(
             len(shard) for part in batch for shard in strategy.experimental_local_results(part)
         )
-        found.append(strategy.reduce("SUM", strategy.run(sums, (batch,)), axis=None))
-    return found
+        results.append(strategy.reduce("SUM", strategy.run(sums, (batch,)), axis=None))
+    return results
 
 
 def optional_batches(strategy):
@@ -150,7 +150,7 @@ def optional_batches(strategy):
 
     @tf.function
     def total(iterator):
-        found = tf.zeros(5)
+        accumulated = tf.zeros(5)
         batch = iterator.get_next_as_optional()
         while batch.has_value():
             sums = strategy.run(
@@ -158,9 +158,9 @@ def optional_batches(strategy):
                 (batch.get_value(),),
                 options=tf.distribute.RunOptions(),
             )
-            found += strategy.reduce("SUM", sums, axis=None)
+            accumulated += strategy.reduce("SUM", sums, axis=None)
             batch = iterator.get_next_as_optional()
-        return found
+        return accumulated
 
     return total(iter(data))
 
@@ -193,8 +193,8 @@ def a_model_of_one_rank(strategy):
         )
 
     model = compiled(strategy, model=embedding)
-    words = np.arange(60).reshape(20, 3) % 40
-    fit(model, words, np.ones((20, 3, 1)))
+    tokens = np.arange(60).reshape(20, 3) % 40
+    fit(model, tokens, np.ones((20, 3, 1)))
     if getattr(strategy, "is_chief", True):
         model.save("of one rank.keras")
         with strategy.scope():
@@ -205,7 +205,7 @@ def a_model_of_one_rank(strategy):
         model.set_weights(weights)
     else:
         model = compiled(strategy, model=embedding)
-    return fit(model, words, np.ones((20, 3, 1))), model.get_weights()
+    return fit(model, tokens, np.ones((20, 3, 1))), model.get_weights()
 
 
 WAYS = (
@@ -216,7 +216,7 @@ WAYS = (
 
 
 def flat(results):
-    return [np.asarray(each, "float64") for each in tf.nest.flatten(results)]
+    return [np.asarray(value, "float64") for value in tf.nest.flatten(results)]
 
 
 def assert_as_one_process(ways):
@@ -224,8 +224,8 @@ def assert_as_one_process(ways):
         expected = plain_reference(
             ("way", way.__name__), lambda way=way: flat(way(tf.distribute.get_strategy()))
         )
-        found = flat(way(tfdist.HierarchicalStrategy()))
-        for mine, other in zip(found, expected, strict=True):
+        actual = flat(way(tfdist.HierarchicalStrategy()))
+        for mine, other in zip(actual, expected, strict=True):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=way.__name__)
 
 
@@ -243,11 +243,11 @@ def test_the_loss_of_an_output_is_its_mean_over_samples():
             inputs, {name: keras.layers.Dense(1, name=name)(inputs) for name in labels}
         )
         model.compile(keras.optimizers.SGD(0.0), {name: "mse" for name in labels})
-    found = model.fit(X[:11], labels, batch_size=8, shuffle=False, verbose=0).history
+    history = model.fit(X[:11], labels, batch_size=8, shuffle=False, verbose=0).history
     predicted = model.predict(X[:11], verbose=0)
     for name, values in labels.items():
         np.testing.assert_allclose(
-            found[f"{name}_loss"], np.mean((predicted[name] - values) ** 2), rtol=1e-5
+            history[f"{name}_loss"], np.mean((predicted[name] - values) ** 2), rtol=1e-5
         )
 
 

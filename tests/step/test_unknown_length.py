@@ -55,7 +55,7 @@ def error_under(strategy, optimizer, width=8):
             model.compile(optimizer(), "mse")
         # The batch size is a constant.
         model.fit(data.batch(8, drop_remainder=True), epochs=2, shuffle=False, verbose=0)
-        weights.append(np.concatenate([each.ravel() for each in model.get_weights()]))
+        weights.append(np.concatenate([weight.ravel() for weight in model.get_weights()]))
     return np.abs(weights[0] - weights[1]).max()
 
 

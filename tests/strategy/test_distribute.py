@@ -60,10 +60,10 @@ def test_a_script_unchanged():
     # Scripts split their data with these generators.
     assert_equal_on_all_ranks(strategy, [np.random.permutation(50), np.array([random.random()])])
     with contextlib.redirect_stdout(io.StringIO()) as printed:
-        found = script(verbose="auto")
+        actual = script(verbose="auto")
     assert bool(printed.getvalue()) == strategy.is_chief
     for name, expected in plain.items():
-        np.testing.assert_allclose(found[name], expected, rtol=1e-4, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(actual[name], expected, rtol=1e-4, atol=1e-5, err_msg=name)
 
     keras.backend.clear_session()
     assert mlp().distribute_strategy is strategy
@@ -121,6 +121,6 @@ def test_a_model_that_was_created_before_is_refused():
     model.save(f"{os.getpid()}.keras")
     loaded = keras.models.load_model(f"{os.getpid()}.keras")
     tfdist.distribute()
-    for each in (model, loaded):
-        with refused(LaunchError, model=each.name):
-            each.fit(*some_data())
+    for candidate in (model, loaded):
+        with refused(LaunchError, model=candidate.name):
+            candidate.fit(*some_data())

@@ -26,9 +26,9 @@ def train_with(vote, backend, death_step=999):
     with mock.patch.object(assembly, "can_use_horovod", return_value=vote):
         strategy = tfdist.distribute()
     assert f"backend {backend}" in strategy.gradient_path
-    found = train_long([Slow(), Death(death_step, "callback")])
+    actual = train_long([Slow(), Death(death_step, "callback")])
     assert strategy.size == 3
-    for mine, theirs in zip(found, expected, strict=True):
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 

@@ -309,6 +309,6 @@ def test_what_a_callback_changes_on_rank_0_is_changed_on_all():
     callbacks = [keras.callbacks.LambdaCallback(on_epoch_begin=change, on_train_batch_begin=note)]
     model.fit(X, Y, batch_size=32, epochs=3, verbose=0, callbacks=callbacks)
     np.testing.assert_allclose(rates, [0.01] * 2 + [0.1] * 4, rtol=1e-6)
-    found = strategy.extended.group.all_gather_stacked(np.array(sums))
-    np.testing.assert_array_equal(found[0], found[1])
-    assert found[0][4] == 21
+    gathered = strategy.extended.group.all_gather_stacked(np.array(sums))
+    np.testing.assert_array_equal(gathered[0], gathered[1])
+    assert gathered[0][4] == 21

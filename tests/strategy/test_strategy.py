@@ -142,7 +142,7 @@ def test_weights_in_several_files_can_be_read(tmp_path):
     model.save_weights(tmp_path / "model.weights.json", max_shard_size=0.001)
     assert len(list(tmp_path.iterdir())) == 3
     before = model.get_weights()
-    model.set_weights([np.zeros_like(each) for each in before])
+    model.set_weights([np.zeros_like(weight) for weight in before])
     model.load_weights(tmp_path / "model.weights.json")
     for ours, theirs in zip(model.get_weights(), before, strict=True):
         np.testing.assert_array_equal(ours, theirs)

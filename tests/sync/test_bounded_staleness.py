@@ -17,8 +17,8 @@ from tfdist.sync import BoundedStaleness
 @on_ranks(Layout(2, 1, "mpi"))
 def test_without_staleness_it_is_a_step_of_all():
     expected = plain_reference("no staleness", lambda: train(metrics=["accuracy"])[1])
-    _, found = train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(0)), metrics=["accuracy"])
-    for mine, theirs in zip(found, expected, strict=True):
+    _, actual = train(tfdist.HierarchicalStrategy(sync=BoundedStaleness(0)), metrics=["accuracy"])
+    for mine, theirs in zip(actual, expected, strict=True):
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 

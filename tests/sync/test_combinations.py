@@ -56,12 +56,12 @@ def train(sync, optimizer=sgd, build=mlp, *, data=None, callbacks=(), options=No
         model = build()
         model.compile(optimizer(), "mse", **settings)
     x, y = data or some_rows(51)
-    given = (
+    arguments = (
         {}
         if isinstance(sync, FederatedAveraging)
         else {"x": x, "y": y, "batch_size": 8, "shuffle": False}
     )
-    model.fit(**given, epochs=2, verbose=0, callbacks=list(callbacks))
+    model.fit(**arguments, epochs=2, verbose=0, callbacks=list(callbacks))
     assert_equal_on_all_ranks(strategy, model.get_weights())
     return model
 
@@ -81,14 +81,15 @@ def train_and_resume(name, *args, callbacks=(), **kwargs):
         CheckpointAndResume(f"{name} whole", every_steps=3),
         snapshot(f"{name} whole", name, after_steps=7 + 5),
     ]
-    whole = train(*args, callbacks=[*saving, *callbacks], **kwargs)
+    uninterrupted = train(*args, callbacks=[*saving, *callbacks], **kwargs)
     assert (
         distance(
-            whole, train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs)
+            uninterrupted,
+            train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs),
         )
         == 0
     )
-    return whole
+    return uninterrupted
 
 
 def overflowing(*rows):
@@ -101,9 +102,9 @@ def overflowing(*rows):
 @on_ranks(Layout(2, 2, "mpi"))
 def test_stale_gradients_keep_their_size_while_the_loss_scale_grows():
     sync = BoundedStaleness(2, "delay")
-    found = train(sync, scaled, with_table, **XLA)
-    assert found.optimizer.scale == 4 * 2**7
-    assert distance(found, train(sync, sgd, with_table)) < 1e-5
+    actual = train(sync, scaled, with_table, **XLA)
+    assert actual.optimizer.scale == 4 * 2**7
+    assert distance(actual, train(sync, sgd, with_table)) < 1e-5
 
 
 @pytest.mark.slow
@@ -120,7 +121,7 @@ def test_overflows_in_flight_halve_the_loss_scale_once():
 @on_ranks(Layout(2, 2, "mpi"))
 def test_a_stale_accumulated_update_is_skipped_as_a_whole():
     sync = BoundedStaleness(1)
-    x, y = (each[:48] for each in overflowing(9))
+    x, y = (array[:48] for array in overflowing(9))
     kernel = np.ones((6, 1))
     velocity = 0
     sent = np.zeros((6, 1))
@@ -151,20 +152,20 @@ def test_a_stale_accumulated_update_is_skipped_as_a_whole():
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_clients_with_loss_scaling_and_steps_per_execution():
-    found = train(federated(proximal=0.5), scaled, steps_per_execution=3, **XLA)
-    assert int(found.steps_per_execution) == 2
+    actual = train(federated(proximal=0.5), scaled, steps_per_execution=3, **XLA)
+    assert int(actual.steps_per_execution) == 2
     # A client with few steps would never reach a usable scale of its own.
-    assert found.optimizer.scale == 4 * 2**4
-    assert distance(found, train(federated(proximal=0.5))) < 1e-5
+    assert actual.optimizer.scale == 4 * 2**4
+    assert distance(actual, train(federated(proximal=0.5))) < 1e-5
 
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_steps_per_execution_need_not_divide_the_period():
     for sync, steps in ((LocalSGD(4), 2), (LocalSGD(7, fragments=2), 1)):
-        found = train(sync, steps_per_execution=3)
-        assert int(found.steps_per_execution) == steps
-        assert distance(found, train(sync)) < 1e-6
+        actual = train(sync, steps_per_execution=3)
+        assert int(actual.steps_per_execution) == steps
+        assert distance(actual, train(sync)) < 1e-6
 
 
 @pytest.mark.slow
@@ -212,7 +213,7 @@ def test_each_process_has_a_pipeline():
         (BoundedStaleness(2), "1f1b", 53),
         (federated(proximal=0.5), "gpipe", 0),
     ):
-        found = train(
+        actual = train(
             sync,
             scaled,
             **pipelined(schedule=schedule),
@@ -220,7 +221,7 @@ def test_each_process_has_a_pipeline():
             steps_per_execution=2,
             **XLA,
         )
-        assert distance(found, train(sync, data=some_rows(rows))) < 1e-5
+        assert distance(actual, train(sync, data=some_rows(rows))) < 1e-5
 
 
 @pytest.mark.slow
@@ -239,14 +240,14 @@ def test_rounds_of_a_pipeline_average_its_statistics():
     # The second rank has no sample of the last batch.
     sync = LocalSGD(3, start_step=2)
     data = some_rows(49)
-    found = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
+    actual = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
     expected = train(sync, sgd, normalized, data=data, options={"devices": ["CPU:0"]})
-    assert distance(found, expected) < 1e-5
+    assert distance(actual, expected) < 1e-5
     np.testing.assert_allclose(
-        found.history.history["loss"], expected.history.history["loss"], rtol=1e-4
+        actual.history.history["loss"], expected.history.history["loss"], rtol=1e-4
     )
-    found.train_on_batch(*some_rows(8))
-    assert_equal_on_all_ranks(found.distribute_strategy, found.get_weights())
+    actual.train_on_batch(*some_rows(8))
+    assert_equal_on_all_ranks(actual.distribute_strategy, actual.get_weights())
 
 
 @pytest.mark.slow
@@ -254,17 +255,19 @@ def test_rounds_of_a_pipeline_average_its_statistics():
 def test_hosts_shard_their_optimizer_state():
     class Sharded(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
-            (slot,) = [each for each in training_variables(self.model) if each.shape == (40, 2)][1:]
+            (slot,) = [
+                variable for variable in training_variables(self.model) if variable.shape == (40, 2)
+            ][1:]
             assert len(placement_of(slot).local_range(slot)) == 40
 
     sync = DiLoCo(3, scope="hosts")
     options = {"shard_optimizer": "hosts"}
     with between_hosts(ranks_a_host=2):
-        found = train_and_resume(
+        actual = train_and_resume(
             "shards", sync, sgd, with_table, options=options, callbacks=[Sharded()]
         )
         expected = train(sync, sgd, with_table)
-    for mine, theirs in zip(training_variables(found), training_variables(expected), strict=True):
+    for mine, theirs in zip(training_variables(actual), training_variables(expected), strict=True):
         np.testing.assert_allclose(mine.numpy(), theirs.numpy(), atol=1e-6)
 
 
@@ -276,12 +279,12 @@ def test_the_ranks_of_a_host_skip_an_accumulated_batch_together():
     def optimizer():
         return LossScaleOptimizer(GradientAccumulation(sgd(), 2))
 
-    data = tuple(each[:48] for each in overflowing(9))
-    found = train(
+    data = tuple(array[:48] for array in overflowing(9))
+    actual = train(
         LocalSGD(3, start_step=1, scope="hosts"),
         optimizer,
         data=data,
         options={"shard_optimizer": "hosts"},
         **XLA,
     )
-    assert distance(found, train(None, optimizer, data=data)) < 1e-5
+    assert distance(actual, train(None, optimizer, data=data)) < 1e-5

@@ -122,8 +122,8 @@ def test_models_that_would_diverge_across_ranks_are_refused():
         model.fit(x, y, batch_size=8, verbose=0)
 
     clients = [
-        tf.data.Dataset.from_tensor_slices((x[place::4], y[place::4])).batch(4)
-        for place in range(4)
+        tf.data.Dataset.from_tensor_slices((x[index::4], y[index::4])).batch(4)
+        for index in range(4)
     ]
     look = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda batch, logs: model.evaluate(x, y, verbose=0)

@@ -120,12 +120,12 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
     def optimizer():
         return sgd(use_ema=True, ema_momentum=0.5)
 
-    whole = train(federated(), optimizer, options={"elastic": True})
+    uninterrupted = train(federated(), optimizer, options={"elastic": True})
     options = {"pipelined": True, "elastic": True, "compression": "fp16"}
     with mock.patch(
         "tfdist.comm.backends.control_plane.socket", gethostname=lambda: f"host{this_rank()}"
     ):
-        found = train(
+        actual = train(
             federated(),
             optimizer,
             pipelined()["build"],
@@ -133,7 +133,7 @@ def test_a_pipeline_retrains_lost_clients_with_compression():
             options=options,
             jit_compile=True,
         )
-    assert distance(found, whole) < 1e-3
+    assert distance(actual, uninterrupted) < 1e-3
 
 
 @pytest.mark.slow

@@ -163,7 +163,7 @@ class MidRoundChurn(Churn):
 
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy
-        outer = [each.numpy() for each in strategy.extended.runner.sync.variables()]
+        outer = [variable.numpy() for variable in strategy.extended.runner.sync.variables()]
         assert_equal_on_all_ranks(strategy, [*self.model.get_weights(), *outer])
 
     def applied(self, step):
@@ -186,7 +186,7 @@ def train_with_churn(sync, callbacks=(), jit=False, **options):
     model.compile(optimizer, lambda y, output: keras.ops.sum(y * output, -1), jit_compile=jit)
     with mock.patch("tfdist.comm.reducers.base._WORTH_COMPRESSING_BYTES", 0):
         model.fit(*some_rows(96), 12, 4, 0, [churn, *callbacks], shuffle=False)
-    assert_equal_on_all_ranks(strategy, [each.numpy() for each in optimizer.variables])
+    assert_equal_on_all_ranks(strategy, [variable.numpy() for variable in optimizer.variables])
     return strategy, churn
 
 
@@ -222,8 +222,8 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
     class Sharded(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs=None):
             held = [
-                placement_of(each.value).is_whole
-                for each in self.model.optimizer.inner_optimizer.momentums
+                placement_of(momentum.value).is_whole
+                for momentum in self.model.optimizer.inner_optimizer.momentums
             ]
             assert (
                 epoch < 3
@@ -260,9 +260,9 @@ def stale_rule(arrived, reconfigured_at):
 
     joined = steps(0, 0, [*BATCHES, *BATCHES])
     ends = []
-    for place, has_arrived in zip((0, -1), arrived, strict=True):
+    for index, has_arrived in zip((0, -1), arrived, strict=True):
         own = [
-            np.split(rows, 3 if step < reconfigured_at else 2)[place]
+            np.split(rows, 3 if step < reconfigured_at else 2)[index]
             for step, rows in enumerate(BATCHES)
         ]
         ends.append(steps(*joined, [BATCHES[0] if has_arrived else own[0], *own[1:]]))
@@ -333,7 +333,8 @@ def test_a_rank_misses_the_end_of_any_operation():
         model = train(strategy, 6, [epochs, saving], momentum=0.1)
         assert strategy.extended.runner.recovery.counters()["regroup_s"] > 0
         assert_equal_on_all_ranks(
-            strategy, [*model.get_weights(), *(each.numpy() for each in model.optimizer.variables)]
+            strategy,
+            [*model.get_weights(), *(variable.numpy() for variable in model.optimizer.variables)],
         )
         np.testing.assert_allclose(model.get_weights()[0], best, atol=0.05)
 
@@ -346,7 +347,7 @@ def test_a_checkpoint_between_a_loss_and_the_end_of_the_round_resumes():
     )
     die = before_batch(0, 2, lambda: this_rank() == 0 and os.kill(os.getpid(), signal.SIGKILL))
     saving = [CheckpointAndResume("whole", every_steps=4), snapshot("whole", "part", after_steps=6)]
-    whole = train(strategy, 2, [die, *saving], momentum=0.5)
+    uninterrupted = train(strategy, 2, [die, *saving], momentum=0.5)
     resumed = train(strategy, 2, [CheckpointAndResume("part", every_steps=4)], momentum=0.5)
     assert_equal_on_all_ranks(strategy, resumed.get_weights())
-    np.testing.assert_allclose(resumed.get_weights()[0], whole.get_weights()[0], atol=0.05)
+    np.testing.assert_allclose(resumed.get_weights()[0], uninterrupted.get_weights()[0], atol=0.05)

@@ -155,10 +155,10 @@ def test_an_interrupted_round_is_repeated():
         model.fit(epochs=5, verbose=0, callbacks=[CheckpointAndResume(folder), *others])
         return model.get_weights()[0]
 
-    whole = run("whole")
+    uninterrupted = run("whole")
     with pytest.raises(KeyboardInterrupt):
         run("parts", Kill())
-    np.testing.assert_array_equal(run("parts"), whole)
+    np.testing.assert_array_equal(run("parts"), uninterrupted)
 
 
 def check_each_client_may_weigh_its_classes():
@@ -299,10 +299,10 @@ def test_shuffled_clients_resume_exactly():
                 train(CheckpointAndResume(str(step), every_steps=step), stop)
         steps.clear()
         resumed = train(CheckpointAndResume(str(step)), note)
-        whole = train()
-        np.testing.assert_array_equal(resumed[:-1], whole[:-1])
+        uninterrupted = train()
+        np.testing.assert_array_equal(resumed[:-1], uninterrupted[:-1])
         assert resumed[-1] == (
-            whole[-1] if keras.__version__ >= "3" else pytest.approx(whole[-1])
+            uninterrupted[-1] if keras.__version__ >= "3" else pytest.approx(uninterrupted[-1])
         )  # Keras 2 adds its metrics later
         assert steps[0] == step
 
@@ -329,14 +329,14 @@ def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
         return model.get_weights()
 
     with mock.patch("tfdist.callbacks.checkpoint_and_resume._log") as log:
-        whole = train(CheckpointAndResume("saved", keep=9, every_steps=1))
+        uninterrupted = train(CheckpointAndResume("saved", keep=9, every_steps=1))
     assert log.warning.call_count == this_rank()  # rank 0 has 4 steps, and rank 1 has 8
     if this_rank() == 0:
         pathlib.Path("saved/epoch-000002.tfdist").unlink()
-        assert [each.name for each in pathlib.Path("saved").glob("*01-step*.tfdist")] == [
+        assert [path.name for path in pathlib.Path("saved").glob("*01-step*.tfdist")] == [
             "epoch-000001-step-00000002.tfdist"
         ]
-    np.testing.assert_equal(train(CheckpointAndResume("saved")), whole)
+    np.testing.assert_equal(train(CheckpointAndResume("saved")), uninterrupted)
 
 
 @pytest.mark.slow

@@ -56,10 +56,10 @@ def train(
 def test_averaging_after_each_step_matches_synchronous_training():
     expected = plain_reference("local sgd", lambda: train(metrics=METRICS)[1])
     for sync, metrics in ((LocalSGD(1), METRICS), (LocalSGD(1, start_step=8), ())):
-        _, found = train(tfdist.HierarchicalStrategy(sync=sync), metrics=metrics)
+        _, actual = train(tfdist.HierarchicalStrategy(sync=sync), metrics=metrics)
         # The weights come first; where nothing is measured, they are all, but for the loss.
         for mine, theirs in zip(
-            found, expected if metrics else expected[:4] + found[4:], strict=True
+            actual, expected if metrics else expected[:4] + actual[4:], strict=True
         ):
             np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
@@ -127,9 +127,9 @@ def check_run_in_parts(sync, optimizer=lambda: keras.optimizers.Adam(0.01)):
         strategy = tfdist.HierarchicalStrategy(sync=sync)
         return train(strategy, optimizer, [CheckpointAndResume(folder, every_steps=3), *others])[0]
 
-    whole = run("whole", snapshot("whole", "parts", after_steps=7 + 5))
+    uninterrupted = run("whole", snapshot("whole", "parts", after_steps=7 + 5))
     parts = run("parts")
-    for mine, theirs in zip(parts.get_weights(), whole.get_weights(), strict=True):
+    for mine, theirs in zip(parts.get_weights(), uninterrupted.get_weights(), strict=True):
         np.testing.assert_array_equal(mine, theirs)
     assert_equal_on_all_ranks(parts.distribute_strategy, parts.get_weights())
 
@@ -169,14 +169,14 @@ def test_hosts_train_alone():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_changes_are_compressed_as_gradients_are():
-    found = []
+    weights = []
     for compression in (None, "int8"):
         with between_hosts():
             strategy = tfdist.HierarchicalStrategy(sync=LocalSGD(3), compression=compression)
             model, _ = train(strategy)
-        found.append(np.concatenate([weight.ravel() for weight in model.get_weights()]))
+        weights.append(np.concatenate([weight.ravel() for weight in model.get_weights()]))
         assert_equal_on_all_ranks(strategy, model.get_weights())
-    difference = np.abs(found[0] - found[1]).max()
+    difference = np.abs(weights[0] - weights[1]).max()
     assert 0 < difference < 0.02, difference
 
 

@@ -46,8 +46,8 @@ def check_evaluating_ends_a_round():
     callbacks = [Look("end"), Look("begin"), Stop()]
     expected, _ = train(tfdist.HierarchicalStrategy(), callbacks=callbacks, epochs=2)
     for sync in (LocalSGD(1), LocalSGD(1, outer_optimizer=keras.optimizers.SGD(1.0))):
-        found, _ = train(tfdist.HierarchicalStrategy(sync=sync), callbacks=callbacks, epochs=2)
-        for mine, theirs in zip(found.get_weights(), expected.get_weights(), strict=True):
+        actual, _ = train(tfdist.HierarchicalStrategy(sync=sync), callbacks=callbacks, epochs=2)
+        for mine, theirs in zip(actual.get_weights(), expected.get_weights(), strict=True):
             np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
@@ -169,8 +169,8 @@ def check_statistics_resume_in_the_middle_of_a_round():
         ("fragments", DiLoCo(6, fragments=2)),
         ("delays", BoundedStaleness(2)),
     ):
-        whole = run(sync, f"{name} whole", snapshot(f"{name} whole", name, after_steps=6))
-        for mine, theirs in zip(run(sync, name), whole, strict=True):
+        uninterrupted = run(sync, f"{name} whole", snapshot(f"{name} whole", name, after_steps=6))
+        for mine, theirs in zip(run(sync, name), uninterrupted, strict=True):
             np.testing.assert_array_equal(mine, theirs)
 
 

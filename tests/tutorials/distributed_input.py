@@ -19,11 +19,11 @@ def train(strategy):
         )
 
     by_function = strategy.distribute_datasets_from_function(dataset_fn)
-    whole = strategy.experimental_distribute_dataset(
+    global_dataset = strategy.experimental_distribute_dataset(
         tf.data.Dataset.from_tensor_slices(rows).batch(8)
     )
 
-    @tf.function(input_signature=[whole.element_spec])
+    @tf.function(input_signature=[global_dataset.element_spec])
     def total(batch):
         return strategy.reduce("SUM", strategy.run(tf.reduce_sum, args=(batch,)), axis=None)
 
@@ -31,14 +31,14 @@ def train(strategy):
     def of_function(batch):
         return strategy.reduce("SUM", strategy.run(tf.reduce_sum, args=(batch,)), axis=None)
 
-    iterator = iter(whole)
+    iterator = iter(global_dataset)
     totals = [float(total(iterator.get_next())) for _ in range(3)]
     numbers = strategy.experimental_distribute_values_from_function(
         lambda context: tf.ones([]) / context.num_replicas_in_sync
     )
     one = strategy.reduce("SUM", strategy.run(lambda x: x, args=(numbers,)), axis=None)
     mean = strategy.reduce(
-        "MEAN", strategy.run(lambda x: x[:, 0], args=(next(iter(whole)),)), axis=0
+        "MEAN", strategy.run(lambda x: x[:, 0], args=(next(iter(global_dataset)),)), axis=0
     )
     return [
         totals,

@@ -66,7 +66,7 @@ def train(strategy):
     rng = np.random.default_rng(4)
     x = rng.normal(size=(44, 5)).astype("float32")
     data = tf.data.Dataset.from_tensor_slices((x, x.sum(1, keepdims=True))).batch(8)
-    found = []
+    results = []
     for cls, endpoint in (
         (Parts, None),
         *([(OfTheGuide, None), (keras.Model, Endpoint)] if KERAS_3 else []),
@@ -82,5 +82,5 @@ def train(strategy):
                 **({} if cls is Parts else {"loss": "mse", "metrics": ["mae"]}),
             )
         history = model.fit(data, epochs=2, shuffle=False, verbose=0).history
-        found += [*(history[name] for name in sorted(history)), model.get_weights()]
-    return found
+        results += [*(history[name] for name in sorted(history)), model.get_weights()]
+    return results

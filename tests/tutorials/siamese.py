@@ -15,7 +15,7 @@ class Siamese(keras.Model):
         self.loss_tracker = keras.metrics.Mean(name="loss")
 
     def call(self, inputs):
-        anchor, positive, negative = (self.embedding(each) for each in inputs)
+        anchor, positive, negative = (self.embedding(tensor) for tensor in inputs)
         return tf.reduce_sum((anchor - positive) ** 2, -1), tf.reduce_sum(
             (anchor - negative) ** 2, -1
         )

@@ -9,11 +9,11 @@ import tensorflow as tf
 
 def train(strategy):
     rng = np.random.default_rng(7)
-    words = np.zeros((30, 6), "int64")
-    for row in words:
+    tokens = np.zeros((30, 6), "int64")
+    for row in tokens:
         length = rng.integers(1, 7)
         row[:length] = rng.integers(1, 10, length)
-    labels = words % 3
+    labels = tokens % 3
     with strategy.scope():
         model = keras.Sequential(
             [
@@ -32,6 +32,6 @@ def train(strategy):
             keras.losses.SparseCategoricalCrossentropy(from_logits=True),
             weighted_metrics=["accuracy"],
         )
-    dataset = tf.data.Dataset.from_tensor_slices((words, labels)).batch(8)
+    dataset = tf.data.Dataset.from_tensor_slices((tokens, labels)).batch(8)
     history = model.fit(dataset, epochs=3, verbose=0).history
     return [history["loss"], model.get_weights()]

@@ -19,7 +19,7 @@ def run(program, strategy):
     with warnings.catch_warnings():
         for message in KERAS_WARNS:
             warnings.filterwarnings("ignore", message)
-        return [np.asarray(each, "float64") for each in tf.nest.flatten(program.train(strategy))]
+        return [np.asarray(value, "float64") for value in tf.nest.flatten(program.train(strategy))]
 
 
 def assert_as_one_process(*names):
@@ -28,9 +28,9 @@ def assert_as_one_process(*names):
         expected = plain_reference(
             ("tutorial", name), lambda program=program: run(program, tf.distribute.get_strategy())
         )
-        found = run(program, tfdist.HierarchicalStrategy())
-        assert len(found) == len(expected), name
-        for mine, other in zip(found, expected, strict=True):
+        actual = run(program, tfdist.HierarchicalStrategy())
+        assert len(actual) == len(expected), name
+        for mine, other in zip(actual, expected, strict=True):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=name)
 
 

@@ -123,7 +123,7 @@ def train(name, jit_compile, *, evaluates=False, **kwargs):
     keras.utils.set_random_seed(0)
     model, optimizer, x = PROGRAMS[name]()
     rng = np.random.default_rng(0)
-    model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
+    model.set_weights([rng.normal(0, 0.1, weight.shape) for weight in model.get_weights()])
     model.compile(
         optimizer,
         loss=LOSS,
@@ -136,13 +136,13 @@ def train(name, jit_compile, *, evaluates=False, **kwargs):
     history = model.fit(
         x, Y, batch_size=BATCH, epochs=2, shuffle=False, verbose=0, callbacks=[collect]
     ).history
-    found = [*model.get_weights(), *(history[key] for key in sorted(history))]
+    results = [*model.get_weights(), *(history[key] for key in sorted(history))]
     if evaluates:
-        found += [
+        results += [
             model.evaluate(x, Y, batch_size=BATCH, verbose=0),
             model.predict(x, batch_size=BATCH, verbose=0),
         ]
-    return found
+    return results
 
 
 def expected(name, **kwargs):
@@ -154,8 +154,8 @@ def expected(name, **kwargs):
 def assert_compiled_and_equal(strategy, name, **kwargs):
     wanted = expected(name, **kwargs)
     with strategy.scope(), recording() as traces:
-        found = train(name, True, **kwargs)
-    for one, other in zip(found, wanted, strict=True):
+        actual = train(name, True, **kwargs)
+    for one, other in zip(actual, wanted, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-5, rtol=1e-4, err_msg=name)
     assert traces.segments(), name
     assert not {"MatMul", "Tanh", "TanhGrad"} & traces.uncompiled(), name

@@ -39,7 +39,7 @@ def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):
     with strategy.scope():
         model = dense(width)
         rng = np.random.default_rng(0)
-        model.set_weights([rng.normal(0, 0.1, each.shape) for each in model.get_weights()])
+        model.set_weights([rng.normal(0, 0.1, weight.shape) for weight in model.get_weights()])
         model.compile(optimizer(), loss=LOSS, jit_compile=jit_compile)
     model.fit(
         X[:16],
@@ -50,7 +50,7 @@ def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):
         verbose=0,
         callbacks=list(callbacks),
     )
-    return np.concatenate([each.ravel() for each in model.get_weights()])
+    return np.concatenate([weight.ravel() for weight in model.get_weights()])
 
 
 def assert_as_uncompiled(
@@ -112,9 +112,9 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
             {node.op for node in function.node_def} for function in traces.segments(0).values()
         ]
         return [
-            ("SparseSoftmaxCrossEntropyWithLogits" in each, "TanhGrad" in each)
-            for each in types
-            if "MatMul" in each
+            ("SparseSoftmaxCrossEntropyWithLogits" in op_type, "TanhGrad" in op_type)
+            for op_type in types
+            if "MatMul" in op_type
         ]
 
     one_host = assert_compiled_and_equal(tfdist.HierarchicalStrategy(fusion_bytes=2**15), "large")
@@ -125,8 +125,8 @@ def test_buckets_overlap_with_the_backward_pass_between_hosts_only():
     elif KERAS_3:  # Keras 2 reads them there too
         (update,) = (
             name
-            for name, each in one_host.segments(0).items()
-            if "Sqrt" in {node.op for node in each.node_def}
+            for name, segment in one_host.segments(0).items()
+            if "Sqrt" in {node.op for node in segment.node_def}
         )
         assert len(one_host) == 2
         assert update in one_host[1], "the short last batch compiles the update again"
@@ -176,11 +176,11 @@ def test_a_lost_rank():
         with mock.patch.object(
             keras.callbacks.CallbackList, "on_train_batch_begin", die_in_the_second_step
         ):
-            found = train("clipped Adam", True)
+            actual = train("clipped Adam", True)
     assert strategy.size == 1
     assert "TanhGrad" not in traces.uncompiled()
     assert traces.segments()
-    for one, other in zip(found, wanted, strict=True):
+    for one, other in zip(actual, wanted, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-5)
 
 

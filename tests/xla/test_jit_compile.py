@@ -72,8 +72,8 @@ def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
         model = dense()
         other = dense()
         other.layers[1].supports_jit = False
-        for each in (model, other):
-            each.compile("sgd", LOSS)
+        for candidate in (model, other):
+            candidate.compile("sgd", LOSS)
     assert (model.jit_compile, other.jit_compile) == (True, False)
     with recording() as traces:
         model.train_on_batch(X, Y)
@@ -156,7 +156,7 @@ def test_a_failure_of_the_compiler_names_the_remedy(strategy):
 @on_ranks(Layout(2, 2, "mpi"))
 def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
     strategy = tfdist.HierarchicalStrategy()
-    found = []
+    results = []
     for setting in ("auto", False):
         with (
             strategy.scope(),
@@ -170,7 +170,7 @@ def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
                 X[:16], Y[:16], batch_size=8, epochs=2, shuffle=False, verbose=0
             ).history
         assert len(traces) == (setting == "auto")
-        found.append(
+        results.append(
             np.concatenate(
                 [
                     *map(np.ravel, model.get_weights()),
@@ -179,7 +179,7 @@ def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
                 ]
             )
         )
-    np.testing.assert_allclose(*found, atol=1e-6)
+    np.testing.assert_allclose(*results, atol=1e-6)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from tfdist.step.analysis import notices
 def test_compiled_stages_train_as_uncompiled_ones():
     data = some_data(samples=22)
     for schedule, recompute in (("gpipe", True), ("spectrain", False)):
-        found = []
+        weights = []
         for is_compiled in (True, False):
             model = compiled(
                 PipelineModel(chain(), 2, schedule, balance=[2, 2], recompute=recompute),
@@ -29,8 +29,8 @@ def test_compiled_stages_train_as_uncompiled_ones():
                 fit(model, data)
             assert bool(traces.segments()) == is_compiled
             assert not {"MatMul", "TanhGrad"} & traces.uncompiled()
-            found.append(model.model.get_weights())
-        assert_close(*found)
+            weights.append(model.model.get_weights())
+        assert_close(*weights)
 
 
 @pytest.mark.slow

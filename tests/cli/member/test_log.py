@@ -104,7 +104,7 @@ def test_a_member_unpickles_nothing_even_from_who_has_the_key(start, tmp_path):
         {"type": "x" * connections.MAX_BYTES},
         {},
     ]
-    for message in (data, b"[" * 10**5, *(json.dumps(each).encode() for each in messages)):
+    for message in (data, b"[" * 10**5, *(json.dumps(payload).encode() for payload in messages)):
         connection = client.connect(address)
         connection.send(message)
         with connection.socket, pytest.raises(ConnectionError):
@@ -123,8 +123,8 @@ def test_a_connection_is_encrypted_and_notices_replay_and_silence(monkeypatch):
     ):
         with server.accept()[0] as far:
             sender, receiver = (
-                connections.Connection(each, b"key", b"hello", is_server=each is far)
-                for each in (near, far)
+                connections.Connection(endpoint, b"key", b"hello", is_server=endpoint is far)
+                for endpoint in (near, far)
             )
             sender.send(b"a message")
             assert b"a message" not in sender._outgoing

@@ -111,7 +111,7 @@ def test_statistics_metrics_eager_steps_and_local_steps():
         assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
     assert results[0][0].predict(data[0], batch_size=8, verbose=0).shape == (18, 1)
     for sync in (tfdist.sync.LocalSGD(2), tfdist.sync.BoundedStaleness(1)):
-        found = []
+        weights = []
         for collectives in ("device", "host"):
             with (
                 mock.patch.dict(os.environ, {COLLECTIVES: collectives}),
@@ -120,8 +120,8 @@ def test_statistics_metrics_eager_steps_and_local_steps():
                 model = keras.Sequential([keras.Input((6,)), dense(1, 2)])
                 model.compile("sgd", "mse")
             model.fit(*some_data(samples=32), batch_size=8, shuffle=False, verbose=0)
-            found.append(model.get_weights()[0])
-        np.testing.assert_allclose(*found, atol=1e-6)
+            weights.append(model.get_weights()[0])
+        np.testing.assert_allclose(*weights, atol=1e-6)
 
 
 @pytest.mark.slow
@@ -237,7 +237,9 @@ def test_a_given_port_and_a_proxy():
             group = device_strategy().extended.group  # the port after a free one may be taken
         assert float(group.all_reduce([[tf.ones([])]])[0]) == 2
     assert group.rank or port in [
-        each.laddr.port for each in psutil.Process().net_connections() if each.status == "LISTEN"
+        connection.laddr.port
+        for connection in psutil.Process().net_connections()
+        if connection.status == "LISTEN"
     ]
 
 
@@ -245,7 +247,7 @@ def test_a_given_port_and_a_proxy():
 @on_ranks(Layout(1, 2))
 def test_a_compiled_step_skips_an_overflow_as_one_process_does():
     x, y = some_data(samples=40)
-    found = []
+    results = []
     x[14] = np.inf  # on the second replica
     for strategy, is_compiled in ((device_strategy(), True), (tf.distribute.get_strategy(), False)):
         with strategy.scope():
@@ -255,12 +257,12 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
             )
             model.compile(optimizer, "mse", jit_compile=is_compiled)
         model.fit(x, y, batch_size=8, shuffle=False, verbose=0)
-        found.append(
+        results.append(
             [[copy.numpy() for copy in copies(variable)] for variable in all_variables(model)]
         )
         with pytest.raises(tf.errors.InvalidArgumentError, match="max_skipped_steps"):
             model.fit(x * np.nan, y, batch_size=8, verbose=0)
-    for values, expected in zip(*found, strict=True):
+    for values, expected in zip(*results, strict=True):
         np.testing.assert_allclose(values, expected * len(values), rtol=1e-4, atol=1e-6)
 
 

@@ -73,8 +73,8 @@ def test_equal_to_numpy():
                 np.testing.assert_allclose(steps[-1][index], gradient.sum(0), rtol=1e-5, atol=1e-5)
                 continue
             expected, residual = reference(gradient, settings, steps=3)
-            for found, wanted in zip(steps, expected, strict=True):
-                np.testing.assert_allclose(found[index].reshape(wanted.shape), wanted, atol=2e-4)
+            for actual, wanted in zip(steps, expected, strict=True):
+                np.testing.assert_allclose(actual[index].reshape(wanted.shape), wanted, atol=2e-4)
             if settings.error_feedback:
                 (name,) = (
                     name
@@ -100,8 +100,8 @@ def check_low_rank_and_infinite_gradients():
     generator = np.random.default_rng(0)
     thin = generator.normal(size=(100, 2)) @ generator.normal(size=(2, 60))
     gradients = np.stack([thin, 2 * thin]).astype("float32")
-    (found,) = sum_over_replicas(strategy, [tf.constant(gradients)])
-    np.testing.assert_allclose(found[0], 3 * thin, atol=1e-3)
+    (actual,) = sum_over_replicas(strategy, [tf.constant(gradients)])
+    np.testing.assert_allclose(actual[0], 3 * thin, atol=1e-3)
     infinite = gradients.copy()
     infinite[1, 3, 5] = np.inf
     assert not np.isfinite(sum_over_replicas(strategy, [tf.constant(infinite)])[0][0]).any()
@@ -130,10 +130,10 @@ def test_reducer_state_is_resumed_from_a_checkpoint():
     for compression in ("int8", PowerSGD(rank=1)):
         strategy = strategy_between_hosts(compression)
         name = strategy.extended.group.broadcast_bytes(tempfile.mkdtemp().encode()).decode()
-        whole = train(strategy, f"{name}/whole", epochs=3)
+        uninterrupted = train(strategy, f"{name}/whole", epochs=3)
         train(strategy, f"{name}/parts", epochs=1)
         parts = train(strategy, f"{name}/parts", epochs=3)
-        for mine, other in zip(parts, whole, strict=True):
+        for mine, other in zip(parts, uninterrupted, strict=True):
             np.testing.assert_array_equal(mine, other)
         strategy._coordinator.barrier("remove the folder")
         shutil.rmtree(name, ignore_errors=True)

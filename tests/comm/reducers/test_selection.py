@@ -55,14 +55,14 @@ UNEVEN = Topology(("a", "a", "a", "b"), (1,) * 4)
     ],
 )
 def test_a_backend_without_point_to_point_messages(topology, algorithm, on_gpus, kind):
-    found = create_reducer(
+    reducer = create_reducer(
         Communicator(LocalControlPlane(), Backend()), topology, algorithm, on_gpus
     )
     assert kind == (
         "grouped"
-        if isinstance(found, HierarchicalReducer)
+        if isinstance(reducer, HierarchicalReducer)
         else "unpacked"
-        if found._packer is None
+        if reducer._packer is None
         else "packed"
     )
 
@@ -77,10 +77,10 @@ def test_hierarchical_needs_even_hosts():
 
 @pytest.mark.slow
 def test_one_process_accepts_any_algorithm():
-    found = create_reducer(
+    reducer = create_reducer(
         Communicator(LocalControlPlane(), LocalBackend()),
         Topology(("a",), (1,)),
         "hierarchical",
         on_gpus=False,
     )
-    assert isinstance(found, NativeReducer)
+    assert isinstance(reducer, NativeReducer)

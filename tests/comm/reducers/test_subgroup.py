@@ -98,5 +98,5 @@ def test_each_group_sums_its_own_tensors():
         assert sum(sizes) / 20 / exact.nbytes == pytest.approx(share, rel=0.05)
         np.testing.assert_allclose(np.mean(totals, 0), exact, atol=error)
         np.testing.assert_array_equal(counts, 2)
-        found = strategy.extended.group.all_gather_stacked(totals[-1].numpy()[:100])
-        np.testing.assert_array_equal(found[:2], found[2:])
+        gathered = strategy.extended.group.all_gather_stacked(totals[-1].numpy()[:100])
+        np.testing.assert_array_equal(gathered[:2], gathered[2:])

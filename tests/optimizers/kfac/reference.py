@@ -10,17 +10,21 @@ def changes(groups, samples, rate, damping, kl_clip):
     locations.
     """
     gradients = [a.T @ g / samples for a, g in groups]
-    found = [
+    preconditioned = [
         a @ gradient @ g
         for gradient, (a, g) in zip(
-            gradients, inverses([factors(*each, samples) for each in groups], damping), strict=True
+            gradients,
+            inverses([factors(*group, samples) for group in groups], damping),
+            strict=True,
         )
     ]
     agreement = sum(
-        (change * gradient).sum() for change, gradient in zip(found, gradients, strict=True)
+        (change * gradient).sum()
+        for change, gradient in zip(preconditioned, gradients, strict=True)
     )
     return [
-        rate * min(1, np.sqrt(kl_clip / (rate**2 * abs(agreement)))) * change for change in found
+        rate * min(1, np.sqrt(kl_clip / (rate**2 * abs(agreement)))) * change
+        for change in preconditioned
     ]
 
 
@@ -61,11 +65,11 @@ def patches(images, size, strides, dilation, padding):
         locations = [(n - r) // s + 1 for n, r, s in zip(shape, reach, strides, strict=True)]
         missing = [0, 0]
     images = np.pad(images, [(0, 0), *((m // 2, m - m // 2) for m in missing), (0, 0)])
-    found = []
+    windows = []
     for image, row, column in itertools.product(images, range(locations[0]), range(locations[1])):
         top = row * strides[0]
         left = column * strides[1]
-        found.append(
+        windows.append(
             image[top : top + reach[0] : dilation[0], left : left + reach[1] : dilation[1]].ravel()
         )
-    return np.array(found)
+    return np.array(windows)

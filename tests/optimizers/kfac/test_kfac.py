@@ -46,8 +46,8 @@ def expected(groups, samples):
     return reference.changes(groups, samples, RATE, DAMPING, KL_CLIP)
 
 
-def assert_near(found, wanted):
-    assert np.abs(found - wanted).max() <= 1e-5 * np.abs(wanted).max()
+def assert_near(actual, wanted):
+    assert np.abs(actual - wanted).max() <= 1e-5 * np.abs(wanted).max()
 
 
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
@@ -55,10 +55,10 @@ def assert_near(found, wanted):
 def test_dense_layers_match_the_reference(shape, use_bias):
     x = RNG.normal(size=(7, *shape)).astype("float32")
     y = RNG.normal(size=(7, *shape[:-1], 4)).astype("float32")
-    found = step_of(keras.layers.Dense(4, use_bias=use_bias), x, y)
+    actual = step_of(keras.layers.Dense(4, use_bias=use_bias), x, y)
     a = x.reshape(-1, 5)
     (wanted,) = expected([(reference.with_one(a) if use_bias else a, y.reshape(-1, 4))], samples=7)
-    assert_near(np.concatenate([found[0], *(bias[None] for bias in found[1:])]), wanted)
+    assert_near(np.concatenate([actual[0], *(bias[None] for bias in actual[1:])]), wanted)
 
 
 CONVOLUTIONS = [
@@ -86,7 +86,7 @@ def test_convolutions_match_the_reference(settings):
             (reference.with_one(a) if bias else a, gradients.reshape(-1, 6 // layer.groups))
         )
     assert_near(
-        np.concatenate([kernel.reshape(-1, 6), *(each[None] for each in bias)]),
+        np.concatenate([kernel.reshape(-1, 6), *(vector[None] for vector in bias)]),
         np.concatenate(expected(groups, samples=5), 1),
     )
 
@@ -94,9 +94,9 @@ def test_convolutions_match_the_reference(settings):
 def test_embeddings_match_the_reference():
     x = RNG.integers(0, 6, size=(9, 3)).astype("int32")
     y = RNG.normal(size=(9, 3, 4)).astype("float32")
-    (found,) = step_of(keras.layers.Embedding(8, 4), x, y)
-    assert_near(found, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], samples=9)[0])
-    assert not found[6:].any()
+    (actual,) = step_of(keras.layers.Embedding(8, 4), x, y)
+    assert_near(actual, expected([(np.eye(8)[x.ravel()], y.reshape(-1, 4))], samples=9)[0])
+    assert not actual[6:].any()
 
 
 def test_factors_are_averaged_and_inverses_follow_them():
@@ -345,7 +345,7 @@ def test_the_last_backward_pass_counts():
     model, _ = two_heads()
     x = RNG.normal(size=(8, 5)).astype("float32")
     y = RNG.integers(0, 3, 8)
-    found = []
+    factors = []
     for other_loss in (False, True):
         optimizer = KFAC(0.1)
         with tf.GradientTape(persistent=True) as tape:
@@ -357,8 +357,8 @@ def test_the_last_backward_pass_counts():
         optimizer.build(model.trainable_variables)
         optimizer.learning_rate = 0.0
         optimizer.apply_gradients(zip(gradients, model.trainable_variables, strict=True))
-        found.append([factor.numpy() for factor in factors_of(optimizer)])
-    for one, other in zip(*found, strict=True):
+        factors.append([factor.numpy() for factor in factors_of(optimizer)])
+    for one, other in zip(*factors, strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-5)
 
 
@@ -426,7 +426,7 @@ def test_steps_become_smaller_by_a_schedule():
 class RoundingKFAC(KFAC):
     def apply_reduced(self, reduced, variables):
         super().apply_reduced(
-            [tf.cast(tf.cast(each, tf.bfloat16), tf.float32) for each in reduced], variables
+            [tf.cast(tf.cast(tensor, tf.bfloat16), tf.float32) for tensor in reduced], variables
         )
 
 
@@ -474,13 +474,13 @@ def test_local_steps_have_the_factors_of_their_host():
 
     The second rank has no sample of the last batch.
     """
-    given = {"optimizer": lambda: KFAC(0.05, damping=0.3, **SETTINGS), "data": some_rows(17)}
-    wanted = local.train(None, **given)
+    arguments = {"optimizer": lambda: KFAC(0.05, damping=0.3, **SETTINGS), "data": some_rows(17)}
+    wanted = local.train(None, **arguments)
     for sharding, xla in ((False, local.XLA), ("hosts", {})):
-        found = local.train(
-            LocalSGD(3, scope="hosts"), options={"shard_optimizer": sharding}, **given, **xla
+        actual = local.train(
+            LocalSGD(3, scope="hosts"), options={"shard_optimizer": sharding}, **arguments, **xla
         )
-        assert local.distance(found, wanted) < 1e-5
+        assert local.distance(actual, wanted) < 1e-5
 
 
 @pytest.mark.slow
@@ -491,7 +491,7 @@ def test_hosts_shard_their_factors_and_resume():
     def build():
         return keras.Sequential([keras.Input((6,)), local.dense(1, 1)])
 
-    given = LocalSGD(3, scope="hosts"), lambda: KFAC(0.05, damping=0.3, **SETTINGS), build
+    arguments = LocalSGD(3, scope="hosts"), lambda: KFAC(0.05, damping=0.3, **SETTINGS), build
     with between_hosts(ranks_a_host=2):
-        found = local.train_and_resume("factors", *given, options={"shard_optimizer": "hosts"})
-        assert local.distance(found, local.train(*given)) < 1e-5
+        actual = local.train_and_resume("factors", *arguments, options={"shard_optimizer": "hosts"})
+        assert local.distance(actual, local.train(*arguments)) < 1e-5

@@ -53,9 +53,9 @@ def test_several_all_reduces_in_flight(name):
             PlanRunner(transport, 64), lambda length, itemsize: PLANS[name](hosts, length)
         )
         begun = [total.begin(inputs(4, length)[transport.rank]) for length in (101, 7, 101)]
-        while any(each.left for each in begun):
+        while any(execution.left for execution in begun):
             total.progress()
-        return [each.array for each in begun]
+        return [execution.array for execution in begun]
 
     for results in run_ranks(4, run)[0]:
         assert all((array == inputs(4, len(array)).sum(0)).all() for array in results)

@@ -150,9 +150,9 @@ def test_a_straggler_is_evicted():
             with pytest.raises(SystemExit) as end:
                 exchange(backend)
             return end.value.code == LEFT_OUT
-        found = exchange(backend)
+        actual = exchange(backend)
         continued.wait()
-        return found
+        return actual
 
     # The leader times out, asks all ranks to report, and waits as long again.
     assert run(3, work) == [(2, 2.0, [[0, 2]]), True, (2, 2.0, [[0, 2]])]
@@ -192,9 +192,9 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
 def test_the_smaller_side_of_a_partition_has_no_quorum():
     check_quorum([0, 3], [])
     check_quorum([0, 3], [1, 2])  # of equal parts, that with the lowest rank
-    for found in ([0], [3, 4]):
+    for reachable in ([0], [3, 4]):
         with pytest.raises(EvictedError, match="cannot reach rank 1, 2"):
-            check_quorum(found, [1, 2])
+            check_quorum(reachable, [1, 2])
 
 
 def test_one_of_two_sides_continues_after_connection_resets():

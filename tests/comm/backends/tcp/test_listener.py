@@ -130,8 +130,10 @@ def test_where_a_rank_listens(monkeypatch, caplog, resolved, peer, has_key, expe
         return mock.MagicMock()
 
     bound = []
-    found = [(socket.AF_INET, 0, 0, "", (each, 1)) for each in resolved]
-    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=[found or socket.gaierror()]))
+    addresses = [(socket.AF_INET, 0, 0, "", (address, 1)) for address in resolved]
+    monkeypatch.setattr(
+        socket, "getaddrinfo", mock.Mock(side_effect=[addresses or socket.gaierror()])
+    )
     monkeypatch.setattr(socket, "create_server", create_server)
     bind(0, ["a:1", f"{peer}:2"], has_key=has_key)
     assert (bound, caplog.text.count("TFDIST_KEY")) == (expected, not has_key)

@@ -63,7 +63,7 @@ def test_collectives_and_subgroups():
         ragged = control.all_gather_array(np.full((mesh.rank, 2), mesh.rank, np.int64))
         assert control.all_reduce_array(np.array([mesh.rank, 1])).tolist() == [6, 4]
         root = control.broadcast_array(np.array(mesh.rank + 5.0), root=2)
-        whole = PlannedAllReduce(
+        reduced = PlannedAllReduce(
             PlanRunner(transport, 2**16), lambda length, itemsize: ring(4, length)
         )(np.arange(2.0**17))
         pair = transport.among([[0, 2], [3, 1]])
@@ -71,7 +71,7 @@ def test_collectives_and_subgroups():
         return (
             ragged[:, 0].tolist(),
             float(root),
-            bool((whole == 4 * np.arange(2.0**17)).all()),
+            bool((reduced == 4 * np.arange(2.0**17)).all()),
             names.tolist(),
         )
 
