@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from tests.comm.reducers.test_reducers import place_ranks
 from tests.harness import Layout, on_ranks
 from tfdist.cli.app import app
 from tfdist.cli.sources.gradients import gradient_bytes, gradient_shapes
+from tfdist.cli.sources.network import find_network
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.p2p import measure
@@ -369,3 +371,12 @@ def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infin
     monkeypatch.setattr(measure, "_exchange", lambda *_: None)
     monkeypatch.setattr(measure, "_slowest_s", lambda *_: next(times_s))
     assert measure._measure_link(None, None, []).bytes_per_s == pytest.approx(2**22 / 0.004)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_given_bandwidth_overrides_the_measured_one():
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        place_ranks(monkeypatch, per_host=1)
+        estimate = find_network(gbit_per_s=0.008)
+    assert not estimate.remark  # Nothing is assumed between two hosts.
+    assert estimate.network.across.bytes_per_s == pytest.approx(1e6)

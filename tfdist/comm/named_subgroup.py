@@ -100,7 +100,9 @@ class NamedSubgroup(Subgroup):
         self._collectives = self._ring
 
         of_steps = self._executor.elastic_reducer
-        if self._usage == "background" and of_steps is not None and of_steps.is_connected:
+        # The mesh's compressed all-reduce spans all ranks, so a smaller group stays exact.
+        may_compress = self._usage == "background" and self.size == world.size
+        if may_compress and of_steps is not None and of_steps.is_connected:
             if self._mesh_reducer is None:
                 self._mesh_reducer = ElasticReducer(self._executor.factory.compression, of_steps)
             self._mesh_reducer.connect(mesh, mesh_ranks, world.topology)

@@ -49,10 +49,12 @@ class ProcessGroup:
 
     **Local steps.** While a sync policy's local step is traced or run eagerly, `in_local_step` is
     set. `rank` is then 0, `size` is 1, and `barrier`, `all_reduce` and `all_gather` stay within
-    this rank. Subgroups, `broadcast_from` and `round_barrier` still reach other ranks.
+    this rank. Subgroups, `broadcast_from` and `round_barrier` still reach other ranks. The
+    collectives on host values must not be called then.
 
-    **When ranks change.** A lost rank raises an error in the collective that needs it. That ends
-    the job, unless it is elastic. Then recovery calls, on all remaining ranks:
+    **When ranks change.** A lost rank shows as a closed connection or a time-out, which raises
+    `ConnectionError` or TensorFlow's `OpError` in the collective that needs it. That ends the job,
+    unless it is elastic. Then recovery calls, on all remaining ranks:
 
     ```
     disconnect     stops the subgroups; recovery then undoes the step and reconnects the backend
@@ -60,15 +62,16 @@ class ProcessGroup:
     ```
 
     Traced graphs stay valid, unless they have set `has_constants`. A subgroup is connected again by
-    the next `split` with its name. The exception is the subgroups of local steps: ranks notice a
-    loss in different steps, so there is none that all could repeat. Their all-reduces return this
-    rank's own values until the round ends, and recovery calls `connect` for them.
+    the next `split` with its name, and a graph that uses one must set `has_constants`. Subgroups
+    for "local steps" and "background" need neither. There, ranks notice a loss in different steps,
+    so there is no step that all could repeat. Their all-reduces return this rank's own values until
+    the ranks next synchronize their weights, and recovery calls `connect` for them.
 
     Attributes:
         global_world: All ranks, also during a local step.
         in_local_step: Whether the step runner is within a local step.
-        has_constants: Whether a graph was built with the numbers of `world`. When ranks change,
-            recovery then has the steps traced again, and clears it.
+        has_constants: Whether `world`, `rank` or `size` was read while a graph was traced. When
+            ranks change, recovery then has the steps traced again, and clears it.
         first_random_stream: The first stream of random numbers of this rank's replicas; it stays
             when ranks change.
     """
@@ -77,6 +80,8 @@ class ProcessGroup:
     has_constants = False
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
+        # The control plane sends host arrays, and the backend tensors in host memory. On GPUs, the
+        # executor has a backend of its own that sends from device to device.
         self._control, self._backend = communicator
         self._global_executor = executor
         self._local_executor = create_local_executor(executor.local)
@@ -122,7 +127,7 @@ class ProcessGroup:
 
     @property
     def device(self) -> str:
-        """The GPU, or its stand-in, that holds this rank's sums; empty if there is none.
+        """The device, usually a GPU, that holds this rank's sums; empty if there is none.
 
         Work on that device should not wait for the host.
         """
@@ -155,8 +160,8 @@ class ProcessGroup:
                 - "steps": exact collectives, through host memory.
                 - "devices": those between the ranks' first devices, if `has_device_subgroups`.
                 - "gradients": like "steps", but all-reduces may use the strategy's compression.
-                - "local steps": like "steps", but all-reduces outlast a lost rank.
-                - "background": only `begin_all_reduce`, which compresses and outlasts a lost rank.
+                - "local steps": like "steps", but in an elastic job all-reduces outlast a loss.
+                - "background": only `begin_all_reduce`, which may compress, and outlasts one too.
         """
         if name not in self._subgroups:
             executor = self._global_executor
@@ -178,7 +183,7 @@ class ProcessGroup:
         """
         subgroup = self[name]
         subgroup.disconnect()
-        if self._backend.members is None:
+        if self._backend.members is None:  # Only elastic jobs track their members.
             subgroup.connect_backend(self.global_world)
             return
         # The subgroups of MPI, Horovod and NCCL do not survive a lost rank, so this uses TCP.
@@ -214,7 +219,7 @@ class ProcessGroup:
 
     @property
     def ranks_per_model(self) -> int:
-        """How many consecutive ranks train one copy of the model in local steps, as a pipeline."""
+        """The size of the subgroup "model", which a pipeline that takes local steps creates."""
         return self["model"].size if "model" in self._subgroups else 1
 
     # Barriers, and the check that all ranks read the same batches.
@@ -244,7 +249,8 @@ class ProcessGroup:
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))
             total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
-            # Without this entry, a collective within a host would add a barrier of all ranks.
+            # The executor adds a barrier of all ranks to a graph that has none before its first
+            # collective. A local step must not wait for them, so it claims to have one.
             if self.in_local_step and not tf.executing_eagerly():
                 graph_state()["barrier"] = fingerprint
             if not (is_last_read and self.device) or tf.executing_eagerly():

@@ -30,14 +30,14 @@ from tfdist.step.runner import StepRunner
 
 
 class _Holding(NamedTuple):
-    """What one rank has of a split variable. `Sharded` describes the flags."""
+    """What one rank has of a split variable."""
 
     shard: list[int]  # start and stop in the flattened variable
     backup: list[int]
-    is_placed: bool
-    is_whole: bool
-    is_changed: bool
-    constant: float | None
+    is_placed: bool  # whether the shard has the rows that this rank should hold
+    is_whole: bool  # whether this rank also has the full value
+    is_changed: bool  # whether the script has assigned that value, so that the shards are stale
+    constant: float | None  # the value of all assigned elements, if they are known to be equal
 
 
 class _Source(NamedTuple):
@@ -91,7 +91,9 @@ class ShardStore:
     Failures: without redundancy, a lost rank ends the job. With it, moves run within
     `StepRunner.commit`, which undoes and repeats them among the remaining ranks. Each move changes
     the shards before its last collective, so once any rank has committed it, all have their new
-    shards. If every copy of a shard is lost, all ranks raise `StateLostError`.
+    shards. Steps and moves are undone from the state store's snapshot, which includes shards and
+    backups. Moves change no replicated variable, so they pass `commit` an empty list. If every copy
+    of a shard is lost, all ranks raise `StateLostError`.
 
     Args:
         runner: Supplies the process group and `commit`.

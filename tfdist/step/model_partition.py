@@ -31,11 +31,24 @@ class ModelPartition:
         return self._group.ranks_per_model > 1
 
     @property
-    def peers(self) -> ProcessGroup | NamedSubgroup:
-        """The ranks that hold the same weights as this one."""
+    def _peers(self) -> ProcessGroup | NamedSubgroup:
         return self._group["data"] if self._is_divided else self._group
 
-    def peers_within(self, groups: Groups) -> Groups:
+    @property
+    def rank(self) -> int:
+        """This rank's index among its peers: the ranks that hold the same weights."""
+        return self._peers.rank
+
+    @property
+    def size(self) -> int:
+        """The number of peers, which is that of the model's copies."""
+        return self._peers.size
+
+    def all_gather_stacked(self, array: np.ndarray, purpose: str = "") -> np.ndarray:
+        """Returns the peers' arrays, stacked. This is a collective: every rank must call it."""
+        return self._peers.all_gather_stacked(array, purpose)
+
+    def within(self, groups: Groups) -> Groups:
         """Divides disjoint groups of ranks into those that hold the same weights."""
         size = self._group.ranks_per_model
         peers = []
@@ -76,7 +89,7 @@ class ModelPartition:
     def all_reduce(
         self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        """Sums tensors over `peers`; compressed if a state holds the residuals.
+        """Sums tensors over the peers; compressed if a state holds the residuals.
 
         This is a collective: every rank must call it.
         """

@@ -66,12 +66,12 @@ class WeightAveraging(LocalStepPolicy):
 
     @property
     def _held(self) -> list[tf.Variable]:
-        return list(map(self._partition.held, self._weights))
+        return list(map(self._peers.held, self._weights))
 
     def join(self, model: keras.Model) -> None:
         self._model = model
         weights = [
-            first_copy(self._partition.held(unwrap(weight))) for weight in model.trainable_weights
+            first_copy(self._peers.held(unwrap(weight))) for weight in model.trainable_weights
         ]
         outers = self._outers.get(model, [])
         parts = self._fragments()
@@ -188,7 +188,7 @@ class WeightAveraging(LocalStepPolicy):
     def _outer_step(self, fragment: int, deltas: list[tf.Tensor]) -> list[tf.Tensor]:
         part = self._fragments()[fragment]
         start = self._start[part]
-        deltas = self._partition.tie(self._weights[part], deltas)
+        deltas = self._peers.tie(self._weights[part], deltas)
         if self._model in self._outers:
             return self._outers[self._model][fragment].step(start, deltas)
         return [value - delta for value, delta in zip(start, deltas, strict=True)]

@@ -62,8 +62,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         self._sync = sync
         self._runner = runner
         self._group = runner.group
-        self._partition = runner.model_partition
-        self._peers = self._partition.peers
+        self._peers = runner.model_partition
         self.exchanges = 0
         self.exchange_s = 0.0
         self.handed_bytes = 0
@@ -74,7 +73,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         if sync.features.get(Feature.BACKGROUND_SYNC):
             self._background = self._group.split(
                 "background",
-                lambda topology: self._partition.peers_within(all_ranks(topology)),
+                lambda topology: self._peers.within(all_ranks(topology)),
                 "background",
             )
         runner.state.register_recoverable(self)
@@ -215,7 +214,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
         share = self._group.round_barrier(self._purpose, self.samples)
         deltas = self._deltas(share)
-        written = list(map(self._partition.held, self._statistics()))
+        written = list(map(self._peers.held, self._statistics()))
         values = [_contribution(variable, share) for variable in written]
         self.handed_bytes += sum(
             value.shape.num_elements() * value.dtype.size for value in [*deltas, *values]
@@ -227,7 +226,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
                 assign(variable, value)
             else:
                 total.assign(value)
-        self._partition.publish_metrics(written, ends_round=True)
+        self._peers.publish_metrics(written, ends_round=True)
         self._apply(totals)
 
     def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
@@ -296,7 +295,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         for index, statistic in _untrained_weights(self._model).items():
             if not statistic.trainable or id(statistic) in self._written.get(self._model, {}):
                 saved[f"statistic{index}"] = self._peers.all_gather_stacked(
-                    first_copy(self._partition.held(statistic)).numpy()
+                    first_copy(self._peers.held(statistic)).numpy()
                 )
         if self._group.is_cut_off:
             saved["cut off"] = np.array(True)
@@ -339,7 +338,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
             if (
                 is_same_size
                 and f"statistic{index}" in saved
-                and self._partition.held(statistic) is statistic
+                and self._peers.held(statistic) is statistic
             ):
                 assign(statistic, saved[f"statistic{index}"][rank])
 

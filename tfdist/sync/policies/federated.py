@@ -275,7 +275,7 @@ class FederatedRounds(WeightAveraging):
             for variable in self._model.variables
             if variable.name == "seed_generator_state"
         ]
-        return [seed for seed in seeds if self._partition.held(seed) is seed]
+        return [seed for seed in seeds if self._peers.held(seed) is seed]
 
     def _round_variables(self) -> list[tf.Variable]:
         return [*super()._round_variables(), *self._moving_averages(), *self._seeds()]
@@ -337,7 +337,7 @@ class FederatedRounds(WeightAveraging):
 
         weights = [*map(unwrap, model.trainable_weights), *statistics_of(model)]
         for index, weight in enumerate(weights):
-            held = self._partition.held(weight)
+            held = self._peers.held(weight)
             assign(held, restored(held, saved[f"round{index}"]))
 
         # With empty counts, no rank's own state is restored.
@@ -365,7 +365,7 @@ class FederatedRounds(WeightAveraging):
         self._weights = [*trained, *statistics_of(model)]
         self._start = [tf.identity(first_copy(weight)) for weight in self._held]
         self._averages = [
-            tf.identity(first_copy(self._partition.held(average)))
+            tf.identity(first_copy(self._peers.held(average)))
             for average in self._moving_averages()
         ]
         if model.optimizer not in self._initial_slots:
@@ -390,7 +390,7 @@ class FederatedRounds(WeightAveraging):
             if value.shape.num_elements():  # else it is of another stage
                 assign(slot, value)
         for average, value in zip(self._moving_averages(), self._averages, strict=False):
-            assign(self._partition.held(average), value)
+            assign(self._peers.held(average), value)
 
     def _purpose(self) -> str:
         return f"end round {self._round + 1}"
@@ -400,4 +400,4 @@ class FederatedRounds(WeightAveraging):
 
     def _apply(self, totals: list[tf.Tensor]) -> None:
         super()._apply(totals)
-        update_ema(self._model, self._partition)
+        update_ema(self._model, self._peers)

@@ -44,7 +44,7 @@ class PeriodicAveraging(WeightAveraging):
         self._token = host_variable(0, tf.int64)
 
     def _by_host(self, topology: Topology) -> Groups:
-        return self._partition.peers_within(topology.groups)
+        return self._peers.within(topology.groups)
 
     @property
     def pending_steps(self) -> int | None:

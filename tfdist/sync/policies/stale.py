@@ -145,7 +145,7 @@ class StaleGradients(LocalStepPolicy):
         fingerprint = 0
         for weight in self._model.trainable_weights:
             fingerprint = zlib.crc32(
-                first_copy(self._partition.held(unwrap(weight))).numpy().tobytes(), fingerprint
+                first_copy(self._peers.held(unwrap(weight))).numpy().tobytes(), fingerprint
             )
         fingerprints = self._group.all_gather_stacked(np.array([fingerprint])).ravel().tolist()
         if fingerprints != fingerprints[: self._group.ranks_per_model] * self._peers.size:
