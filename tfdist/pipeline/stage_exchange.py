@@ -8,7 +8,7 @@ from tfdist._compat.variables import unwrap
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.state.placement import placement_of
 from tfdist.step.model_partition import is_tied
-from tfdist.step.runner import StepRunner
+from tfdist.step.runner import set_static_shapes, StepRunner
 
 
 class ReplicaExchange:
@@ -29,7 +29,8 @@ class ReplicaExchange:
         This is a collective: every rank that holds the variables must call it. A tied weight's
         gradient is summed exactly over all its holders, so that its copies stay equal.
         """
-        pairs = zip(gradients, self._variables, strict=True)
+        pairs = list(zip(gradients, self._variables, strict=True))
+        set_static_shapes(pairs)
         others = {
             index: gradient
             for index, (gradient, variable) in enumerate(pairs)
@@ -42,7 +43,7 @@ class ReplicaExchange:
         ]
         totals = {}
         for index in sharded:
-            total = self._reduce_scatter(index, others[index])
+            total = self._runner.weights.reduce_scatter(others[index])
             if total is not None:
                 totals[index] = total
 
@@ -64,10 +65,6 @@ class ReplicaExchange:
             sums, self._variables, None if step.is_accumulated else step.samples
         )
         return sums if exchanged is sums else runner.model_partition.tie(self._variables, exchanged)
-
-    def _reduce_scatter(self, index: int, gradient: tf.Tensor) -> tf.Tensor | None:
-        gradient.set_shape(self._variables[index].shape)
-        return self._runner.weights.reduce_scatter(gradient)
 
     def exchange_dense(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         peers = self._owners.peers

@@ -275,7 +275,7 @@ class StepRunner:
             to_owners: Whether a gradient is needed only on the rank that updates its variable.
                 Other ranks may then get None for it.
         """
-        _set_static_shapes(pairs)
+        set_static_shapes(pairs)
         if self.stage is not None:
             return self.stage.exchange([self.context.copies(gradient)[0] for gradient, _ in pairs])
 
@@ -472,7 +472,7 @@ class StepRunner:
             self.initial_values.compare(model, is_thorough=True)
 
 
-def _set_static_shapes(pairs: Pairs) -> None:
+def set_static_shapes(pairs: Pairs) -> None:
     """Gives dense gradients the static shapes of their variables, by which buckets are laid out.
 
     TensorFlow cannot always infer them, or infers them differently on different ranks.
