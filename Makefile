@@ -21,7 +21,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest addons hub next
 SOAKS = checkpoint elastic equality features
-SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm pretrained
+SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch pretrained
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
 KIND = checkpoint
@@ -51,7 +51,7 @@ test-gpu: $(if $(BRIEF),.venv-gpu/ready,.venv-gpu/tested .venv-hub/ready) ## Tes
 	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m smoke)
 	$(if $(BRIEF)$(CASES),,$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub)
 
-test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm or pretrained
+test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch or pretrained
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
 soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality or features
@@ -77,7 +77,7 @@ horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
 	./tools/horovod.sh .venv
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-gpu results docs/_build
+	rm -rf .venv .venv-oldest .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-gpu results docs/_build
 
 # ---- make test STACK=...
 
@@ -141,6 +141,9 @@ system-spark: .venv/ready
 
 system-slurm: .venv/ready
 	.venv/bin/python tests/system/run_slurm.py
+
+system-torch: .venv-torch/tested
+	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py -k torch
 
 system-pretrained: .venv-hub/ready
 	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
@@ -218,6 +221,12 @@ pictures: .venv/ready
 
 .venv-gpu/tested: .venv-gpu/ready docker/horovod_wheel.sh tools/horovod_nccl.sh
 	./tools/horovod_nccl.sh .venv-gpu
+	touch $@
+
+# PyTorch brings gigabytes of CUDA libraries, so its data loaders are tested apart.
+.venv-torch/tested: setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-torch tensorflow-cpu,test
+	.venv-torch/bin/python -m pip install --quiet --no-compile 'torch>=2.6'
 	touch $@
 
 # PyTorch and JAX, which benchmarks compare with.
