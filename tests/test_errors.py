@@ -25,6 +25,7 @@ def raised():
                 yield f"{path.relative_to(ROOT)}:{node.lineno}", ast.unparse(node.exc.func)
 
 
+@pytest.mark.essential
 def test_the_package_raises_its_own_errors():
     assert not [location for location, name in raised() if name in UNTYPED]
     assert {name for _, name in raised()} >= CLASSES.keys()

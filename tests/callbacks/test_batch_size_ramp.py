@@ -197,6 +197,7 @@ def test_scaling_follows():
     assert history["learning_rate"] == pytest.approx([0.2, 0.4])
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():

@@ -477,6 +477,7 @@ def shared_folder(strategy, name):
     return pathlib.Path(os.getcwd()) / name
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():

@@ -129,6 +129,7 @@ def test_it_changes_no_compressed_gradient():
         np.testing.assert_array_equal(with_monitor, without)
 
 
+@pytest.mark.essential
 @pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_batch_follows_it():

@@ -240,6 +240,7 @@ def test_a_joining_worker_rolls_back_with_the_others():
     assert [callback._good.batch for callback in ranks] == [4, 4]
 
 
+@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_all_ranks_go_back():

@@ -191,6 +191,7 @@ class LateAfterEpoch(keras.callbacks.Callback):
         strategy.extended.group.barrier(lambda: "end an epoch")
 
 
+@pytest.mark.essential(only=["mpi-2x2"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
 def test_parts_of_a_step():

@@ -39,6 +39,7 @@ def test_this_version_has_them(module, names):
     assert not [name for name in re.findall(r"\w+", names) if not re.search(rf"\b{name}\b", source)]
 
 
+@pytest.mark.essential
 @pytest.mark.every_stack
 def test_none_is_left_out():
     """A private name that the package uses and does not define is one of theirs."""

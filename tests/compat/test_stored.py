@@ -54,6 +54,7 @@ def assert_resumes(release, name, strategy, folder):
 
 @pytest.mark.every_stack
 @pytest.mark.parametrize(("release", "name"), list(saved_models()))
+@pytest.mark.essential
 def test_a_saved_model_continues_training(release, name, tmp_path):
     model = keras.models.load_model(unpack(release, tmp_path) / f"{name}.keras")
     cases.three_steps(model, name)
@@ -65,6 +66,7 @@ def test_a_saved_model_continues_training(release, name, tmp_path):
     "name", [name for name, case in cases.TRAININGS.items() if case.ranks == 1]
 )
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.essential
 def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     caplog.set_level(logging.WARNING, "tfdist")
     assert_resumes(

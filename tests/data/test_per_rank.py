@@ -128,6 +128,7 @@ def test_wrong_use_of_a_policy_is_reported():
     check_the_same_data_on_all_ranks_warns(strategy)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_ranks_may_have_more_samples_than_others():

@@ -287,6 +287,7 @@ def test_over_ranks_nothing_is_lost():
     )
 
 
+@pytest.mark.essential(only=["mpi-4x1"])
 @pytest.mark.slow
 @on_ranks(Layout(1, 1), Layout(4, 1, "mpi"))
 def test_decay_is_that_of_the_dense_run():

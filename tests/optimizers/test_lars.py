@@ -126,6 +126,7 @@ def test_exclusion_of_nothing_and_of_more():
         np.testing.assert_allclose(w.numpy(), [3.0, 3.5] if adapted else [3.0, 2.0], rtol=1e-6)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_trust_ratios_are_bitwise_equal_on_all_ranks():

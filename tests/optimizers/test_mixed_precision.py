@@ -173,6 +173,7 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
         np.testing.assert_array_equal(mine, other)
 
 
+@pytest.mark.essential(only=["mpi-2x2"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_in_every_layout():

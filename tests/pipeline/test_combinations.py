@@ -79,6 +79,7 @@ def tied(layers):
     return keras.Model(inputs, dense(1, 3)(twice(dense(6, 2)(twice(inputs)))))
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(TWO)
 def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():

@@ -58,6 +58,7 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
     assert set(devices) == {"CPU:0", "CPU:1"}
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_spectrain_is_one_process_too():

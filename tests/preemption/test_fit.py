@@ -80,6 +80,7 @@ def check_resumes(
     return stops
 
 
+@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_signal_to_one_rank_loses_no_step():

@@ -270,6 +270,7 @@ def test_invalid_options_are_refused():
         HierarchicalStrategy(shard_optimizer="racks")
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():

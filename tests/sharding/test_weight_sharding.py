@@ -139,6 +139,7 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
     assert set(messages["all_gather_numbers"]) == {14}
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_xla():

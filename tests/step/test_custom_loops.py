@@ -126,6 +126,7 @@ def test_loops():
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-6, err_msg=loop.__name__)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_scripts_do_around_their_steps():

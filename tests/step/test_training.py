@@ -410,6 +410,7 @@ def test_training():
         run_check(strategy)
 
 
+@pytest.mark.essential(only=["tensorflow-3x1"])
 @pytest.mark.slow
 @on_ranks(*OTHER_LAYOUTS, timeout_s=400)
 def test_training_in_other_layouts():

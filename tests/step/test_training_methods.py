@@ -229,6 +229,7 @@ def assert_as_one_process(ways):
             np.testing.assert_allclose(mine, other, rtol=1e-4, atol=1e-5, err_msg=way.__name__)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_loss_of_an_output_is_its_mean_over_samples():

@@ -37,6 +37,7 @@ def rule(x, y, kernel, sync, batch_size, rate):
     return kernel
 
 
+@pytest.mark.essential(only=["mpi-2x2"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_gradients_come_some_steps_later():

@@ -104,6 +104,7 @@ def test_simulated_clients_train_by_the_rule():
     assert np.isfinite(history["loss"]).all()
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 2, "mpi"))

@@ -50,6 +50,7 @@ def rule(x, y, weights, ranks, rate, momentum):
     return start
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_fragments_are_those_of_the_rule():

@@ -94,6 +94,7 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
     return kernel, exchanges
 
 
+@pytest.mark.essential(only=["mpi-2x2"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_rounds_are_those_of_the_rule():

@@ -29,6 +29,7 @@ def numpy_twin(x, y, epochs, rate, shrink):
     return kernel
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_policy_is_refused_until_it_is_registered_and_then_trains():

@@ -26,6 +26,7 @@ LAYOUTS = (
 )
 
 
+@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-3x1"])
 @pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(*LAYOUTS)

@@ -54,6 +54,7 @@ def reference(gradients, settings, steps):
     return taken, residual
 
 
+@pytest.mark.essential(only=["mpi-2x2"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_equal_to_numpy():

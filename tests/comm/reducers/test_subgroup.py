@@ -42,6 +42,7 @@ def reducer_of(strategy, hosts, compression, groups):
     ).within(groups, strategy.rank)
 
 
+@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_weighted_sums_in_the_background():
@@ -68,6 +69,7 @@ def test_weighted_sums_in_the_background():
         assert_equal_on_all_ranks(strategy, totals[-1:])
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_each_group_sums_its_own_tensors():

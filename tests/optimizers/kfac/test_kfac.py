@@ -244,6 +244,7 @@ class Held(keras.callbacks.Callback):
         self.share = np.mean([copies(slot)[0].numpy().size > 0 for slot in slots])
 
 
+@pytest.mark.essential
 @pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_layers_are_sharded_with_the_optimizer():
