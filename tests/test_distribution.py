@@ -60,6 +60,7 @@ def built(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_the_source_holds_what_tests_need(built):
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
@@ -99,12 +100,14 @@ def test_the_wheel_holds_the_packages_and_no_more(built):
         } <= set(names)
 
 
+@pytest.mark.slow
 def test_the_description_is_fit_to_be_shown(built):
     subprocess.run(
         [sys.executable, "-m", "twine", "check", "--strict", *map(str, built.iterdir())], check=True
     )
 
 
+@pytest.mark.slow
 def test_the_wheel_works_in_an_empty_environment(built, tmp_path):
     home = tmp_path / "environment"
     empty = tmp_path / "empty"

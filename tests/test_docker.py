@@ -115,6 +115,7 @@ def test_the_pods_of_a_job_follow_kubernetes_schema(file, replicas, kind):
         validate.validate({**pod, "spec": {**pod["spec"], "container": []}}, "1.31", strict=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "dockerfile",
     [*DOCKERFILES, ROOT / "tests" / "system" / "cuda_base.Dockerfile"],

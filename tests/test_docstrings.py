@@ -24,7 +24,6 @@ MODULES = [
 ]
 
 
-@pytest.mark.slow
 def test_examples_are_found():
     assert {
         "tfdist.strategy.hierarchical",
@@ -33,7 +32,6 @@ def test_examples_are_found():
     } <= set(MODULES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name):
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])

@@ -55,11 +55,13 @@ def warns():
     warnings.warn("something", stacklevel=1)
 
 
+@pytest.mark.slow
 @LAUNCHERS
 def test_all_ranks_pass(launcher):
     run_on_ranks(passes, Layout(2, 1, launcher), timeout_s=60)
 
 
+@pytest.mark.slow
 @LAUNCHERS
 @pytest.mark.parametrize(
     ("function", "message"),
@@ -86,6 +88,7 @@ def ends(pid):
     return True
 
 
+@pytest.mark.slow
 @LAUNCHERS
 def test_hang_of_one_rank_is_named_and_ended(launcher, tmp_path):
     with pytest.raises(RanksFailed, match="Rank 1 hung: it did not end within 5 s"):
@@ -105,6 +108,7 @@ def keeps_to_itself():
     pathlib.Path(os.environ["NUMBERS"], str(this_rank())).write_text(json.dumps(numbers))
 
 
+@pytest.mark.slow
 @LAUNCHERS
 def test_ranks_share_neither_folder_nor_random_numbers(launcher, tmp_path):
     """Though they are forked from one process."""
@@ -132,6 +136,7 @@ def starts_another_program():
     time.sleep(600)
 
 
+@pytest.mark.slow
 def test_what_a_hanging_rank_has_started_is_ended_too(tmp_path):
     with pytest.raises(RanksFailed, match="Rank 0 hung"):
         run_on_ranks(
@@ -143,6 +148,7 @@ def test_what_a_hanging_rank_has_started_is_ended_too(tmp_path):
     assert ends(int((tmp_path / "pid").read_text()))
 
 
+@pytest.mark.slow
 def test_a_warning_is_an_error():
     with pytest.raises(RanksFailed, match="something"):
         run_on_ranks(warns, Layout(), timeout_s=60)

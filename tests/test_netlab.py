@@ -51,7 +51,6 @@ def test_hosts_have_names_addresses_and_links_of_the_chosen_rate():
         assert 0.36 < float(seconds) < 1.5
 
 
-@pytest.mark.slow
 @pytest.mark.system
 def test_nothing_is_left_behind():
     with Lab(hosts=2) as lab:

@@ -21,6 +21,7 @@ def source_of_fit():
     return keras.Model.fit.__code__.co_filename
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_patch_in_the_caller_cannot_reach_the_reference():
     strategy = tfdist.distribute()
@@ -35,6 +36,7 @@ def test_a_patch_in_the_caller_cannot_reach_the_reference():
     assert_equal_on_all_ranks(strategy, [np.array([plain_reference("process", os.getpid)])])
 
 
+@pytest.mark.slow
 def test_a_plain_reference_cannot_use_tfdist():
     with pytest.raises(RuntimeError, match=r"used tfdist\.optimizers\.LARS"):
         compute_without_tfdist(lambda: tfdist.optimizers.LARS(0.1))

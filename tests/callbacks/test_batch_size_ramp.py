@@ -75,7 +75,6 @@ def fit(ramp, *others, data=None, optimizer=None, epochs=5, verbose=0, **kwargs)
     return model, history, seen
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -166,7 +165,6 @@ def test_where_a_schedule_would_have_cut_the_rate():
     )
 
 
-@pytest.mark.slow
 def test_plateau():
     plateau = Plateau("loss", 2)
     assert [plateau.is_reached({"loss": x}) for x in (3, 2, 2, 2, 2, 1, 1, np.nan)] == [
@@ -198,7 +196,6 @@ def test_scaling_follows():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():
     """All callbacks together equal one process; a rank with other settings is named."""
@@ -240,7 +237,6 @@ def test_on_ranks():
             )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [
@@ -258,7 +254,6 @@ def test_wrong_arguments(make, facts):
         make()
 
 
-@pytest.mark.slow
 def test_batches_that_cannot_grow():
     x, y = some_data()
     with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):

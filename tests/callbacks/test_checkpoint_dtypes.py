@@ -35,7 +35,6 @@ def as_1_0_0_wrote(array):
     return unpack(buffer.getvalue())["v0"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [*DTYPES, "int4"])
 def test_a_file_keeps_the_dtype(dtype, tmp_path):
     arrays = {"matrix": values(dtype).T, "scalar": values(dtype)[0, :1].reshape(())}
@@ -49,14 +48,12 @@ def test_a_file_keeps_the_dtype(dtype, tmp_path):
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_file_that_names_no_dtype_takes_that_of_the_variable(dtype):
     read = with_dtype(as_1_0_0_wrote(values(dtype)), tf.Variable(values(dtype), trainable=False))
     assert (read.dtype, read.tobytes()) == (values(dtype).dtype, values(dtype).tobytes())
 
 
-@pytest.mark.slow
 def test_bytes_are_never_taken_for_another_dtype():
     half = tf.Variable(np.zeros((2, 2), np.float16))
     np.testing.assert_array_equal(

@@ -89,7 +89,6 @@ def test_a_legacy_optimizer_is_refused():
         model.fit(*some_data(), verbose=0, callbacks=[GradientNoise()])
 
 
-@pytest.mark.slow
 def test_wrong_arguments():
     for argument, value in (("eta", -1.0), ("gamma", -0.1), ("seed", 0.5)):
         with refused(InvalidArgumentError, **{argument: value}):

@@ -130,7 +130,6 @@ def test_it_changes_no_compressed_gradient():
 
 
 @pytest.mark.essential
-@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_batch_follows_it():
     strategy = HierarchicalStrategy()
@@ -153,7 +152,6 @@ def test_the_batch_follows_it():
         model.fit(rampable(samples, 4), callbacks=[BatchSizeRamp("noise_scale")], **fit)
 
 
-@pytest.mark.slow
 def test_state_and_wrong_use():
     model = mlp()
     model.compile("sgd", "mse")

@@ -15,7 +15,6 @@ from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import Blend, GlobalClip, RMSpropToSGD
 
 
-@pytest.mark.slow
 def test_the_share_at_whole_epochs_does_not_overshoot():
     """As printed in the paper it is 0.5, 0.9, 1.3 and then 1."""
     assert [OptimizerHandover(10, 5).share(e) for e in (10, 11, 12, 13, 14)] == pytest.approx(
@@ -77,7 +76,6 @@ def test_the_share_of_each_step():
     np.testing.assert_allclose(history["sgd_share"], expected[15::4], rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_restart_keeps_the_share():
     optimizer = RMSpropToSGD(0.1)
     optimizer.build([tf.Variable(1.0)])
@@ -118,7 +116,6 @@ def test_it_ends_as_momentum_sgd():
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_another_optimizer_and_wrong_numbers_are_refused():
     with refused(UnsupportedError, optimizer="SGD"):
         fit(keras.optimizers.SGD(0.1), [OptimizerHandover()])

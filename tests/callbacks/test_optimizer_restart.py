@@ -135,7 +135,6 @@ def test_selected_state_and_residuals():
         unknown.on_epoch_begin(0)
 
 
-@pytest.mark.slow
 def test_state():
     callback, again = (OptimizerRestart(monitor="loss", patience=2) for _ in range(2))
     for loss in (1.0, 2.0):
@@ -145,7 +144,6 @@ def test_state():
     assert again.get_state()["is_due"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

@@ -63,7 +63,6 @@ def fit(model, callbacks, epochs=6, steps=4, **kwargs):
     return rates.seen, history.history
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("callback", "expected"),
     [
@@ -234,7 +233,6 @@ def test_keras_callbacks_change_the_base():
     assert rates == pytest.approx([0.02, 0.02, 0.01, 0.01])
 
 
-@pytest.mark.slow
 def test_a_fit_that_was_interrupted_leaves_nothing_behind():
     class Interrupt(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):
@@ -281,7 +279,6 @@ class Batches(keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence):
         return np.ones((16, 2), "float32"), np.ones((16, 1), "float32")
 
 
-@pytest.mark.slow
 def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     class Halving(RateFactor):
         def __init__(self, every):
@@ -294,7 +291,6 @@ def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     assert Halving(2).get_config() == {"every": 2}
 
 
-@pytest.mark.slow
 def test_schedules_duplicates_and_unknown_steps_are_refused():
     schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.9)
     with refused(UnsupportedError, learning_rate="ExponentialDecay", optimizer="SGD"):
@@ -307,7 +303,6 @@ def test_schedules_duplicates_and_unknown_steps_are_refused():
         build().fit(unknown, shuffle=False, verbose=0, callbacks=two())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "facts"),
     [

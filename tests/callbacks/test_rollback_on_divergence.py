@@ -75,7 +75,6 @@ def test_rolls_back_and_replays_the_data():
     assert np.isfinite(model.get_weights()[0]).all()
 
 
-@pytest.mark.slow
 def test_logs_are_means_but_it_looks_at_each_batch():
     rollback = RollbackOnDivergence()
     losses = [1.0, 2.0, 9.0, 0.5]
@@ -240,8 +239,8 @@ def test_a_joining_worker_rolls_back_with_the_others():
     assert [callback._good.batch for callback in ranks] == [4, 4]
 
 
-@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.essential(only=["mpi-2x1"])
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_all_ranks_go_back():
     """NaN on the last replica only, which the others see in the loss."""

@@ -35,7 +35,6 @@ def test_an_epoch_of_one_step_has_no_time():
     assert np.isnan(history.history["step_time_s"][0])
 
 
-@pytest.mark.slow
 def test_steps_that_are_taken_at_once_are_counted(monkeypatch):
     monkeypatch.setattr(
         "tfdist.callbacks.step_time.time",

@@ -139,7 +139,6 @@ class Asking(keras.callbacks.Callback):
             )
 
 
-@pytest.mark.slow
 def test_prometheus_is_served_while_training(tmp_path):
     (port,) = free_ports(1)
     asking = Asking()
@@ -161,7 +160,6 @@ def test_prometheus_is_served_while_training(tmp_path):
         urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics")
 
 
-@pytest.mark.slow
 def test_panels():
     assert panels_of(["a", "val_a", "wire_s", "b"]) == [
         ("a", ["a", "val_a"]),
@@ -170,7 +168,6 @@ def test_panels():
     ]
 
 
-@pytest.mark.slow
 def test_without_matplotlib(tmp_path, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(ImportError, match=r"pip install 'tfdist\[report\]'"):
@@ -191,8 +188,8 @@ class LateAfterEpoch(keras.callbacks.Callback):
         strategy.extended.group.barrier(lambda: "end an epoch")
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @pytest.mark.essential(only=["mpi-2x2"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(2, 1, "horovod"))
 def test_parts_of_a_step():
     strategy = HierarchicalStrategy()
@@ -282,12 +279,10 @@ def test_the_rank_with_slow_input_is_named():
         assert "input_rank" not in last
 
 
-@pytest.mark.slow
 def test_an_epoch_of_one_step_says_nothing():
     assert not input_advice({"epoch": 0, "step_s": math.nan, "input_s": math.nan})
 
 
-@pytest.mark.slow
 def test_fetch_overhead_is_not_reported():
     assert not input_advice({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
     assert input_advice({"epoch": 0, "step_s": 0.03, "input_s": 0.01})

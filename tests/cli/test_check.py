@@ -28,7 +28,7 @@ def clean_environ(monkeypatch, tmp_path):
             monkeypatch.delenv(name)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["mpirun-mpi"])
 @pytest.mark.parametrize(("launcher", "backend"), [("mpirun", "mpi"), ("horovodrun", "horovod")])
 def test_each_backend_is_tried(launcher, backend, clean_environ, tmp_path):
     skip_unless_installed(backend)
@@ -47,7 +47,7 @@ def test_each_backend_is_tried(launcher, backend, clean_environ, tmp_path):
     assert trial.found["sums_by"].startswith(("Open MPI", "Gloo"))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["argv2-60-no answer"])
 @pytest.mark.parametrize(
     ("argv", "timeout_s", "error"),
     [
@@ -65,7 +65,6 @@ def test_a_failed_trial_reports_its_error(argv, timeout_s, error, clean_environ)
     assert error in try_launcher("mpirun", Job(2, (), argv), timeout_s).error
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("launcher", "is_given"), [("horovodrun", False), ("mpirun", True)])
 def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
     """horovodrun writes all variables into a command line."""
@@ -82,7 +81,6 @@ def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
     assert has_key == [is_given]
 
 
-@pytest.mark.slow
 def test_one_rank_alone():
     report = probe(create_communicator("local"))
     assert (report["ranks"], report["sum_is_right"], report["sums_by"], report["bytes_per_s"]) == (
@@ -93,7 +91,6 @@ def test_one_rank_alone():
     )
 
 
-@pytest.mark.slow
 def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
     communicator = create_communicator("local")
     monkeypatch.setattr(communicator.backend, "name", "tcp")
@@ -101,7 +98,6 @@ def test_tcp_has_the_name_that_earlier_releases_reported(monkeypatch):
     assert (report["engine"], report["sums_by"]) == ("tensorflow", "TCP")
 
 
-@pytest.mark.slow
 def test_a_wrong_all_reduce_is_detected(monkeypatch):
     communicator = create_communicator("local")
     monkeypatch.setattr(
@@ -140,13 +136,11 @@ def test_a_host_whose_name_has_no_address(tmp_path):
     assert re.search("Error: .*Gloo.*/etc/hosts.*no-such-name", result.stderr), result.stderr
 
 
-@pytest.mark.slow
 def test_the_result_is_found_among_other_output():
     assert read_result(f'warning\n[0]<stdout>: {RESULT_PREFIX}{{"ranks": 2}}\nbye') == {"ranks": 2}
     assert read_result("nothing") is None
 
 
-@pytest.mark.slow
 def test_interfaces(tmp_path):
     for name, state, mtu, speed in (
         ("lo", "up", 65536, None),
@@ -165,7 +159,6 @@ def test_interfaces(tmp_path):
     ]
 
 
-@pytest.mark.slow
 def test_packages_are_found_under_the_name_of_any_wheel():
     packages = read_packages()
     assert {"tfdist", "tensorflow", "keras", "numpy"} <= set(packages)
@@ -177,7 +170,6 @@ def show(monkeypatch, collected, *argv):
     return CliRunner(env={"COLUMNS": "200"}).invoke(app, ["check", *argv])
 
 
-@pytest.mark.slow
 @pytest.mark.horovod
 def test_the_report_fits_on_one_screen(monkeypatch):
     result = show(monkeypatch, facts(trials=(Trial("mpirun", 1.0, full_answer()),)))
@@ -198,7 +190,6 @@ def full_answer():
     return answer("Open MPI", {"a": [], "b": []}) | {"ranks": 2, "sum_bytes": 8e6, "sum_s": 0.01}
 
 
-@pytest.mark.slow
 def test_json_and_the_exit_code(monkeypatch):
     good = facts(
         trials=(Trial("mpirun", 1.0, full_answer()), Trial("horovodrun", 1.0, full_answer()))
@@ -211,7 +202,6 @@ def test_json_and_the_exit_code(monkeypatch):
     assert {finding["level"] for finding in data["findings"]} == {"note"}
 
 
-@pytest.mark.slow
 def test_wrong_hosts():
     result = CliRunner().invoke(app, ["check", "-H", "a:x"])
     assert result.exit_code == 2

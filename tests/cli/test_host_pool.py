@@ -18,6 +18,7 @@ def test_the_cooldown_doubles_with_each_failure():
     assert pool.next(["b"], 100 + 2 * COOLDOWN_S) == "a"
 
 
+@pytest.mark.slow
 def test_discovery_keeps_the_previous_hosts_if_the_script_fails(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("tfdist.cli.host_pool._TIMEOUT_S", 0.5)
     script = tmp_path / "hosts.sh"

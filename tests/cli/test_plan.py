@@ -33,7 +33,6 @@ def run(*argv):
     return CliRunner().invoke(app, [str(argument) for argument in argv])
 
 
-@pytest.mark.slow
 def test_a_table(files):
     result = run(
         "plan", files / "model.json", "--network", files / "network.json", "--max-devices", 16
@@ -43,7 +42,6 @@ def test_a_table(files):
     assert "across hosts: 100 us, 100 MB/s" in result.output
 
 
-@pytest.mark.slow
 def test_json_and_a_plot(files):
     argv = [
         "--network",
@@ -64,7 +62,6 @@ def test_json_and_a_plot(files):
     assert json.loads((files / "again.json").read_text())["across"] == NETWORK["across"]
 
 
-@pytest.mark.slow
 def test_the_cost_of_failures(files):
     argv = [
         "plan",
@@ -83,7 +80,6 @@ def test_the_cost_of_failures(files):
     assert list(restarts) == ["4", "16", "64"]
 
 
-@pytest.mark.slow
 def test_sync_policies(files):
     argv = [
         "plan",
@@ -133,7 +129,6 @@ def test_advice(files):
     assert named[""]["memory_bytes"] == 4 * 8_004_400
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -174,7 +169,6 @@ def test_errors(files, monkeypatch, argv, message):
     assert message in " ".join(result.output.replace("│", " ").split())
 
 
-@pytest.mark.slow
 def test_a_single_process_reports_its_assumed_network(files):
     result = run("plan", files / "model.json", "--max-devices", 16, "--gbit-per-s", 1)
     assert result.exit_code == 0, result.output
@@ -183,7 +177,6 @@ def test_a_single_process_reports_its_assumed_network(files):
     assert "No network was measured: 1 Gbit/s between hosts is assumed." in text
 
 
-@pytest.mark.slow
 def test_layouts_of_pipelines(files):
     import keras
 
@@ -228,7 +221,6 @@ def test_model_names_are_case_insensitive():
     assert gradient_shapes("mobilenet") == gradient_shapes("MobileNet")
 
 
-@pytest.mark.slow
 def test_the_gradients_of_a_model(tmp_path):
     import keras
 
@@ -254,7 +246,6 @@ def test_the_network_is_measured_and_is_the_same_on_all_ranks():
     assert (np.diff(communicator.control.all_gather_array(values), axis=0) == 0).all()
 
 
-@pytest.mark.slow
 def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(files):
     argv = ["plan", files / "model.json", "--max-devices", 4]
     run(*argv, "--save-network", files / "ours.json")
@@ -266,7 +257,6 @@ def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(fil
     assert "is assumed" not in text
 
 
-@pytest.mark.slow
 def test_settings_that_exceed_the_memory_are_listed(files):
     argv = [
         "plan",
@@ -286,7 +276,6 @@ def test_settings_that_exceed_the_memory_are_listed(files):
     assert "PowerSGD is left out" in text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "number"), [("model.json", "4000"), ("network.json", "0.0001")])
 def test_encodings_and_wrong_numbers(files, name, number):
     argv = [
@@ -308,7 +297,6 @@ def test_encodings_and_wrong_numbers(files, name, number):
         assert run(*argv).exit_code == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrong", [-1, "1", float("nan"), True, 10**400], ids=lambda value: repr(value)[:5]
 )
@@ -319,7 +307,6 @@ def test_a_wrong_overhead_in_a_saved_network(files, wrong):
     assert "exchange_s" in result.output
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, launcher="mpi"))
 def test_a_job_times_the_codecs_and_saves_its_overhead():
     import keras
@@ -363,7 +350,6 @@ def test_a_job_times_the_codecs_and_saves_its_overhead():
             assert "…" not in text
 
 
-@pytest.mark.slow
 def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infinitely_fast(
     monkeypatch,
 ):
@@ -373,6 +359,7 @@ def test_a_latency_above_the_time_of_a_long_message_does_not_make_the_link_infin
     assert measure._measure_link(None, None, []).bytes_per_s == pytest.approx(2**22 / 0.004)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_given_bandwidth_overrides_the_measured_one():
     with pytest.MonkeyPatch.context() as monkeypatch:

@@ -25,7 +25,6 @@ def plan(tmp_path, monkeypatch):
     return plan
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "verdict"),
     [
@@ -48,7 +47,6 @@ def test_the_verdict(plan, limits, verdict):
     assert "…" not in text
 
 
-@pytest.mark.slow
 def test_a_file_with_nested_frozen_shared_and_sparse_layers(plan):
     shared = keras.layers.Dense(8, use_bias=False)
     tokens = keras.Input((None,), dtype="int32", name="tokens")
@@ -67,7 +65,6 @@ def test_a_file_with_nested_frozen_shared_and_sparse_layers(plan):
     assert "needs a KerasHub model" in plan("model.keras --memory --lora-rank 2", 2)
 
 
-@pytest.mark.slow
 def test_wrong_options(plan):
     assert "options=['--device-memory-gb']" in plan("model.json --device-memory-gb 1", 2)
     assert "finite" in plan("model.json --memory --device-memory-gb inf", 2)
@@ -76,7 +73,6 @@ def test_wrong_options(plan):
         layers_of(keras.Sequential([keras.layers.Dense(1)], name="unbuilt"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [None, 1, 4])
 def test_the_benchmarks_model_is_traced_as_its_test_describes_it(batch_size):
     model = keras.Sequential(
@@ -88,7 +84,6 @@ def test_the_benchmarks_model_is_traced_as_its_test_describes_it(batch_size):
     assert [layer.saved for layer in layers_of(model)[0]] == [[], [Size(64)], [Size(64)]]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(keras.layers.Dense, "enable_lora"), reason="Keras 2 has no LoRA")
 def test_lora_saves_its_merged_kernel_whatever_the_batch_size():
     layers, _ = layers_of(
@@ -102,13 +97,11 @@ def test_lora_saves_its_merged_kernel_whatever_the_batch_size():
     assert Size(4 * 16 * 16, 0) in layers[1].saved
 
 
-@pytest.mark.slow
 def test_what_cannot_be_counted_is_reported():
     (remark,) = layers_of(keras.Sequential([keras.Input((5, 3)), keras.layers.SimpleRNN(4)]))[1]
     assert "underestimated" in remark
 
 
-@pytest.mark.slow
 def test_mixed_precision_saves_cast_weights_unless_they_are_sharded():
     model = keras.Sequential(
         [keras.Input((128,)), *(keras.layers.Dense(128, dtype="mixed_bfloat16") for _ in range(2))]

@@ -15,6 +15,7 @@ from tfdist.cli.workers import Workers
 from tfdist.cluster.launch import LEFT_OUT, SAVES, STATE_REFUSED
 
 
+@pytest.mark.slow(except_for=["1-78-False-0"])
 @pytest.mark.parametrize("code", [0, 3])
 @pytest.mark.parametrize(
     ("size", "lost", "is_replaced"),

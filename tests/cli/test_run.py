@@ -133,6 +133,7 @@ def test_invalid_arguments(argv, message):
     assert message in " ".join(result.output.replace("│", " ").split())
 
 
+@pytest.mark.slow
 def test_a_script_runs_on_two_ranks(tmp_path):
     skip_unless_installed("mpi")
     (tmp_path / "script.py").write_text(SCRIPT)
@@ -166,6 +167,7 @@ raise ValueError("of rank 1")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "how", "expected"),
     [
@@ -237,6 +239,7 @@ def start_talking(folder, launcher="mpirun", **environ):
     return process
 
 
+@pytest.mark.slow(except_for=["tensorflow-tensorflow"])
 @pytest.mark.parametrize(
     ("launcher", "harness_launcher"), [("mpirun", "mpi"), ("tensorflow", "tensorflow")]
 )
@@ -294,6 +297,7 @@ def test_mpirun_starts_where_a_killed_one_of_the_same_id_left_its_session(tmp_pa
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 def test_the_command_line_starts_without_tensorflow():
     program = "import sys; import tfdist.cli.app; sys.exit('tensorflow' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True, env={**os.environ})

@@ -41,7 +41,7 @@ def test_two_processes_pass_and_the_report_says_what_was_skipped(selftest):
     assert "stay on the devices" in done.output
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["raise OSError('no device')"])
 @pytest.mark.parametrize(
     "program", ["raise OSError('no device')", "import time; time.sleep(60)", "pass"]
 )
@@ -56,13 +56,11 @@ def test_a_job_that_crashes_hangs_or_says_nothing_fails(selftest, monkeypatch, p
     ) == (1, [("plain", "failed")])
 
 
-@pytest.mark.slow
 def test_an_unknown_check_is_refused():
     assert CliRunner().invoke(app, ["selftest", "--only", "nothing"]).exit_code == 2
     assert set(FEATURES) == set(equality.CASES)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(keras.__version__ < "3", reason="one stack is enough")
 @on_ranks(Layout(1, 2))
 def test_a_wrong_sum_fails():

@@ -92,6 +92,7 @@ def job(request, tmp_path):
                     member.kill()
 
 
+@pytest.mark.slow
 def test_each_rank_gets_a_signal_once_and_has_the_grace_period(job, tmp_path):
     process, ranks = job
     process.send_signal(signal.SIGUSR1)
@@ -104,6 +105,7 @@ def test_each_rank_gets_a_signal_once_and_has_the_grace_period(job, tmp_path):
     wait_until(lambda: not any(map(is_alive, ranks)))
 
 
+@pytest.mark.slow(except_for=["tensorflow-ssh-launcher", "tensorflow-tfdist"])
 @pytest.mark.parametrize("victim", ["tfdist", "launcher"])
 def test_a_stopped_rank_does_not_outlive_a_killed_launcher(job, victim):
     process, ranks = job

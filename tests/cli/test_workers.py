@@ -70,6 +70,7 @@ def start(folder, *argv, hosts=()):
     )
 
 
+@pytest.mark.slow
 def test_a_job_that_was_given_no_key_has_one_of_its_own(tmp_path):
     """Else anybody who reaches its ports could join it, and send what runs as code."""
     environ = {
@@ -125,6 +126,7 @@ def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
     assert starts[2][0][-4:-1] == ["-p", "22", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [(), ("-H", "b,c")], ids=["here", "ssh"])
 def test_arguments_environment_and_exit_codes(hosts, tmp_path):
     process = start(tmp_path, "end", "two words; $HOME", hosts=hosts)
@@ -140,6 +142,7 @@ def test_arguments_environment_and_exit_codes(hosts, tmp_path):
     assert have_ended(pids(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [(), ("-H", "b,c")], ids=["here", "ssh"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_no_rank_outlives_its_launcher(number, hosts, tmp_path):
@@ -181,6 +184,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_a_worker_joins_even_when_rank_0_is_lost(tmp_path):
     (tmp_path / "script.py").write_text(ELASTIC)
     command = [
@@ -218,6 +222,7 @@ sys.exit(int(sys.argv[1]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [0, 3])
 def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
     """Workers that are still starting are not waited for either."""
@@ -247,6 +252,7 @@ def test_no_workers_are_added_once_the_job_has_ended(code, tmp_path):
     assert len(list(tmp_path.glob("started*"))) < 9
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
 @pytest.mark.parametrize(
     ("error", "before"),
@@ -304,6 +310,7 @@ def test_a_new_worker_gets_the_slot_of_the_one_that_it_replaces():
     assert workers._take_slot(2) == "0/3"
 
 
+@pytest.mark.slow
 def test_a_preemption_that_the_job_has_survived_does_not_hide_a_later_failure():
     launch = (
         "import sys; from tfdist.cli import workers; workers._SURVIVED_S = 0; "

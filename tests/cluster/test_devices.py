@@ -68,7 +68,6 @@ def machine(monkeypatch):
     return here
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("local_rank", "local_size", "mine"),
     [(0, 1, [0, 1, 2, 3]), (0, 2, [0, 1]), (1, 2, [2, 3]), (3, 4, [3])],
@@ -80,7 +79,6 @@ def test_a_process_takes_its_share_of_the_gpus(machine, local_rank, local_size, 
     assert machine.grows == dict.fromkeys(machine.visible, True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("visible", [[], GPUS[2:3]])
 def test_what_the_user_has_hidden_stays_hidden(machine, visible):
     machine.visible = visible
@@ -88,59 +86,50 @@ def test_what_the_user_has_hidden_stays_hidden(machine, visible):
     assert machine.visible == visible
 
 
-@pytest.mark.slow
 def test_memory_limits_and_logical_gpus_stay(machine):
     machine.limits.update({gpu: ["1 GB", "1 GB"] for gpu in GPUS})
     assert share_gpus(1, 2) == range(4)
     assert (machine.visible, machine.grows) == (GPUS[2:], {})
 
 
-@pytest.mark.slow
 def test_memory_growth_stays_off_if_the_user_has_said_so(machine):
     machine.grows.update(dict.fromkeys(GPUS, False))
     share_gpus(0, 1)
     assert not any(machine.grows.values())
 
 
-@pytest.mark.slow
 def test_after_a_first_tensor_a_process_uses_its_share_and_changes_nothing(machine):
     machine.has_started = True
     assert share_gpus(1, 2) == range(2, 4)
     assert claim_gpus(["gpu:3"], hides_others=True) == ["GPU:3"]
 
 
-@pytest.mark.slow
 def test_named_gpus_are_the_only_ones_that_a_process_among_others_sees(machine):
     assert claim_gpus(["GPU:3", "GPU:1"], hides_others=True) == ["GPU:1", "GPU:0"]
     assert (machine.visible, machine.grows) == ([GPUS[1], GPUS[3]], {GPUS[1]: True, GPUS[3]: True})
 
 
-@pytest.mark.slow
 def test_named_gpus_keep_their_names_in_a_process_that_is_alone(machine):
     assert claim_gpus(["GPU:3"], hides_others=False) == ["GPU:3"]
     assert machine.grows == dict.fromkeys(GPUS, True)
 
 
-@pytest.mark.slow
 def test_a_second_strategy_gets_the_same_gpus(machine):
     assert [assignment._claim(None, 1, 2) for _ in range(2)] == [["GPU:0", "GPU:1"]] * 2
     assert machine.visible == GPUS[2:]
 
 
-@pytest.mark.slow
 def test_more_processes_than_gpus(machine):
     with refused(InvalidArgumentError, processes=5, GPUs=4):
         share_gpus(0, 5)
 
 
-@pytest.mark.slow
 def test_without_gpus_all_cpus(machine):
     machine.gpus = machine.visible = []
     share_gpus(1, 2)
     assert default_devices() == ["CPU:0"]
 
 
-@pytest.mark.slow
 def test_names(machine):
     assert known_devices() == ["CPU:0", "GPU:0", "GPU:1", "GPU:2", "GPU:3"]
     assert known_devices("GPU") == ["GPU:0", "GPU:1", "GPU:2", "GPU:3"]
@@ -151,7 +140,6 @@ def test_names(machine):
     assert short_name("GPU:7") == "GPU:7"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names", [[], ["GPU:4"], ["GPU:0", "gpu:0"]])
 def test_wrong_names(machine, names):
     with refused(InvalidArgumentError, devices=names) as caught:
@@ -164,12 +152,10 @@ def place_among(*identities, is_elastic=False):
     return assignment.place_among_sharers(control, ("a", "a"), is_elastic=is_elastic)
 
 
-@pytest.mark.slow
 def test_gpus_that_each_process_has_for_itself_are_not_shared_again(machine):
     assert (place_among(7, 7), place_among(7, 8)) == ((1, 2), (0, 1))
 
 
-@pytest.mark.slow
 def test_tasks_in_cgroups_are_told_apart_although_each_has_gpu_0(machine, monkeypatch, tmp_path):
     """As under `srun --gpus-per-task=1`."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
@@ -183,7 +169,6 @@ def test_tasks_in_cgroups_are_told_apart_although_each_has_gpu_0(machine, monkey
     assert len(identities) == 2
 
 
-@pytest.mark.slow
 def test_a_worker_that_joins_takes_the_slot_that_its_launcher_names(machine, monkeypatch):
     monkeypatch.setenv(LOCAL_SLOT, "2/4")
     assert place_among(7, 7, is_elastic=True) == (2, 4)
@@ -195,7 +180,6 @@ def test_a_worker_that_joins_takes_the_slot_that_its_launcher_names(machine, mon
         place_among(7, 7, is_elastic=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("hidden", "count"), [(None, 1), ("-1", 0)])
 def test_a_driver_without_a_gpu_in_tensorflow_is_a_warning(
     monkeypatch, tmp_path, caplog, hidden, count
@@ -213,14 +197,12 @@ def test_a_driver_without_a_gpu_in_tensorflow_is_a_warning(
     )
 
 
-@pytest.mark.slow
 def test_a_strategy_after_a_local_one_takes_only_its_share(machine):
     assert len(assignment._claim(None, 0, 1)) == 4
     machine.has_started = True
     assert assignment._claim(None, 1, 2) == ["GPU:2", "GPU:3"]
 
 
-@pytest.mark.slow
 def test_what_nccl_refuses(machine):
     control = types.SimpleNamespace(
         rank=0, all_gather_array=lambda array: np.array([*array, -2, *array[1:]])
@@ -236,7 +218,6 @@ def test_what_nccl_refuses(machine):
     assert assignment._obstacle(["GPU:0", "GPU:1"], is_shared=False)
 
 
-@pytest.mark.slow
 def test_a_rank_without_gpus_is_named():
     check_same_device_type([1, 1])
     with pytest.raises(ValueError, match=r"GPU.*Received: \D*1\D*$"):

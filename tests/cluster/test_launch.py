@@ -35,7 +35,6 @@ def tf_config(kind, index, **cluster):
 TWO = {"worker": ["a:1", "b:1"]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environ", "launcher", "rank", "size", "backend"),
     [
@@ -87,7 +86,6 @@ def test_launchers(environ, launcher, rank, size, backend):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "environ",
     [
@@ -104,7 +102,6 @@ def test_no_launch(environ):
     assert create_communicator("auto", environ).backend.name == "local"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environ", "facts"),
     [
@@ -127,7 +124,6 @@ def test_wrong_values(environ, facts):
         read_launch(environ)
 
 
-@pytest.mark.slow
 def test_a_launch_that_no_backend_supports_is_never_taken_for_one_process():
     with pytest.raises(
         LaunchError, match=r"(?s)LOCAL_RANK=1.*tfdist run.*horovodrun.*communicator='local'"
@@ -135,7 +131,6 @@ def test_a_launch_that_no_backend_supports_is_never_taken_for_one_process():
         create_communicator("auto", TORCHRUN)
 
 
-@pytest.mark.slow
 def test_a_backend_that_is_not_installed(monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "horovod", None)
     with pytest.raises(
@@ -144,18 +139,15 @@ def test_a_backend_that_is_not_installed(monkeypatch):
         create_communicator("auto", HOROVOD)
 
 
-@pytest.mark.slow
 def test_alone_on_purpose():
     assert create_communicator("local", SLURM).backend.size == 1
 
 
-@pytest.mark.slow
 def test_an_unknown_name():
     with refused(InvalidArgumentError, communicator="nccl"):
         create_communicator("nccl")
 
 
-@pytest.mark.slow
 def test_the_old_name_of_the_tcp_backend_is_a_deprecated_alias():
     launch = Launch("TF_CONFIG", 0, 1, "tcp", (), (f"127.0.0.1:{free_ports(1)[0]}",))
     with mock.patch("tfdist.comm.backends.communicator.read_launch", return_value=launch):
@@ -167,7 +159,6 @@ def test_the_old_name_of_the_tcp_backend_is_a_deprecated_alias():
             assert create_communicator("tcp", {}).backend.name == "tcp"
 
 
-@pytest.mark.slow
 def test_srun_with_pmix_uses_tcp_without_mpi4py():
     with mock.patch("importlib.util.find_spec", return_value=None):
         assert read_launch({**SLURM, "PMIX_RANK": "1", "PMIX_NAMESPACE": "x"}) == read_launch(SLURM)

@@ -37,7 +37,6 @@ def test_a_function_that_fails(capsys):
     assert "ZeroDivisionError" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_unpicklable_objects_are_named(capsys):
     lock = threading.Lock()
     with refused(ArgumentTypeError, unpicklable="lock (lock)"):
@@ -49,7 +48,6 @@ def test_unpicklable_objects_are_named(capsys):
     assert "result='lock'" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_it_is_called_by_one_process(monkeypatch):
     with refused(InvalidArgumentError, np=0):
         tfdist.run(print, np=0)

@@ -214,6 +214,7 @@ def test_an_uncaught_exception_is_recorded_and_passed_on(monkeypatch):
     assert sys.excepthook is hook
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["fit", "evaluate", "predict", ""]), min_size=1, max_size=9))
 def test_sums_show_whether_all_texts_are_equal(texts):
     sums = [sum(numbers) for numbers in zip(*map(terms, texts), strict=True)]

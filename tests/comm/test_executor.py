@@ -52,7 +52,7 @@ def create_executor(backend, coordinator, fusion_bytes=0, packed=False):
     return Executor(backend, coordinator, fusion_bytes, total, total)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["False-True"])
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize("graph", [False, True])
 def test_all_reduce_uses_buckets_and_keeps_dtypes(graph, packed):
@@ -104,7 +104,6 @@ def test_packed_values_that_tensorflow_takes_for_constants_are_not_written_to():
     assert [step().numpy().tolist() for _ in range(3)] == [[8, 12]] * 3
 
 
-@pytest.mark.slow
 def test_packed_values_of_unknown_shape():
     executor = create_executor(Doubling(), FakeCoordinator(), 2**20, packed=True)
     signature = [tf.TensorSpec([None, 2], tf.float32), tf.TensorSpec([3], tf.float32)]
@@ -115,7 +114,6 @@ def test_packed_values_of_unknown_shape():
         np.testing.assert_array_equal(second, [0, 2, 4])
 
 
-@pytest.mark.slow
 def test_buckets_take_turns():
     """A new bucket's first message comes before the second one of the bucket before: one is in
     flight, one is prepared.
@@ -176,7 +174,6 @@ def test_only_large_gradients_of_known_shape_are_compressed():
     assert chosen == [("exact", True)]
 
 
-@pytest.mark.slow
 def test_buckets_in_flight_are_awaited_last():
     events = []
 
@@ -198,7 +195,6 @@ def test_buckets_in_flight_are_awaited_last():
     assert events == [("packed", 1), ("packed", 0), ("waited for", 1), ("waited for", 0)]
 
 
-@pytest.mark.slow
 def test_small_models_have_several_buckets():
     backend = Doubling()
     create_executor(backend, FakeCoordinator(), 2**30).all_reduce(
@@ -207,7 +203,6 @@ def test_small_models_have_several_buckets():
     assert [len(bucket) for bucket in backend.buckets] == [1, *[2] * 7, 1]
 
 
-@pytest.mark.slow
 def test_one_process_sends_nothing():
     executor = create_executor(LocalBackend(), FakeCoordinator())
     tensor = tf.ones(3)
@@ -216,7 +211,6 @@ def test_one_process_sends_nothing():
     assert executor.all_gather(tensor) is tensor
 
 
-@pytest.mark.slow
 def test_nothing_is_sent_in_a_graph_before_a_barrier():
     coordinator = FakeCoordinator()
     executor = create_executor(Doubling(), coordinator)

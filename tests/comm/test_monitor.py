@@ -54,6 +54,7 @@ def fit(coordinator):
     return coordinator.monitor.watching("fit", lambda error: False)
 
 
+@pytest.mark.slow(except_for=["False-is in work"])
 @pytest.mark.parametrize(("is_stopped", "what"), [(False, "is in work"), (True, "does not answer")])
 def test_a_stalled_rank_is_named(run, caplog, is_stopped, what):
     def work(coordinator, rank):
@@ -70,6 +71,7 @@ def test_a_stalled_rank_is_named(run, caplog, is_stopped, what):
     assert f"has waited 0.3 s for rank 2 ({what}" in caplog.text
 
 
+@pytest.mark.slow(except_for=["True"])
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_by_default_a_rank_may_work_alone_before_fit(run, monkeypatch, is_explicit):
     def work(coordinator, rank):
@@ -87,6 +89,7 @@ def quick_execute(duration_s):
     time.sleep(duration_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_calls", [1, 50])
 def test_a_long_callback_on_all_ranks_is_a_stall_only_if_one_call_hangs(run, num_calls):
     def work(coordinator, rank):
@@ -99,6 +102,7 @@ def test_a_long_callback_on_all_ranks_is_a_stall_only_if_one_call_hangs(run, num
     assert run.aborted.is_set() == (num_calls == 1)
 
 
+@pytest.mark.slow
 def test_a_rank_that_computes_before_it_raises_alike_is_not_aborted(run, monkeypatch):
     def work(coordinator, rank):
         with contextlib.suppress(KeyError), coordinator.monitor.watching("fit", lambda error: True):
@@ -112,6 +116,7 @@ def test_a_rank_that_computes_before_it_raises_alike_is_not_aborted(run, monkeyp
     assert not run.aborted.is_set()
 
 
+@pytest.mark.slow(except_for=["True"])
 @pytest.mark.parametrize("can_block", [False, True])
 def test_a_graph_is_aborted_only_if_it_can_block_however_long_the_failed_step_took(
     run, monkeypatch, caplog, can_block
@@ -158,6 +163,7 @@ def test_ranks_that_wait_within_a_step_raise_and_none_takes_another(run, monkeyp
     assert not run.aborted.is_set()
 
 
+@pytest.mark.slow(except_for=["readers0"])
 @pytest.mark.parametrize("readers", [[0], [0, 2]])
 def test_a_rank_in_a_request_raises_and_all_can_fit_again(run, monkeypatch, readers):
     def work(coordinator, rank):
@@ -180,6 +186,7 @@ def test_a_rank_in_a_request_raises_and_all_can_fit_again(run, monkeypatch, read
     assert run(work) == [(3, False)] * 3
 
 
+@pytest.mark.slow
 def test_a_failed_rank_may_finish_its_checkpoint_after_the_others_have_raised(run, monkeypatch):
     def work(coordinator, rank):
         with contextlib.suppress(KeyError, RankMismatchError), fit(coordinator) as announce:
@@ -200,6 +207,7 @@ def test_a_failed_rank_may_finish_its_checkpoint_after_the_others_have_raised(ru
     assert not run.aborted.is_set()
 
 
+@pytest.mark.slow
 def test_the_rank_with_the_cause_exits_first(run, monkeypatch):
     def work(coordinator, rank):
         with contextlib.suppress(KeyError, RankMismatchError), fit(coordinator):
@@ -216,6 +224,7 @@ def test_the_rank_with_the_cause_exits_first(run, monkeypatch):
     assert min(others) > cause + 0.5
 
 
+@pytest.mark.slow
 def test_ranks_that_exit_wait_for_the_chief_and_serve_it(run, monkeypatch):
     def work(coordinator, rank):
         coordinator.serve = (served := []).append

@@ -15,6 +15,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 GROUPS = [[0, 2], [1]]
 
 
+@pytest.mark.slow(except_for=["mpi-3x1", "tensorflow-3x1"])
 @pytest.mark.essential
 @on_ranks(Layout(3, 1, "mpi"), Layout(3, 1, "horovod"), Layout(3, 1, "tensorflow", most=3))
 def test_collectives_stay_within_the_subgroup():

@@ -67,7 +67,6 @@ def draw(rng, depth=3):
     return rng.choice([dict, collections.OrderedDict])((rng.choice(KEYS), item) for item in items)
 
 
-@pytest.mark.slow
 def test_values_keep_their_types_and_contents():
     for value in [*LEAVES, *(draw(random.Random(seed)) for seed in range(500))]:
         restored = loads(dumps(value))
@@ -96,7 +95,6 @@ def test_damaged_messages_raise_one_type_of_error():
     assert refused > 2000
 
 
-@pytest.mark.slow
 def test_a_message_chooses_neither_code_nor_an_allocation():
     nodes = [
         ["namedtuple", "builtins", "print"],
@@ -112,7 +110,6 @@ def test_a_message_chooses_neither_code_nor_an_allocation():
             loads(data)
 
 
-@pytest.mark.slow
 def test_what_cannot_be_sent_is_named(monkeypatch):
     cycle = []
     large = dumps(bytes(100))
@@ -139,7 +136,6 @@ class Zone(datetime.tzinfo):
         return datetime.timedelta(hours=when.month > 3)
 
 
-@pytest.mark.slow
 def test_what_would_arrive_changed_is_refused():
     best = Best(0.5)
     assert type(loads(dumps(best))) is Best

@@ -1,12 +1,9 @@
 import importlib
 import sys
 
-import pytest
-
 from tfdist._compat.registration import after_import
 
 
-@pytest.mark.slow
 def test_the_action_sees_the_whole_module_whenever_it_is_imported(tmp_path, monkeypatch):
     (tmp_path / "imported_late.py").write_text("answer = 7")
     monkeypatch.syspath_prepend(tmp_path)

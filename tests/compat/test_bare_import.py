@@ -42,7 +42,6 @@ def test_models_load(imports, tmp_path):
     assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.slow
 def test_each_registered_class_has_a_placeholder_and_replaces_it():
     real = {
         f"tfdist>{name}": getattr(importlib.import_module(module), name)

@@ -20,7 +20,6 @@ def build(kind=keras.Sequential):
     return model
 
 
-@pytest.mark.slow
 @on_ranks(Layout())
 def test_the_first_callback_may_be_created_in_the_call():
     """Python has looked up `fit` by then.
@@ -78,7 +77,6 @@ def test_a_model_may_override_fit():
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_model_with_its_own_fit_need_not_be_compiled():
     class Uncompiled(keras.Model):
         def fit(self, dataset):

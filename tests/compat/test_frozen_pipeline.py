@@ -56,7 +56,6 @@ def test_a_change_after_compile_is_ignored(tmp_path, caplog):
     assert "may have trained frozen weights" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_finished_training_has_the_weights_that_early_stopping_restored(tmp_path):
     (path,) = unpack("frozen_pipeline/1.0.0", tmp_path).glob("*.tfdist")
     last = [
@@ -118,7 +117,7 @@ def after_updates(model):
     return np.concatenate([weight.ravel() for layer in layers for weight in layer.get_weights()])
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["ema"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_state_of_any_optimizer_is_renumbered(name):
     def built(network):
@@ -152,7 +151,7 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         assert isinstance(new.optimizer._learning_rate, Constant)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["repeated1"])
 @pytest.mark.parametrize("repeated", [(), (0,), (3,), (0, 3)])
 def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
     """Part 0 is frozen and part 3 unfrozen, so that the file need not show which were trained."""
@@ -237,7 +236,6 @@ class Nested(keras.layers.Layer):
         return self.inner(x)
 
 
-@pytest.mark.slow
 def test_unfreezing_what_a_plain_clone_had_not_frozen():
     """Keras 3 skips that assignment, so a sublayer that its constructor froze stayed frozen."""
     counts = []
@@ -272,7 +270,6 @@ def test_another_layer_may_set_trainable_before_it_is_initialized():
     assert not Early().trainable
 
 
-@pytest.mark.slow
 def test_it_is_refused_for_another_optimizer(tmp_path):
     with pytest.raises(CheckpointError, match="another model or optimizer"):
         frozen_pipeline.train(unpack("frozen_pipeline/1.0.0", tmp_path), 3, cases.sgd)

@@ -78,6 +78,7 @@ def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     assert ("tfdist 0.1.0" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
 def test_checkpoints_of_two_ranks_resume():
@@ -93,6 +94,7 @@ def test_checkpoints_of_two_ranks_resume():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_state_of_each_feature_resumes():

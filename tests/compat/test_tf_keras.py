@@ -134,6 +134,7 @@ def tf_keras_program():
     assert_refused(strategy, keras)
 
 
+@pytest.mark.slow
 def test_tf_keras_trains_as_one_process():
     run_on_ranks(tf_keras_program, Layout(2, 2, "mpi"), 240, LEGACY_KERAS)
 
@@ -204,10 +205,12 @@ def choices():
         KerasChoice()
 
 
+@pytest.mark.slow
 def test_what_chooses_the_package():
     run_on_ranks(choices, Layout(), 240, LEGACY_KERAS)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_tf_keras_imported_after_the_choice_is_refused():
     strategy = tfdist.HierarchicalStrategy()

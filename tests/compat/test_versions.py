@@ -12,7 +12,6 @@ from tfdist.strategy import assembly
 SETUP = (pathlib.Path(__file__).parents[2] / "setup.cfg").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tensorflow", "keras", "stack"),
     [
@@ -31,12 +30,10 @@ def test_stack(tensorflow, keras, stack):
     assert name_stack({"tensorflow": tensorflow, "keras": keras}) == stack
 
 
-@pytest.mark.slow
 def test_nothing_installed():
     assert name_stack({}) == "unknown"
 
 
-@pytest.mark.slow
 def test_what_is_installed_is_what_is_tested():
     for package, (oldest, newest) in STACKS["current"].items():
         above = ".".join([*newest.split(".")[:-1], str(int(newest.split(".")[-1]) + 1)])

@@ -47,6 +47,7 @@ def test_zeros_nan_and_infinity(name):
     np.testing.assert_array_equal(round_trip(name, SPECIAL)[0], SPECIAL)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=16, max_size=16)
 )

@@ -23,6 +23,7 @@ def test_matrix_shape(shape, rank, matrix):
     assert PowerSGD(rank=rank).matrix_shape(shape) == matrix
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 200), min_size=2, max_size=4), st.integers(1, 8), st.floats(1, 10))
 def test_compressed_matrices_become_smaller(shape, rank, min_ratio):
     matrix = PowerSGD(rank=rank, min_ratio=min_ratio).matrix_shape(shape)

@@ -82,6 +82,7 @@ def random_datasets(seed, offset):
     return [extend(extend(common, 2).batch(4), 2) for _ in range(2)]
 
 
+@pytest.mark.slow(except_for=["0", "15"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("TFDIST_TEST_SEEDS", "16"))))
 def test_random_passes_over_random_pipelines(seed):
     def passes(read):
@@ -130,6 +131,7 @@ def nested(dataset):
     return Dataset.range(1).flat_map(lambda _: dataset)
 
 
+@pytest.mark.slow(except_for=["captured dataset", "random map"])
 @pytest.mark.parametrize("name", FIXED)
 def test_a_fixed_order_is_the_same_whoever_reads_first(name):
     tf.random.set_seed(None)

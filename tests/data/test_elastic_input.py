@@ -48,6 +48,7 @@ def check_shards(source, group, expected):
         )
 
 
+@pytest.mark.slow(except_for=["cache of batches"])
 @pytest.mark.parametrize(
     "chain",
     SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}),
@@ -76,6 +77,7 @@ def test_grain():
     )
 
 
+@pytest.mark.slow
 def test_only_prefetched_batches_are_decoded_twice():
     decoded = []
     group = create_group()

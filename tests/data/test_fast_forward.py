@@ -75,6 +75,7 @@ def train(name, *callbacks):
     return history.history["val_loss"][-1], model.get_weights()[0].item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DATA)
 def test_resuming_within_an_epoch(name, tmp_path):
     with (
@@ -120,6 +121,7 @@ def check_sharing(case, folder):
         assert train_sharing(case, CheckpointAndResume(folder)) == train_sharing(case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["callback", "callback, steps"])
 def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
     check_sharing(case, tmp_path)

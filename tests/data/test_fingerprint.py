@@ -79,6 +79,7 @@ def test_classes_count_wherever_they_are():
     )
 
 
+@pytest.mark.slow
 def test_labels_alone():
     first = (tf.zeros([2, 4]), tf.constant([1, 2]))
     second = (tf.ones([2, 4]), tf.constant([1, 2]))

@@ -47,6 +47,7 @@ def test_shards_of_a_rank(rank, size, num_local, expected):
     assert actual == expected
 
 
+@pytest.mark.slow
 def test_nested_ragged_and_sparse_batches():
     ragged = tf.ragged.constant([[1], [2, 3], [], [4]])
     sparse = tf.sparse.from_dense(np.eye(4, dtype="float32"))

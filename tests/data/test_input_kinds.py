@@ -241,7 +241,7 @@ def test_ranks_read_the_same_batches_of_a_generator():
         np.testing.assert_allclose(np.sqrt(squares), np.rint(np.sqrt(squares)), atol=1e-3)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_generator_is_not_read_ahead():
     """Keras 2 also takes any other iterator, and `class_weight` or `workers` with either."""

@@ -102,6 +102,7 @@ def test_layers_that_augment():
     assert why_not_pure(trace(lambda x: flip(x, training=True), tf.TensorSpec([8, 4, 4, 3])).graph)
 
 
+@pytest.mark.slow
 def test_trace_calls_as_map_does():
     spec = ({"a": tf.TensorSpec([8, 3]), "b": tf.TensorSpec([])}, tf.TensorSpec([8], tf.int32))
     seen = []

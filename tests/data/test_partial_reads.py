@@ -53,7 +53,9 @@ WHOLE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow(
+    except_for=["(2, 1)-repeat", "(2, 2)-DataLoader", "(2, 2)-fewer samples than replicas"]
+)
 @pytest.mark.parametrize("kind", PARTIAL_READS)
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_grain_is_read_in_part(kind, layout):

@@ -78,7 +78,7 @@ def bytes_read():
     return int(fields["rchar"])
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_each_file_is_read_by_one_rank():
     os.chdir(os.environ["TMPDIR"])
@@ -129,7 +129,6 @@ def test_wrong_use_of_a_policy_is_reported():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_ranks_may_have_more_samples_than_others():
     strategy = tfdist.HierarchicalStrategy()

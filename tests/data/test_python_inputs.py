@@ -233,7 +233,7 @@ def check_resumes(data, name=""):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pydataset_goes_on_where_it_was():
     # Keras 2 shuffles by Python's global generator.

@@ -44,7 +44,6 @@ def test_training_is_the_same():
         np.testing.assert_allclose(a, b, atol=TOLERANCE)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, devices=2))
 def test_a_batch_is_on_its_devices_and_an_iterator_is_restored():
     strategy = tfdist.HierarchicalStrategy()

@@ -71,6 +71,19 @@ def _join(*shards):
     return np.concatenate(samples) if samples[0].ndim else samples[0]
 
 
+@pytest.mark.slow(
+    except_for=[
+        "enumerate",
+        "examples",
+        "padded_batch to the longest",
+        "ragged samples",
+        "rampable",
+        "random changes",
+        "rebatch",
+        "shuffle of batches",
+        "unbatch",
+    ]
+)
 @pytest.mark.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
     make, is_sharded = CHAINS[chain]
@@ -90,6 +103,7 @@ def samples_of(create_source):
     return [shard.numpy().tolist() for _, shard in create_source().dataset]
 
 
+@pytest.mark.slow
 def test_a_dataset_that_is_read_again_continues_as_in_one_process():
     """Each `fit` creates a new batch source."""
     calls = []

@@ -45,6 +45,7 @@ def test_losses_of_all_conventions_in_one_step():
     assert not warnings
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_the_number_of_replicas_is_recognized_wherever_it_was_read():
     strategy = tfdist.HierarchicalStrategy()
@@ -152,7 +153,6 @@ def check_the_argument_overrides_the_analysis():
         tfdist.HierarchicalStrategy(loss_reduction="average")
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_the_limits_of_the_analysis():
     check_an_undecidable_loss_keeps_its_scale_and_warns()

@@ -1,6 +1,5 @@
 """Operations in which the batch axis is easily lost or mistaken."""
 
-import pytest
 import tensorflow as tf
 
 import tfdist
@@ -92,7 +91,6 @@ DIFFERENT = {
 }
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_what_is_followed_is_exact_and_the_rest_warns():
     strategy = tfdist.HierarchicalStrategy()

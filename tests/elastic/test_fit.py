@@ -387,7 +387,6 @@ def train_on_whole_batches(callbacks=()):
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(1,)))
 def test_a_step_that_depends_on_the_number_of_ranks_is_retraced():
     expected = plain_reference("elastic whole batches", train_on_whole_batches)

@@ -24,7 +24,6 @@ if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 
-@pytest.mark.slow
 def test_tensors_keep_their_types_and_contents():
     dense = [
         tf.constant(1.5, tf.bfloat16),

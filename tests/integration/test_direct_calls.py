@@ -21,7 +21,6 @@ def calls():
     return DirectCalls(traced, dispatch), dispatch
 
 
-@pytest.mark.slow
 def test_only_the_first_batch_of_a_signature_is_dispatched(calls):
     direct, dispatch = calls
     for rows in (4, 4, 3, 4, 3, 2, 2):
@@ -37,7 +36,6 @@ def test_only_the_first_batch_of_a_signature_is_dispatched(calls):
     assert dispatch.call_count == 6
 
 
-@pytest.mark.slow
 def test_other_batches_are_always_dispatched(calls):
     direct, dispatch = calls
     assert [direct((tf.ragged.constant([[1], []]),))[0].to_list() for _ in range(2)] == [

@@ -101,6 +101,7 @@ def test_metrics_of_any_state():
     assert not warnings
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_metric_that_adds_sums_gathers_nothing():
     with (
@@ -145,7 +146,6 @@ class Logging(keras.Sequential):
         }
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_a_custom_step_logs():
     def evaluate():

@@ -30,7 +30,6 @@ def test_noise_on_a_weight_is_the_same_on_all_ranks():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@pytest.mark.slow
 def test_constraints_and_gradients_do_not_count_as_random():
     weight = tf.Variable([1.0, 2.0])
     results = []

@@ -1,5 +1,6 @@
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
@@ -38,6 +39,7 @@ class Critic(keras.Model):
         return {"loss": loss}
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_weights_are_read_before_they_are_updated():
     strategy = tfdist.HierarchicalStrategy()
@@ -52,6 +54,7 @@ def test_weights_are_read_before_they_are_updated():
         assert not unordered, "\n".join(unordered)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_custom_training_loop_that_all_reduces_gradients_itself():
     strategy = tfdist.HierarchicalStrategy()
@@ -79,6 +82,7 @@ def test_a_custom_training_loop_that_all_reduces_gradients_itself():
     assert not unordered, "\n".join(unordered)
 
 
+@pytest.mark.slow(except_for=["none-1x2"])
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_the_gradient_of_an_all_reduce_is_an_all_reduce():
     """As of MirroredStrategy; a normalisation over all replicas takes it."""

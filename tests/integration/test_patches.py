@@ -91,7 +91,6 @@ def undo_all():
         patch.undo()
 
 
-@pytest.mark.slow
 def test_every_patch_has_a_reason():
     importlib.import_module("tfdist.strategy.hierarchical")
     importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")

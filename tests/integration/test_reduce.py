@@ -143,7 +143,7 @@ def check_sync_on_read_variable(strategy):
     assert [int(variable) for variable in variables] == [3, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["none-1x2"])
 @on_ranks(*LAYOUTS)
 def test_reduce_and_gather():
     check_reduce(tfdist.HierarchicalStrategy())

@@ -56,7 +56,7 @@ def train(strategy, kind, *layers, **compiled):
     return model.get_weights()
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_a_gradient_step_by_hand_is_that_of_one_process():
     expected = plain_reference("step by hand", lambda: train(tf.distribute.get_strategy(), ByHand))
@@ -85,7 +85,6 @@ class Perturbed(keras.Sequential):
         return {"loss": loss}
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_weights_that_an_optimizer_updates_are_not_reduced_again():
     sent = []
@@ -130,7 +129,6 @@ def test_a_manual_sparse_update_is_that_of_one_process():
     np.testing.assert_allclose(model.get_weights()[0].ravel(), [0.95] * 4 + [1], atol=1e-6)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_weights_that_diverge_in_the_last_epoch_are_restored_and_logged():
     records = []

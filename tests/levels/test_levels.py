@@ -4,6 +4,8 @@ import ast
 import subprocess
 import sys
 
+import pytest
+
 from tests.harness import launch_environ, ROOT
 from tests.levels.faults import FAULTS
 from tests.levels.markers import set_marker
@@ -22,6 +24,7 @@ def test_both_sides_of_a_condition_are_branches():
     assert reached == ["f:sign:0", "f:sign:1", "f:sign:0", "f:sign:2"]
 
 
+@pytest.mark.slow
 def test_the_branches_of_a_killed_process_are_recorded(tmp_path, request):
     (tmp_path / "branches").mkdir()
     program = "import os; from tfdist.plans.ring import ring; ring(2, 4); os.kill(os.getpid(), 9)"

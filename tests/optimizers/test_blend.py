@@ -38,6 +38,7 @@ def with_share(share):
     return blend
 
 
+@pytest.mark.slow
 def test_the_ends_are_the_optimizers_themselves():
     for share, plain in ((0.0, sgd), (1.0, adam)):
         for mine, other in zip(after(with_share(share)), after(plain()), strict=True):
@@ -51,6 +52,7 @@ def test_an_optimizer_with_share_zero_may_diverge():
     assert all(np.isfinite(variable.numpy()).all() for variable in variables)
 
 
+@pytest.mark.slow
 def test_in_between_it_is_the_mean():
     for mine, first, second in zip(
         after(with_share(0.25), 1), after(sgd(), 1), after(adam(), 1), strict=True
@@ -73,6 +75,7 @@ def fitted(optimizer, *callbacks, epochs=2):
     return model
 
 
+@pytest.mark.slow
 def test_rates_noise_and_restarts_reach_both():
     for share, plain in ((0.0, sgd), (1.0, adam)):
         callbacks = lambda: [LearningRateWarmup(2), GradientNoise(0.1)]  # noqa: E731

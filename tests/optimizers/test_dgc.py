@@ -46,6 +46,7 @@ def twin(steps, m, rate, nesterov, chosen_of):
     return w, u, v
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_equals_its_twin(nesterov):
     w = tf.Variable(tf.zeros(SHAPE))
@@ -63,6 +64,7 @@ def test_equals_its_twin(nesterov):
     np.testing.assert_allclose(state_of(optimizer, w), v, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_golden_steps():
     """Worked out by hand: of four elements one is sent, with m = 0.5 and g = (4, 3, 2, 1) in each
     step.
@@ -91,6 +93,7 @@ def test_golden_steps():
     ]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(
     st.integers(0, 2**31),
@@ -117,6 +120,7 @@ def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum
         residual = state_of(optimizer, w).astype(np.float64)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_zero_sparsity_is_momentum_sgd(nesterov):
     ours = tf.Variable(tf.ones(SHAPE))
@@ -171,6 +175,7 @@ def test_the_sample_moves_with_the_steps(monkeypatch):
     assert offsets == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_the_ramp():
     w = tf.Variable(tf.zeros((100, 100)))
     optimizer = make(momentum=0.0, sparsity=0.99, rampup=(0.0, 0.5, 0.9), rampup_steps=2)
@@ -287,8 +292,8 @@ def test_over_ranks_nothing_is_lost():
     )
 
 
+@pytest.mark.slow(except_for=["mpi-4x1"])
 @pytest.mark.essential(only=["mpi-4x1"])
-@pytest.mark.slow
 @on_ranks(Layout(1, 1), Layout(4, 1, "mpi"))
 def test_decay_is_that_of_the_dense_run():
     """Also of weights that have no gradient (the decay of several implementations went the way of
@@ -324,6 +329,7 @@ class Said(logging.Handler):
         self.lines.append(f"{record.levelname}: {record.getMessage()}")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_files_hold_what_a_rank_keeps():
     strategy = HierarchicalStrategy()

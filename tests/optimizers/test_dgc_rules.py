@@ -74,6 +74,7 @@ def ramped(first, **rule):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize(
     "rule", [{"flush_momentum": True}, WITH_LARS, {"flush_momentum": True, **WITH_LARS}]
@@ -89,6 +90,7 @@ def test_equals_its_twin(rule, nesterov):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nesterov", "values"), [(False, "float32"), (True, "float16")])
 def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, values):
     w = tf.Variable(tf.zeros(SHAPE))
@@ -106,6 +108,7 @@ def test_each_gradient_moves_the_weights_as_far_as_with_momentum_sgd(nesterov, v
     np.testing.assert_allclose(w.numpy(), -0.1 * np.sum(steps, 0) / (1 - 0.8), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_long_run_converges_and_leaves_no_residual():
     w = tf.Variable(tf.zeros(SHAPE))
     (target,) = gradients_of(2, 1)
@@ -118,6 +121,7 @@ def test_a_long_run_converges_and_leaves_no_residual():
     np.testing.assert_allclose(state_of(optimizer, w), 0, atol=1e-4)
 
 
+@pytest.mark.slow(except_for=["settings1-stages0", "settings1-stages2"])
 @pytest.mark.parametrize(
     "stages", [{"sparsity": 0.0}, {"rampup": (0.0,), "flush_momentum": True}, {"dense_below": 100}]
 )
@@ -147,6 +151,7 @@ def test_with_nothing_held_back_it_is_lars_bit_for_bit(stages, settings):
         np.testing.assert_array_equal(mine.numpy(), other.numpy())
 
 
+@pytest.mark.slow
 def test_a_dense_stage_sends_what_a_sparse_one_has_left():
     w = tf.Variable(tf.zeros((3, 3)))
     (gradient,) = gradients_of(4, 1, (3, 3))

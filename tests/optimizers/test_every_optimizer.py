@@ -90,6 +90,7 @@ def test_config_round_trip(name):
     assert by_keras.get_config() == optimizer.get_config()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_saving_and_loading_resume_exactly(name, tmp_path):
     data = some_data(samples=40)
@@ -106,6 +107,7 @@ def test_saving_and_loading_resume_exactly(name, tmp_path):
         np.testing.assert_allclose(mine, other, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_traces_once(name):
     variables = some_variables()

@@ -12,6 +12,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["clipnorm", "global_clipnorm"])
 def test_in_one_replica_it_is_keras_own_clipping(kind):
     ours = some_variables()

@@ -51,7 +51,7 @@ def test_equals_one_process():
             assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_nothing_is_sent_but_in_the_last_batch():
     strategy = HierarchicalStrategy(algorithm="engine")

@@ -76,6 +76,7 @@ def test_golden_steps():
         np.testing.assert_allclose(w.numpy(), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_without_trust_it_is_momentum_to_the_bit(nesterov):
     ours = some_variables()
@@ -127,7 +128,6 @@ def test_exclusion_of_nothing_and_of_more():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_trust_ratios_are_bitwise_equal_on_all_ranks():
     """Grappler may rewrite the arithmetic of a step differently on each rank."""

@@ -173,8 +173,8 @@ def a_scale_that_only_falls_ends_with_an_error_on_every_rank(strategy):
         np.testing.assert_array_equal(mine, other)
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @pytest.mark.essential(only=["mpi-2x2"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_in_every_layout():
     strategy = HierarchicalStrategy()
@@ -230,6 +230,7 @@ def test_only_skipped_steps_in_a_row_end_training():
         optimizer.apply_gradients([(tf.constant(np.inf, tf.float32), w)])
 
 
+@pytest.mark.slow
 def test_keras_own_file_is_read(tmp_path):
     mixed_precision.set_global_policy("mixed_float16")
     try:

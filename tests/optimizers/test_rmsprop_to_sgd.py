@@ -21,6 +21,7 @@ def reference(weights, steps, shares, rate, m, rms, rho, epsilon):
     return w
 
 
+@pytest.mark.slow
 def test_matches_the_reference():
     variables = some_variables()
     before = [v.numpy() for v in variables]
@@ -61,6 +62,7 @@ def test_golden_steps():
     )
 
 
+@pytest.mark.slow
 def test_with_the_whole_share_it_is_momentum_sgd():
     ours = some_variables()
     theirs = some_variables()

@@ -58,6 +58,7 @@ def test_nan_is_sent():
     assert chosen([np.nan] * 50, 0.1).size == 5
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.integers(0, 9), unique=True, max_size=10), min_size=1, max_size=4),
     st.booleans(),
@@ -99,6 +100,7 @@ def test_a_sample_fits_into_the_array(length, sparsity):
     assert count == length or count * (1 - sparsity) >= 39.99
 
 
+@pytest.mark.slow(except_for=["0.001-400000"])
 @pytest.mark.parametrize("offset", [0, 3, 400_000])
 @pytest.mark.parametrize("density", [0.001, 0.25, 0.9])
 def test_the_padded_selection_is_the_same(density, offset):

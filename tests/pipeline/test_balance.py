@@ -33,7 +33,6 @@ def test_by_time_by_parameters_and_by_list():
     assert stage_starts(model, 3, [1, 4, 1]) == [0, 1, 5]
 
 
-@pytest.mark.slow
 def test_activation_sizes_between_layers():
     inputs = keras.Input((4,))
     first = L.Dense(3)(inputs)
@@ -43,7 +42,6 @@ def test_activation_sizes_between_layers():
     assert activation_bytes(model) == [12.0, 20.0, 28.0, 12.0]
 
 
-@pytest.mark.slow
 def test_unknown_lengths_are_guessed_for_the_balance_but_not_for_a_plan():
     model = keras.Sequential([keras.Input((None, 3)), L.Dense(2), L.Dense(2)])
     with refused(UnsupportedError, shape=(None, None, 3)):
@@ -54,7 +52,6 @@ def test_unknown_lengths_are_guessed_for_the_balance_but_not_for_a_plan():
     assert stage_starts(model, 2, "parameters") == [0, 1]
 
 
-@pytest.mark.slow
 def test_parts_and_what_goes_between_them():
     inputs = keras.Input((4,))
     first = L.Dense(4)(inputs)
@@ -74,7 +71,6 @@ def test_parts_and_what_goes_between_them():
     np.testing.assert_allclose(tensors[4], model(x)[0])
 
 
-@pytest.mark.slow
 def test_layers_that_cannot_be_cut():
     inputs = keras.Input((6,))
     twice = L.Dense(6, name="twice")

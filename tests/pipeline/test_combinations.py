@@ -80,7 +80,6 @@ def tied(layers):
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(TWO)
 def test_accumulation_global_clipping_averages_and_checkpoints_over_ranks():
     def optimizer():

@@ -68,6 +68,7 @@ def fine_tuned():
     return model
 
 
+@pytest.mark.slow
 def test_frozen_weights_lora_and_changed_attributes():
     data = some_data(samples=16)
     plain = fit_plain("fine-tuned", lambda: compiled(fine_tuned()), data)
@@ -80,7 +81,6 @@ def test_frozen_weights_lora_and_changed_attributes():
     }
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable"
 )
@@ -95,7 +95,6 @@ def test_quantized_layers_and_seed_generators():
     np.testing.assert_allclose(model(x, training=True), plain(x, training=True), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_adapted_layers():
     lookup = L.IntegerLookup(output_mode="tf_idf")
     normalization = L.Normalization()
@@ -147,7 +146,6 @@ def add_a_loss(block):
     block.add_loss(lambda: tf.reduce_sum(block.first.kernel))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", [swap_sublayers, patch_call, *([] if KERAS_3 else [add_a_loss])])
 def test_a_change_that_cannot_be_copied_is_refused(change):
     plain = in_a_model(Block(name="changed"))

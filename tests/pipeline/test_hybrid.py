@@ -59,7 +59,6 @@ def test_gpipe_is_one_process_with_the_same_global_batch():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_spectrain_is_one_process_too():
     data = some_data(samples=52)  # the last batch has 4 samples of 8
@@ -110,6 +109,7 @@ def test_samples_of_uneven_shards_weigh_the_same():
             np.testing.assert_allclose(logs[name], values, rtol=1e-4, err_msg=name)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_cut_is_that_of_the_first_rank():
     """Each rank measures other times."""
@@ -198,7 +198,7 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
         assert_close(penalty(lambda model: PipelineModel(model, 1, "gpipe", 1, [2])), expected)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     """The stages are traced once, during the first batch."""

@@ -37,7 +37,7 @@ def centered(axis):
     return [keras.Input((2,)), L.Dense(2), L.BatchNormalization(), Centered(axis)]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["text-1"])
 @pytest.mark.parametrize(
     ("layers", "warnings"),
     [
@@ -59,7 +59,6 @@ def test_layers_that_look_across_the_batch(layers, warnings):
     assert len(lines) == warnings
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("global_batch_size", "warnings"), [(None, 0), (8, 1)])
 def test_a_sum_that_a_layer_adds_only_in_a_replica(global_batch_size, warnings):
     class Penalized(L.Layer):
@@ -99,7 +98,6 @@ def test_the_check_leaves_no_trace_that_replicas_reuse():
     assert model.predict(tf.ones([1, 2]), verbose=0).tolist() == [[1, 1]]
 
 
-@pytest.mark.slow
 def test_a_function_that_needs_autograph_is_checked_under_a_strategy():
     @tf.function
     def random_scale():

@@ -144,7 +144,7 @@ def test_tied_embeddings_and_a_masked_loss_over_ranks():
         ]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["nested"])
 @pytest.mark.parametrize(
     "build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"]
 )
@@ -154,13 +154,11 @@ def test_tied_embeddings_and_a_masked_loss(build):
     assert_close(trained(model), expected())
 
 
-@pytest.mark.slow
 def test_asynchronous_schedules_refuse_tied_stages():
     with refused(UnsupportedError, layer="embedding", stages=(0, 1)):
         PipelineModel(language_model(), TWO_STAGES, "stash", balance="parameters")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "last",
     [
@@ -208,7 +206,6 @@ def test_a_nested_model_that_is_called_twice_and_files_of_any_cut(tmp_path):
         assert_close(candidate.unpipelined().get_weights(), plain.get_weights())
 
 
-@pytest.mark.slow
 def test_the_balance_avoids_cuts_that_would_be_refused():
     model = twice()
     assert stage_starts(model, 2, "parameters", may_tie=True) == [0, 3]
@@ -217,7 +214,6 @@ def test_the_balance_avoids_cuts_that_would_be_refused():
     assert stage_starts(model, 2, "parameters", must_train=True) == [0, 5]
 
 
-@pytest.mark.slow
 def test_nested_models_that_do_more_than_their_layers_stay_whole():
     class Doubled(keras.Sequential):
         def call(self, inputs, training=None, mask=None):
@@ -230,7 +226,6 @@ def test_nested_models_that_do_more_than_their_layers_stay_whole():
     assert len(graph_of(model, inline=True).calls) == 2
 
 
-@pytest.mark.slow
 def test_embeddings_sum_their_gradients_in_full_precision():
     """In bfloat16, a sum of ones stops at 256."""
 

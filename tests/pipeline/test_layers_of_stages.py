@@ -94,7 +94,6 @@ def check_operations_that_are_no_layers():
     assert sum(measure_layers(residual()).layer_bytes) == 4 * residual().count_params()
 
 
-@pytest.mark.slow
 def test_a_layer_that_is_unfrozen_in_the_plain_model_is_not_overlooked():
     base = dense(4, 1)
     base.trainable = False

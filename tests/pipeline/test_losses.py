@@ -101,7 +101,6 @@ class Tied(keras.layers.Layer):
         return keras.backend.dot(x, keras.backend.transpose(self.other.kernel))
 
 
-@pytest.mark.slow
 def test_layers_that_share_weights_are_named():
     first = keras.layers.Dense(3, use_bias=False, name="first")
     model = keras.Sequential([keras.Input((5,)), first, Tied(first)])

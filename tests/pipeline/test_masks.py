@@ -86,7 +86,7 @@ def test_masks_cross_stages():
     )
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_masks_cross_ranks():
     plain = expected()
@@ -97,7 +97,6 @@ def test_masks_cross_ranks():
     assert_close(actual, plain)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "embedding", [Tokens, lambda: L.Embedding(9, 4, mask_zero=True)], ids=["hidden", "symbolic"]
 )

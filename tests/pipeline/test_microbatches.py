@@ -187,7 +187,6 @@ def test_adam_counts_the_updates_of_each_stage():
     assert_close(model.model.get_weights(), AccumulatingAdam(2, "spectrain", 4).trained(data, 2))
 
 
-@pytest.mark.slow
 def test_ignored_microbatches_are_named_unless_they_are_loaded(caplog):
     model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, microbatches=4, balance=[1, 1])
     assert PipelineModel.from_config(model.get_config()).microbatches == 4
@@ -200,7 +199,7 @@ class MeanPenalty(keras.layers.Layer):
         return x
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_an_empty_microbatch_changes_no_statistics_or_losses():
     """Both ranks read the same sample, so two of three micro-batches update the statistics."""

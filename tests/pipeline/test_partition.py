@@ -32,6 +32,7 @@ def test_literal_tables(costs, stages, expected):
         assert actual == expected
 
 
+@pytest.mark.slow
 @given(costs=st.lists(st.integers(0, 20), min_size=1, max_size=8), data=st.data())
 def test_no_other_cut_is_better(costs, data):
     stages = data.draw(st.integers(1, len(costs)))

@@ -250,7 +250,6 @@ def test_metrics_belong_to_their_minibatch_and_steps_are_traced_once():
             assert recorder.losses == [0.0] * 30
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_bad_input():
     for create, kind, facts in (

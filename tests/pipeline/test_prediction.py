@@ -20,7 +20,6 @@ from tfdist.pipeline.schedule import count_staleness, FORWARD, one_forward_one_b
 L2 = 0.01
 
 
-@pytest.mark.slow
 def test_no_step_is_no_prediction():
     weight = tf.constant([1.0, 2.0])
     assert predict_weights([weight], [tf.ones([2])], 0)[0] is weight
@@ -41,7 +40,7 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["LARS"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_update_that_is_repeated(name):
     """Where the gradient stays as it is, so does the update: what is predicted comes true."""
@@ -61,7 +60,6 @@ def test_the_update_that_is_repeated(name):
     np.testing.assert_allclose(predicted - before, weight.numpy() - before, rtol=1e-2, atol=1e-7)
 
 
-@pytest.mark.slow
 def test_optimizers_that_repeat_nothing(caplog):
     assert smoothed_update(keras.optimizers.SGD(0.1)) is None
     assert "weights are not predicted" in caplog.text

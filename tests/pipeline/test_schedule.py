@@ -45,6 +45,7 @@ def test_literal_lists():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS)
 @given(stages=st.integers(1, 9), minibatches=st.integers(1, 12))
 def test_every_pass_once_in_an_order_that_data_allow(plan, stages, minibatches):

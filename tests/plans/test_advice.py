@@ -27,6 +27,7 @@ def network(bytes_per_s):
     return Network(Link(1e-5, 5e9), Link(5e-5, bytes_per_s), 5e9)
 
 
+@pytest.mark.slow(except_for=["1250000000.0-0.5-300000000.0-None"])
 @pytest.mark.parametrize(
     ("bytes_per_s", "step_s", "memory_bytes", "taken"),
     [
@@ -50,6 +51,7 @@ def test_recommendation(bytes_per_s, step_s, memory_bytes, taken):
     assert (advised and advised.write) == taken, predictions
 
 
+@pytest.mark.slow
 def test_predictions_by_hand():
     """Two ranks on two hosts: each sends half of the array, twice."""
     wire = Network(Link(0, 1e12), Link(0, 1e8), 1e12)
@@ -75,6 +77,7 @@ def test_predictions_by_hand():
     assert predictions["shard_optimizer=True"].memory_bytes == 3 * 10**8
 
 
+@pytest.mark.slow
 def test_the_overhead_is_paid_per_exchange():
     wire = network(1e9)
     twice = {"powersgd": Compression(60, 0.0, messages=2)}
@@ -116,6 +119,7 @@ def predicted(compressions, **changed):
     }
 
 
+@pytest.mark.slow
 def test_nothing_hides_packing_copying_and_the_last_bucket():
     predictions = predicted({"none": Compression(1, 0.2), "int8": Compression(4, 0.7)}, copy_s=4e-9)
     assert predictions[""].step_s == pytest.approx(3 + 0.2 + 0.4 + 0.1)
@@ -126,6 +130,7 @@ def test_nothing_hides_packing_copying_and_the_last_bucket():
     assert "compression='none'" not in predictions
 
 
+@pytest.mark.slow
 def test_combinations():
     predictions = predicted({**COMPRESSIONS, "dgc": Compression(300, 0.1)})
     # Weights travel whole.
@@ -140,6 +145,7 @@ def test_combinations():
     assert not any("sync" in write and "powersgd" in write for write in predictions)
 
 
+@pytest.mark.slow
 def test_dgc_is_a_mild_change_only_from_momentum_sgd():
     for slots, changes in ((1, 1), (2, 2)):
         predictions = predicted({"dgc": Compression(300, 0.001, 1)}, slots=slots, step_s=0.1)
@@ -156,6 +162,7 @@ def test_a_sample_is_quick_to_time(shapes):
     assert sum(map(math.prod, sample)) <= 1.5 * 2**23
 
 
+@pytest.mark.slow
 def test_every_codec_is_within_25_percent_of_the_benchmark():
     stored = json.loads(
         (pathlib.Path(__file__).parents[2] / "benchmarks" / "results" / "advice.json").read_text()

@@ -29,6 +29,7 @@ def busiest(costs, ranks, assignment):
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=6), st.integers(1, 3))
 def test_the_highest_load_is_within_grahams_bound(costs, ranks):
     best = min(

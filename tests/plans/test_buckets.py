@@ -59,6 +59,7 @@ def test_no_bucket_of_a_step_is_more_than_an_eighth_and_the_first_and_last_are_s
     assert len(plan_gradients([mib] * 64, [F] * 64, fusion_bytes=2 * mib)) == 33
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 100), st.sampled_from([F, D]))), st.integers(0, 200))
 def test_each_tensor_is_in_one_bucket_of_one_dtype_within_the_threshold(tensors, fusion_bytes):
     sizes_bytes = [size for size, _ in tensors]

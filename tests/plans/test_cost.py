@@ -37,6 +37,7 @@ def test_formula_of_the_fold():
     assert predict_s(hosts(p), n, WIRE)["halving_doubling"] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_hosts", "k"), [(2, 2), (8, 4), (64, 16)])
 def test_formulas_of_hierarchical_plans(num_hosts, k):
     n = 1.6e7

@@ -1,11 +1,13 @@
 """Fragments hold every weight once, in order."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tfdist.plans.fragments import count_fragment_syncs, plan_fragments
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=40), st.integers(1, 12))
 def test_each_weight_is_in_one_fragment(sizes, count):
     fragments = plan_fragments(sizes, count)

@@ -144,6 +144,7 @@ def test_a_pipeline_is_as_large_as_its_fullest_stage():
     assert estimate.host_bytes - estimate.runtime_bytes == 9 * KERNEL
 
 
+@pytest.mark.slow
 def test_the_fewest_hosts():
     job = Training(kernels(64), 8, 2, 1, 2)
     limits = Limits(device_bytes=0.5e9)

@@ -24,6 +24,7 @@ def test_plans(sizes_bytes, dtypes, owners, buckets):
     assert plan_owner_buckets(sizes_bytes, dtypes, owners, 16) == buckets
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 100), min_size=1, max_size=30), st.integers(2, 5), st.integers(0, 200)
 )

@@ -50,6 +50,7 @@ def hosts_of(size, per_host):
     return [list(range(first, first + per_host)) for first in range(0, size, per_host)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", FLAT)
 def test_flat_plans_all_reduce(name, size):
@@ -58,6 +59,7 @@ def test_flat_plans_all_reduce(name, size):
         assert (run(FLAT[name](size, length), arrays) == arrays.sum(0)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", PLANS)
 def test_plans_on_hosts_all_reduce(name, size):
@@ -69,6 +71,7 @@ def test_plans_on_hosts_all_reduce(name, size):
             ).all()
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 40), st.randoms())
 @settings(max_examples=60, deadline=None)
 def test_plans_all_reduce_on_any_hosts(counts, length, random):
@@ -120,6 +123,7 @@ def test_cost_of_binary_blocks(size):
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "per_host"), [(4, 2), (6, 3), (8, 4), (12, 2), (16, 1), (16, 16), (600, 8)]
 )
@@ -141,6 +145,7 @@ def test_cost_of_hierarchical_plans(size, per_host):
         )
 
 
+@pytest.mark.slow
 def test_published_rounds():
     # Jia et al. 2018: 1024 ranks, 16 a host, and 2048.
     for size, flat, grouped in ((1024, 2046, 186), (2048, 4094, 314)):

@@ -1,5 +1,6 @@
 import graphlib
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def graphs(draw):
     return nodes
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(graphs())
 def test_segments_cover_what_can_be_compiled_and_form_no_cycle(nodes):

@@ -1,11 +1,13 @@
 import math
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tfdist.plans.shards import Layout
 
 
+@pytest.mark.slow
 @settings(derandomize=True)
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=4), st.integers(2, 9))
 def test_shards_cover_a_tensor_in_order_and_fit_their_message(shape, ranks):

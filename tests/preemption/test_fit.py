@@ -80,8 +80,8 @@ def check_resumes(
     return stops
 
 
-@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.essential(only=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_a_signal_to_one_rank_loses_no_step():
     moments = [("on_train_batch_end", 1), ("on_test_batch_begin", 0), ("on_train_batch_begin", 7)]

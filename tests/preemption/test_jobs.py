@@ -70,7 +70,7 @@ def _elastic_needs_keras_3(options):
         pytest.skip("elastic training needs Keras 3")
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["mpirun -np 2 --min-np 1-ranks3"])
 @pytest.mark.parametrize(
     ("options", "ranks"),
     [
@@ -88,7 +88,7 @@ def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
     assert list((tmp_path / "saved").iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["tensorflow -np 3 --min-np 2"])
 @pytest.mark.parametrize(
     "options",
     [

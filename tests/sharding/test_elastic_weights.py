@@ -144,7 +144,6 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", lost=(0, 1), most=3))
 def test_a_worker_joins_and_takes_over_from_preempted_ranks():
     strategy = sharding()

@@ -70,7 +70,7 @@ class Saver(keras.callbacks.Callback):
             raise BlockingIOError
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"))
 def test_large_variables_travel_in_chunks():
     first, second = plain_reference(

@@ -133,7 +133,7 @@ def train_positions(optimizer):
     return model.get_weights()
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_gradients_of_unknown_shape():
     # The table is split by rows for the first, and has one owner for the second.
@@ -193,7 +193,6 @@ def check_state_of_no_variable_is_refused():
     assert "own" in caught.value.received["variable"]
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_saved_models_hold_the_whole_optimizer_state():
     class Reader(keras.callbacks.Callback):
@@ -252,7 +251,7 @@ def check_callbacks_that_change_optimizer_state():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_half_precision():
     keras.mixed_precision.set_global_policy("mixed_float16")
@@ -264,14 +263,12 @@ def test_half_precision():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_invalid_options_are_refused():
     with refused(InvalidArgumentError, shard_optimizer="racks"):
         HierarchicalStrategy(shard_optimizer="racks")
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_training_resumes_from_a_checkpoint_on_any_number_of_ranks():
     """Two processes have saved in the middle of an epoch; both resume, or one of them alone."""

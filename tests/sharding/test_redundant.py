@@ -311,7 +311,6 @@ def test_a_callback_saves_around_a_rollback_and_trains_another_model():
         np.testing.assert_allclose(mine, theirs, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_running_out_of_memory_in_advance_names_the_switch(monkeypatch):
     world = World(0, Topology(("a", "a"), (1, 1)))
     model = mock.Mock(tfdist_jit_is_auto=False)

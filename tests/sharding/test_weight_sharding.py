@@ -140,7 +140,6 @@ def test_weights_are_gathered_twice_and_gradients_leave_as_they_appear():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_xla():
     data = TOKENS[:12], TARGETS[:12]
@@ -154,7 +153,7 @@ def test_xla():
     )
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_mixed_precision_skips_a_step_on_all_ranks():
     def optimizer():

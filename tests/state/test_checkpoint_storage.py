@@ -207,14 +207,17 @@ def test_a_failed_read_is_never_taken_for_damage(tmp_path, monkeypatch):
             load(tmp_path)
 
 
+@pytest.mark.slow
 def test_sigkill_leaves_the_last_checkpoint(tmp_path):
     faults.kill(tmp_path, 4)
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_the_last_checkpoint(tmp_path):
     faults.fill_disk(tmp_path, 10)
 
 
+@pytest.mark.slow
 def test_a_failing_bucket_is_retried_and_leaves_the_last_checkpoint():
     if not all(map(importlib.util.find_spec, ("s3fs", "moto"))):
         pytest.skip("s3fs or moto is not installed in this environment")

@@ -71,7 +71,6 @@ def test_a_replica_computes_during_the_barrier():
     assert model.predict(some_data(9)[0], batch_size=5, verbose=0).shape == (9, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "check", "expected"),
     [

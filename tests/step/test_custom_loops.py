@@ -127,7 +127,6 @@ def test_loops():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_scripts_do_around_their_steps():
     """A model without an input's shape, a mean that is counted between steps, files of rank 0

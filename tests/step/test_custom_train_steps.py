@@ -221,7 +221,7 @@ def test_a_step_written_for_one_process():
             np.testing.assert_allclose(mine, other, rtol=1e-5, atol=1e-5, err_msg=make.__name__)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_means_of_numbers_of_any_kind():
     strategy = tfdist.HierarchicalStrategy()

@@ -48,7 +48,6 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
             np.testing.assert_allclose(actual, other, atol=1e-5)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_only_what_may_be_empty_is_padded():
     class Probe(layers.Layer):

@@ -13,7 +13,7 @@ from tests.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_every_kind_of_lookup():
     assert_matches_plain_keras(lookup_programs.run, "adam", "custom_step", "compiled")
@@ -44,7 +44,6 @@ def test_a_table_whose_optimizer_state_is_split_by_rows():
     assert_matches_plain_keras(lookup_programs.run, "one_table", shard_optimizer=True)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_lookups_that_cannot_be_seen_are_warned_of():
     tfdist.distribute()

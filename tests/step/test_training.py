@@ -400,7 +400,7 @@ def steps_are_traced_once(strategy):
     assert len(traces) == before
 
 
-@pytest.mark.slow(except_for=["mpi-2x2"])
+@pytest.mark.slow
 @on_ranks(*LAYOUTS, timeout_s=400)
 def test_training():
     """All checks in one launch for each layout."""
@@ -410,8 +410,8 @@ def test_training():
         run_check(strategy)
 
 
+@pytest.mark.slow(except_for=["tensorflow-3x1"])
 @pytest.mark.essential(only=["tensorflow-3x1"])
-@pytest.mark.slow
 @on_ranks(*OTHER_LAYOUTS, timeout_s=400)
 def test_training_in_other_layouts():
     strategy = tfdist.HierarchicalStrategy()
@@ -441,7 +441,7 @@ def test_a_rank_may_train_a_model_of_its_own_in_between():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @pytest.mark.every_stack(only=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_shuffle_alike_without_a_seed_of_the_user():
@@ -467,7 +467,7 @@ def test_ranks_shuffle_alike_without_a_seed_of_the_user():
     np.testing.assert_allclose(model.get_weights()[0], -4.0, atol=1e-5)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 2, "mpi"))
 def test_data_that_each_rank_has_for_itself():
     strategy = tfdist.HierarchicalStrategy()

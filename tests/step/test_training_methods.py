@@ -230,7 +230,6 @@ def assert_as_one_process(ways):
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_loss_of_an_output_is_its_mean_over_samples():
     """Batches of 8 and 3 samples; Keras 3 alone gives a batch whose size it does not know

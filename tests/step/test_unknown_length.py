@@ -77,7 +77,7 @@ class CustomStep(keras.Sequential):
         return super().train_step(data)
 
 
-@pytest.mark.slow(except_for=["none-1x2"])
+@pytest.mark.slow
 @pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(1, 2))
 def test_the_end_decays_no_weights_on_any_device():
@@ -123,7 +123,6 @@ def test_the_end_decays_no_weights_on_any_device():
             np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_variable_may_be_created_after_a_read():
     created = []
 
@@ -142,7 +141,7 @@ def test_a_variable_may_be_created_after_a_read():
     assert step.get_concrete_function(batches)(batches).numpy().tolist() == [0, 1]
 
 
-@pytest.mark.slow(except_for=["mpi-2x2"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_the_end_lets_earlier_steps_of_a_function_finish():
     strategy = tfdist.HierarchicalStrategy()

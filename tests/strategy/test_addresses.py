@@ -53,13 +53,11 @@ def test_an_interface_replaces_an_unknown_name(interfaces):
     ]
 
 
-@pytest.mark.slow
 def test_all_ranks_name_an_unreachable_address(interfaces):
     for (failure,) in outcomes("127.0.0.1", "b"):
         assert "rank 0 cannot reach rank 1 at b:" in failure
 
 
-@pytest.mark.slow
 def test_all_ranks_name_a_port_in_use(interfaces, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -68,7 +66,6 @@ def test_all_ranks_name_a_port_in_use(interfaces, monkeypatch):
             assert f"rank 0 cannot listen on a:{port}" in failures[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chosen", ["ib0", "eth7,ib0", "127.2.0.0/16"])
 def test_only_the_chosen_interface_is_offered(interfaces, chosen):
     interfaces.update(eth0="127.1.0.1", ib0="127.2.0.1")

@@ -53,7 +53,6 @@ def test_a_named_backend_stays():
         assert "backend tcp" in tfdist.HierarchicalStrategy(communicator="tcp").gradient_path
 
 
-@pytest.mark.slow
 def test_the_vote(monkeypatch):
     def vote(
         gpus=("GPU:0",),

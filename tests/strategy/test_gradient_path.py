@@ -25,7 +25,6 @@ def backend(name="mpi", **changes):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "can_connect", "library", "is_local", "word"),
     [
@@ -54,7 +53,6 @@ def test_on_gpus(given, can_connect, library, is_local, word):
     assert (is_slow, word in line) == (library is Library.HOST, True)
 
 
-@pytest.mark.slow
 def test_the_switch():
     def library(wanted, on_gpus):
         return choose_path(
@@ -70,7 +68,6 @@ def test_the_switch():
         library("nccl", True)
 
 
-@pytest.mark.slow
 def test_devices_that_nccl_refuses_use_no_collective():
     path = choose_path(backend(), {}, on_gpus=True, can_connect=True, obstacle="shared")
     assert path == GradientPath(Library.HOST, reason="shared")

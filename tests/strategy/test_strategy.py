@@ -61,6 +61,7 @@ def test_properties_of_one_process():
     assert strategy.num_replicas_in_sync == strategy.topology.num_replicas == 1
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_refusals_with_three_devices():
     strategy = tfdist.HierarchicalStrategy()
@@ -83,6 +84,7 @@ def test_refusals_with_three_devices():
         strategy.experimental_distribute_dataset(tf.data.Dataset.range(9))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 makes metrics in the scope of the model")
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_refuses_a_model_that_is_compiled_outside():
@@ -101,6 +103,7 @@ def test_refuses_a_model_that_is_compiled_outside():
     model.fit(x, y, verbose=0)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 1))
 def test_refuses_horovods_optimizer():
     hvd = pytest.importorskip("horovod.tensorflow.keras")
@@ -156,6 +159,7 @@ def test_a_model_without_our_strategy_is_saved_as_before(tmp_path):
     assert len(list(tmp_path.iterdir())) == 2
 
 
+@pytest.mark.slow
 def test_one_import_gives_all_parts(tmp_path):
     program = (
         "import tfdist; tfdist.callbacks.LearningRateWarmup, tfdist.optimizers.LARS, "

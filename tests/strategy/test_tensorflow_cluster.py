@@ -74,6 +74,7 @@ def send(ranks, number):
         os.kill(rank.pid, number)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_job_survives_a_pause_and_obeys_sigterm(tmp_path):
     with job(tmp_path, "plain", "handler and thread") as ranks:

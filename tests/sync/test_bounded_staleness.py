@@ -13,7 +13,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.sync import BoundedStaleness
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_without_staleness_it_is_a_step_of_all():
     expected = plain_reference("no staleness", lambda: train(metrics=["accuracy"])[1])
@@ -37,8 +37,8 @@ def rule(x, y, kernel, sync, batch_size, rate):
     return kernel
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @pytest.mark.essential(only=["mpi-2x2"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_gradients_come_some_steps_later():
     x, y = some_rows(60)
@@ -57,7 +57,6 @@ def test_gradients_come_some_steps_later():
         np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_the_compensation_is_that_of_the_paper():
     """By hand: m = 4, so 2 / 2 * 4 * (1.5 - 1) = 2 is added; then m = 0.95 * 4 + 0.05 * 1."""
     sync = BoundedStaleness(1, "delay")
@@ -69,7 +68,6 @@ def test_the_compensation_is_that_of_the_paper():
     np.testing.assert_allclose([gradient[0], mean_square[0]], [1.0, 3.85], rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_bad_arguments():
     with refused(InvalidArgumentError, staleness=-1):
         BoundedStaleness(-1)

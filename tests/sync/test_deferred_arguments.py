@@ -59,7 +59,6 @@ def test_the_warning_names_the_argument_that_started_tensorflow():
     )
 
 
-@pytest.mark.slow
 def test_attributes_hold_values_not_functions():
     sync = DiLoCo()
     assert sync.outer_optimizer is sync.outer_optimizer
@@ -69,7 +68,6 @@ def test_attributes_hold_values_not_functions():
     assert len(FederatedAveraging(clients=create_clients).clients) == 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("result", [None, "sgd"])
 def test_the_result_of_a_function_is_checked(result):
     with refused(InvalidArgumentError, outer_optimizer=result):

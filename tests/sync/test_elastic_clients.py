@@ -64,7 +64,6 @@ def test_a_lost_client_drops_out():
     np.testing.assert_allclose(model.get_weights()[0], rule(sync, 3, clients()[1:4:2]), atol=1e-5)
 
 
-@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 1, "tensorflow", lost=(1,), most=3))
 def test_a_worker_joins_and_the_clients_of_a_lost_rank_are_retrained():

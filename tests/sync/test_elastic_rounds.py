@@ -233,7 +233,6 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
     check_hosts([Sharded()], jit=True, shard_optimizer="hosts")
 
 
-@pytest.mark.slow
 @on_ranks(JOB)
 def test_fragments_stream_again():
     sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
@@ -339,7 +338,6 @@ def test_a_rank_misses_the_end_of_any_operation():
         np.testing.assert_allclose(model.get_weights()[0], best, atol=0.05)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
 def test_a_checkpoint_between_a_loss_and_the_end_of_the_round_resumes():
     strategy = distribute(

@@ -105,7 +105,6 @@ def test_simulated_clients_train_by_the_rule():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_rank_is_a_client():
@@ -119,7 +118,7 @@ def test_each_rank_is_a_client():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @of_keras_3
 @on_ranks(Layout(2, 1, "mpi"))
 def test_one_batch_each_is_a_step_of_all():
@@ -184,7 +183,6 @@ def check_what_needs_common_steps_is_refused():
         model.fit(*some_rows(), verbose=0)
 
 
-@pytest.mark.slow
 def test_clients_are_sampled_each_round_and_balanced_by_steps():
     rounds = [sample_clients(10, 0.3, seed=0, round_number=number) for number in range(50)]
     assert all(len(set(drawn)) == 3 for drawn in rounds)
@@ -197,7 +195,6 @@ def test_clients_are_sampled_each_round_and_balanced_by_steps():
     assert assign_clients({0: 4, 1: 3, 2: 3, 3: 2}, size=2) == [[0, 3], [1, 2]]
 
 
-@pytest.mark.slow
 def test_bad_arguments():
     with refused(InvalidArgumentError, fraction=0):
         FederatedAveraging(fraction=0)
@@ -234,7 +231,7 @@ def shuffled_datasets():
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["1"])
 @pytest.mark.parametrize("local_epochs", [1, 2])
 def test_the_order_of_a_client_does_not_depend_on_who_read_earlier_rounds(local_epochs):
     def last_rounds(first):
@@ -340,7 +337,6 @@ def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
     np.testing.assert_equal(train(CheckpointAndResume("saved")), uninterrupted)
 
 
-@pytest.mark.slow
 def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):
     decay = keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.9 * rate)
     with (

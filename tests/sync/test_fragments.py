@@ -51,7 +51,6 @@ def rule(x, y, weights, ranks, rate, momentum):
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"))
 def test_fragments_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=4, fragments=2))
@@ -68,7 +67,6 @@ def test_fragments_are_those_of_the_rule():
     assert_equal_on_all_ranks(strategy, model.get_weights())
 
 
-@pytest.mark.slow
 def test_there_are_no_more_fragments_than_steps():
     with refused(InvalidArgumentError, fragments=5):
         LocalSGD(4, fragments=5)

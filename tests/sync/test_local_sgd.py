@@ -94,8 +94,8 @@ def rule(x, y, kernel, parts, every_steps, batch_size, rate, momentum):
     return kernel, exchanges
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @pytest.mark.essential(only=["mpi-2x2"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "horovod"))
 def test_rounds_are_those_of_the_rule():
     strategy = tfdist.HierarchicalStrategy(sync=DiLoCo(every_steps=3))
@@ -194,7 +194,6 @@ def test_what_needs_all_ranks_in_every_step_is_refused():
         )
 
 
-@pytest.mark.slow
 def test_bad_arguments():
     with refused(InvalidArgumentError, every_steps=0):
         LocalSGD(0)

@@ -30,7 +30,6 @@ def numpy_twin(x, y, epochs, rate, shrink):
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_policy_is_refused_until_it_is_registered_and_then_trains():
     with refused(InvalidArgumentError, sync="EpochAveraging"):
@@ -50,12 +49,10 @@ def test_a_policy_is_refused_until_it_is_registered_and_then_trains():
     assert strategy.extended.runner.sync.exchanges == 3
 
 
-@pytest.mark.slow
 def test_a_subclass_inherits_the_policy_of_its_base():
     assert policy_for(DiLoCo()) is POLICIES[LocalSGD]
 
 
-@pytest.mark.slow
 def test_a_policy_that_exchanges_nothing_is_refused():
     with refused(UsageError, policy="Empty"):
         type("Empty", (LocalStepPolicy,), {})(EpochAveraging(shrink=1), runner=None)

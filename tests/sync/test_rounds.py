@@ -68,7 +68,7 @@ def check_fragments_restart_after_an_evaluation():
         np.testing.assert_allclose(mine, theirs, atol=1e-6)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_statistics_are_those_of_all_rows():
     """The last batch has one sample, so that the second rank has none."""

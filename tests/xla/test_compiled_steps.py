@@ -66,7 +66,7 @@ def assert_as_uncompiled(
     return traces
 
 
-@pytest.mark.slow(except_for=["none-1x2"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(1, 2))
 def test_fit_evaluate_and_predict():
     strategy = tfdist.HierarchicalStrategy()

@@ -61,7 +61,6 @@ def test_one_replica(strategy):
     assert_compiled_and_equal(strategy, "loss scaling", evaluates=True)
 
 
-@pytest.mark.slow
 def test_auto_is_off_without_an_accelerator(strategy):
     assert calling_python(strategy).jit_compile is False
 
@@ -80,7 +79,6 @@ def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
     assert traces.segments()
 
 
-@pytest.mark.slow
 def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     model = calling_python(strategy)
     plain = calling_python(strategy, jit_compile=False)
@@ -92,7 +90,6 @@ def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-6)
 
 
-@pytest.mark.slow
 def test_true_names_what_cannot_be_compiled(strategy):
     model = calling_python(strategy, jit_compile=True)
     with pytest.raises(CompilationError) as caught:
@@ -108,7 +105,6 @@ class Loops(keras.layers.Layer):
         return shape
 
 
-@pytest.mark.slow
 def test_auto_falls_back_from_an_unbounded_loop_and_stays_auto_when_saved(strategy, gpu, tmp_path):
     with strategy.scope():
         model = keras.Sequential(
@@ -143,7 +139,6 @@ def of_computed_shape(y_true, y_pred):
     )
 
 
-@pytest.mark.slow
 def test_a_failure_of_the_compiler_names_the_remedy(strategy):
     with strategy.scope():
         model = dense()
@@ -206,7 +201,6 @@ def test_auto_does_not_repeat_a_step_that_has_changed_something(strategy, gpu):
     assert repeats == {False: True, True: False}
 
 
-@pytest.mark.slow
 def test_auto_repeats_only_the_first_step():
     def step(batch):
         if batch:

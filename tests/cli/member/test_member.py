@@ -120,7 +120,6 @@ def test_members_need_a_key(tmp_path):
     assert member.returncode == 2
 
 
-@pytest.mark.slow
 def test_a_member_reports_missing_peers_and_a_port_in_use(tmp_path):
     (tmp_path / "train.py").touch()
     peers = [f"127.0.0.1:{port}" for port in free_ports(2)]

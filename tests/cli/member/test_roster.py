@@ -1,5 +1,6 @@
 """The roster's state machine, change by change."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -72,6 +73,7 @@ CHANGES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(CHANGES, max_size=30))
 def test_indices_never_change_during_a_run(changes):
     roster = Roster()

@@ -26,8 +26,8 @@ LAYOUTS = (
 )
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @pytest.mark.essential(only=["mpi-2x1"])
-@pytest.mark.slow(except_for=["mpi-3x1"])
 @pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(*LAYOUTS)
 def test_host_and_tensor_methods():
@@ -154,7 +154,6 @@ def test_a_constant_is_sent_each_time():
         assert (total.numpy().tolist(), rows.numpy().tolist()) == ([number + 7], [number, 7])
 
 
-@pytest.mark.slow
 def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeypatch):
     horovod = pytest.importorskip("tfdist.comm.backends.horovod.backend")
 
@@ -170,7 +169,6 @@ def test_a_host_whose_name_has_no_address_is_refused_before_gloo_crashes(monkeyp
     assert "/etc/hosts" in str(caught.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mine", "cores", "lost"),
     [({0}, 64, True), ({0, 1}, 64, False), ({0}, 1, False), (set(range(64)), 64, False)],

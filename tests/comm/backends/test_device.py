@@ -30,7 +30,6 @@ def device_strategy(**options):
     return tfdist.HierarchicalStrategy(**options)
 
 
-@pytest.mark.slow(except_for=["mpi-3x1"])
 @on_ranks(Layout(3, 1, "mpi"))
 def test_each_collective():
     strategy = device_strategy()
@@ -124,7 +123,6 @@ def test_statistics_metrics_eager_steps_and_local_steps():
         np.testing.assert_allclose(*weights, atol=1e-6)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
@@ -213,7 +211,6 @@ def test_a_collective_that_cannot_be_aborted_ends_the_job():
         run_on_ranks(hang_in_horovod, Layout(2, 1, "horovod"), 90, {TIMEOUT: "1"})
 
 
-@pytest.mark.slow
 def test_wrong_variables(monkeypatch):
     monkeypatch.setenv(TIMEOUT, "-1")
     with refused(InvalidArgumentError, **{TIMEOUT: "-1"}):
@@ -223,7 +220,6 @@ def test_wrong_variables(monkeypatch):
             collective_ports({COLLECTIVE_PORT: port}, 2)
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_given_port_and_a_proxy():
     with socket.create_server(("127.0.0.1", 0)) as proxy:  # it never answers
@@ -266,7 +262,6 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
         np.testing.assert_allclose(values, expected * len(values), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e25])
 def test_the_unrolled_qr(scale):
     matrix = np.random.default_rng(0).normal(size=(9, 4))
@@ -281,7 +276,6 @@ def test_the_unrolled_qr(scale):
     assert np.isnan(householder_basis(tf.constant([[np.inf], [1.0]]))).any()
 
 
-@pytest.mark.slow
 def test_padding_adds_an_eighth_at_most_and_has_few_lengths():
     rows = [0, 1, 16, 17, *range(1000, 2000, 37), 10**9]
     padded = np.array([int(_padded_length(tf.constant(count, tf.int64))) for count in rows])

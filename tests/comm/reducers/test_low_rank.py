@@ -54,8 +54,8 @@ def reference(gradients, settings, steps):
     return taken, residual
 
 
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @pytest.mark.essential(only=["mpi-2x2"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_equal_to_numpy():
     for settings in (
@@ -115,7 +115,7 @@ def check_low_rank_and_infinite_gradients():
     assert len({name.partition(" bytes")[0] for name in reducer_state_of(strategy)}) == 1
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_the_first_steps_are_exact():
     strategy = strategy_between_hosts(PowerSGD(start_step=2))

@@ -31,7 +31,6 @@ def test_small_and_large_tensors_of_several_devices():
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 2**16])
 def test_values_with_different_numbers_of_copies_are_refused(length):
     with refused(InvalidArgumentError, copies=[2, 1]):

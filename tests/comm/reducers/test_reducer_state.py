@@ -20,7 +20,6 @@ def test_residuals_follow_the_loss_scale():
     assert [float(value[0]) for value in (residuals["1"], residuals["10"], basis)] == [2, 8, 8]
 
 
-@pytest.mark.slow
 def test_each_model_of_a_custom_training_loop_has_its_own_state():
     state = CompressionState(group=None)
     variables = [tf.Variable(0.0), tf.Variable(0.0)]

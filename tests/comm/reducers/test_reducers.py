@@ -153,6 +153,7 @@ def check_range(strategy):
     np.testing.assert_allclose(sums[0], 4e4 * strategy.size, rtol=1e-2)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_what_int8_does_not_send_is_sent_later():
     """Sent + residual == gradient + previous residual, so nothing is lost over many steps."""
@@ -244,6 +245,5 @@ def check_different_options_are_refused():
             tfdist.HierarchicalStrategy(**{setting: values[rank]})
 
 
-@pytest.mark.slow
 def test_known_compressors():
     assert list(COMPRESSORS) == ["none", "fp16", "bf16", "int8"]

@@ -40,7 +40,6 @@ FLAT = Topology(("a", "b", "c", "d"), (1,) * 4)
 UNEVEN = Topology(("a", "a", "a", "b"), (1,) * 4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "algorithm", "on_gpus", "kind"),
     [
@@ -67,7 +66,6 @@ def test_a_backend_without_point_to_point_messages(topology, algorithm, on_gpus,
     )
 
 
-@pytest.mark.slow
 def test_hierarchical_needs_even_hosts():
     with refused(InvalidArgumentError, algorithm="hierarchical"):
         create_reducer(
@@ -75,7 +73,6 @@ def test_hierarchical_needs_even_hosts():
         )
 
 
-@pytest.mark.slow
 def test_one_process_accepts_any_algorithm():
     reducer = create_reducer(
         Communicator(LocalControlPlane(), LocalBackend()),

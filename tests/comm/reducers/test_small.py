@@ -40,7 +40,6 @@ def create_executor(backend, compressed=None):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", [False, True])
 def test_a_few_numbers_are_one_message(backend, graph):
     executor = create_executor(backend)
@@ -57,7 +56,6 @@ def test_a_few_numbers_are_one_message(backend, graph):
     assert (backend.small, backend.buckets) == ([11], [])
 
 
-@pytest.mark.slow
 def test_large_or_compressed_values_use_the_other_reducers(backend):
     create_executor(backend).all_reduce([[tf.ones(10_000)], [tf.ones(1)]])
     create_executor(backend, compressed=NativeReducer(backend, packed=False)).all_reduce(

@@ -42,8 +42,8 @@ def reducer_of(strategy, hosts, compression, groups):
     ).within(groups, strategy.rank)
 
 
+@pytest.mark.slow(except_for=["mpi-2x1"])
 @pytest.mark.essential(only=["mpi-2x1"])
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_weighted_sums_in_the_background():
     strategy = tfdist.HierarchicalStrategy()
@@ -70,7 +70,6 @@ def test_weighted_sums_in_the_background():
 
 
 @pytest.mark.essential
-@pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_each_group_sums_its_own_tensors():
     strategy = tfdist.HierarchicalStrategy()

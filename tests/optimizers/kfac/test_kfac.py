@@ -50,6 +50,7 @@ def assert_near(actual, wanted):
     assert np.abs(actual - wanted).max() <= 1e-5 * np.abs(wanted).max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5,), (3, 5)])
 @pytest.mark.parametrize("use_bias", [True, False])
 def test_dense_layers_match_the_reference(shape, use_bias):
@@ -69,6 +70,7 @@ CONVOLUTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", CONVOLUTIONS)
 def test_convolutions_match_the_reference(settings):
     x = RNG.normal(size=(5, 8, 7, 4)).astype("float32")
@@ -99,6 +101,7 @@ def test_embeddings_match_the_reference():
     assert not actual[6:].any()
 
 
+@pytest.mark.slow
 def test_factors_are_averaged_and_inverses_follow_them():
     """Three steps; factors in each, inverses in the first and the third, with a damping of their
     own.
@@ -127,6 +130,7 @@ def test_factors_are_averaged_and_inverses_follow_them():
     assert_near(model.get_weights()[0], weights)
 
 
+@pytest.mark.slow
 def test_the_factors_give_the_fisher_matrix_of_independent_inputs_and_gradients():
     """Each input with each label, and a model that does not know them yet."""
     inputs = RNG.normal(size=(6, 4))
@@ -245,7 +249,6 @@ class Held(keras.callbacks.Callback):
 
 
 @pytest.mark.essential
-@pytest.mark.slow(except_for=["mpi-2x1"])
 @on_ranks(Layout(2, 1, "mpi"))
 def test_layers_are_sharded_with_the_optimizer():
     held = Held()
@@ -270,6 +273,7 @@ def test_layers_are_sharded_with_the_optimizer():
     assert 0 < held.share < 1
 
 
+@pytest.mark.slow
 def test_a_custom_training_loop():
     """As in a script for any optimizer; and one that takes the gradients elsewhere."""
     x = RNG.normal(size=(80, 5)).astype("float32")
@@ -341,6 +345,7 @@ def test_heads_that_take_turns_both_learn():
     )
 
 
+@pytest.mark.slow
 def test_the_last_backward_pass_counts():
     """As in a GAN, whose generator's loss goes back through the discriminator too."""
     model, _ = two_heads()
@@ -363,6 +368,7 @@ def test_the_last_backward_pass_counts():
         np.testing.assert_allclose(one, other, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_layers_that_are_frozen_later():
     model, _ = two_heads()
     optimizer = KFAC(0.1)
@@ -379,6 +385,7 @@ def test_layers_that_are_frozen_later():
         assert changed == [not frozen, not frozen, True, True]
 
 
+@pytest.mark.slow
 def test_unsupported_losses_nan_and_reuse_are_refused():
     x = RNG.normal(size=(16, 5)).astype("float32")
     y = RNG.integers(0, 3, 16)
@@ -400,6 +407,7 @@ def test_unsupported_losses_nan_and_reuse_are_refused():
         other.fit(x, y, verbose=0)
 
 
+@pytest.mark.slow
 def test_steps_become_smaller_by_a_schedule():
     """The learning rate alone does not bound them."""
     x = RNG.normal(size=(40, 5)).astype("float32")

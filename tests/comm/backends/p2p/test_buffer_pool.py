@@ -5,7 +5,6 @@ import tensorflow as tf
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, ALIGNMENT_BYTES, BufferPool
 
 
-@pytest.mark.slow
 def test_unused_sizes_are_evicted():
     pool = BufferPool()
     first = pool.take(1, np.dtype("uint8"))
@@ -17,7 +16,6 @@ def test_unused_sizes_are_evicted():
     first[:] = 1
 
 
-@pytest.mark.slow
 def test_an_unreferenced_buffer_is_reused():
     pool = BufferPool()
     first = pool.take(100, np.dtype("float32"))
@@ -30,7 +28,6 @@ def test_an_unreferenced_buffer_is_reused():
     assert pool.take(100, np.dtype("float32")).ctypes.data == address
 
 
-@pytest.mark.slow
 def test_tensorflow_wraps_a_buffer_without_a_copy():
     pool = BufferPool()
     addresses = []
@@ -55,7 +52,6 @@ def test_tensorflow_wraps_a_buffer_without_a_copy():
     assert len(set(addresses)) <= 2
 
 
-@pytest.mark.slow
 def test_referenced_results_are_not_overwritten():
     pool = BufferPool()
 
@@ -69,7 +65,6 @@ def test_referenced_results_are_not_overwritten():
     assert [float(result[0]) for result in kept] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lengths", "itemsize", "offsets"),
     [([], 4, [0]), ([1], 4, [0, 16]), ([16, 17, 0], 4, [0, 16, 48, 48]), ([9], 8, [0, 16])],

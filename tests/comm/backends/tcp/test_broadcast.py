@@ -1,10 +1,12 @@
 import numpy as np
+import pytest
 
 from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
 
+@pytest.mark.slow
 def test_no_rank_sends_a_broadcast_more_than_twice():
     values = np.arange(300_001.0)
 

@@ -47,6 +47,7 @@ def exchange(backend):
             groups.append([rank for rank, _ in backend.members.reconfigure("here")])
 
 
+@pytest.mark.slow
 def test_the_remaining_ranks_continue():
     dies_at = {3: 2, 0: 4, 1: 4}
 
@@ -72,6 +73,7 @@ def test_the_remaining_ranks_continue():
     assert run(5, work) == [None, None, (2, [2, 4]), None, (2, [2, 4])]
 
 
+@pytest.mark.slow
 def test_a_clean_exit_does_not_interrupt_other_ranks():
     connected = threading.Barrier(3, timeout=30)
 
@@ -126,6 +128,7 @@ def test_joining_workers_ask_and_are_admitted():
     assert run(2, work, joining=(2, 3)) == [([0, 1, 2, 3], (4, 4.0))] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [0, 2])
 def test_a_rank_that_sends_heartbeats_is_awaited(busy):
     def work(backend, mesh):
@@ -139,6 +142,7 @@ def test_a_rank_that_sends_heartbeats_is_awaited(busy):
     assert run(3, work) == [3] * 3
 
 
+@pytest.mark.slow
 def test_a_straggler_is_evicted():
     continued = threading.Barrier(3, timeout=30)
 
@@ -158,6 +162,7 @@ def test_a_straggler_is_evicted():
     assert run(3, work) == [(2, 2.0, [[0, 2]]), True, (2, 2.0, [[0, 2]])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("late", "where"), [(0, "sums"), (2, "sums"), (0, "agrees")])
 def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(late, where):
     meshes = {}

@@ -58,6 +58,7 @@ def send_malformed(mesh, count):
                     pass
 
 
+@pytest.mark.slow
 def test_a_job_continues_through_10000_malformed_messages():
     def work(backend, mesh):
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -99,6 +100,7 @@ def test_silent_clients_delay_nothing():
     assert run(2, work) == [[1, 1]] * 2
 
 
+@pytest.mark.slow
 def test_a_generated_key_is_shared_and_required():
     def work(first):
         allgather = TcpControlPlane(TcpTransport(first)).all_gather_strings

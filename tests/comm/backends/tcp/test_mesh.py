@@ -56,6 +56,7 @@ def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
     return [future.exception() or future.result() for future in futures]
 
 
+@pytest.mark.slow
 def test_collectives_and_subgroups():
     def exchange(mesh):
         control = TcpControlPlane(TcpTransport(mesh))
@@ -80,6 +81,7 @@ def test_collectives_and_subgroups():
     assert [result[3] for result in results] == [[0, 2], [3, 1], [0, 2], [3, 1]]
 
 
+@pytest.mark.slow
 def test_a_missing_rank_is_named_and_the_port_is_released():
     endpoints = addresses(4)
     for _ in range(2):
@@ -203,6 +205,7 @@ def test_an_unauthenticated_client_gets_no_proof():
         assert len(stranger.recv(1024)) == 16  # a random number
 
 
+@pytest.mark.slow
 def test_a_client_notices_a_closed_handshake():
     with socket.create_server(("127.0.0.1", 0)) as server:
         caller = socket.create_connection(server.getsockname())
