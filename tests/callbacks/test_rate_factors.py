@@ -163,7 +163,8 @@ def optimizers_with_rates_in_their_velocity():
     return made
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["True-SGD"])
+@pytest.mark.essential(only=["True-SGD"])
 @pytest.mark.parametrize("name", optimizers_with_rates_in_their_velocity())
 @pytest.mark.parametrize("corrects", [True, False])
 def test_momentum_correction(name, corrects):

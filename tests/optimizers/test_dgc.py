@@ -46,7 +46,7 @@ def twin(steps, m, rate, nesterov, chosen_of):
     return w, u, v
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_equals_its_twin(nesterov):
     w = tf.Variable(tf.zeros(SHAPE))
@@ -64,7 +64,7 @@ def test_equals_its_twin(nesterov):
     np.testing.assert_allclose(state_of(optimizer, w), v, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_golden_steps():
     """Worked out by hand: of four elements one is sent, with m = 0.5 and g = (4, 3, 2, 1) in each
     step.
@@ -120,7 +120,7 @@ def test_sent_values_and_residual_conserve_the_gradient(seed, sparsity, momentum
         residual = state_of(optimizer, w).astype(np.float64)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_zero_sparsity_is_momentum_sgd(nesterov):
     ours = tf.Variable(tf.ones(SHAPE))

@@ -74,7 +74,7 @@ def ramped(first, **rule):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize(
     "rule", [{"flush_momentum": True}, WITH_LARS, {"flush_momentum": True, **WITH_LARS}]

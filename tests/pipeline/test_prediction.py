@@ -40,7 +40,8 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.slow(except_for=["LARS"])
+@pytest.mark.slow(except_for=["Adam"])
+@pytest.mark.essential(only=["Adam"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_update_that_is_repeated(name):
     """Where the gradient stays as it is, so does the update: what is predicted comes true."""
@@ -149,7 +150,7 @@ def tanh_chain(layers):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @on_ranks(Layout(1, 4))
 def test_spectrain_matches_the_reference():
     x, y = some_data(60)

@@ -189,7 +189,6 @@ def test_optimizers():
     strategy = sharding()
     optimizers = keras.optimizers
     makers = [
-        lambda: optimizers.Adafactor(0.01),
         lambda: optimizers.SGD(0.1, 0.9, use_ema=True, ema_momentum=0.5),
     ]
     if KERAS_3:
@@ -201,6 +200,12 @@ def test_optimizers():
         return tfdist.optimizers.GradientAccumulation(optimizers.Adam(0.01), 2)
 
     check(strategy, mlp, accumulating, some_data(16), 1e-4, reference=tfdist_reference)
+
+
+@pytest.mark.essential
+@on_ranks(Layout(2, 1, "mpi"))
+def test_adafactor_takes_its_means_over_all_shards():
+    check(sharding(), mlp, lambda: keras.optimizers.Adafactor(0.01), some_data(16), 1e-4)
 
 
 class Recomputed(keras.layers.Dense):

@@ -38,7 +38,7 @@ def test_a_transformer_and_wrapped_optimizers():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_table_whose_optimizer_state_is_split_by_rows():
     assert_matches_plain_keras(lookup_programs.run, "one_table", shard_optimizer=True)

@@ -14,6 +14,7 @@ from tests.harness import Layout, on_ranks
 from tests.training import assert_equal_on_all_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.reducers.base import run_steps
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.worker_thread import WorkerThread
 from tfdist.compression import PowerSGD
@@ -101,3 +102,18 @@ def test_each_group_sums_its_own_tensors():
         np.testing.assert_array_equal(counts, 2)
         gathered = strategy.extended.group.all_gather_stacked(totals[-1].numpy()[:100])
         np.testing.assert_array_equal(gathered[:2], gathered[2:])
+
+
+@pytest.mark.essential
+@on_ranks(Layout(4, 1, "tensorflow"))
+def test_a_compressed_reduce_scatter_gives_each_rank_its_own_shard():
+    group = tfdist.HierarchicalStrategy().extended.group
+    topology = Topology(tuple("aabb"), (1,) * 4)
+    factory = dataclasses.replace(group.reducers, topology=topology, compression="fp16")
+    shards = np.arange(64, dtype="float32").reshape(4, 16)  # Their sums are exact in float16.
+
+    own = tf.constant(shards.ravel() * (group.rank + 1))
+    steps = factory.reduce_scatter([range(4)]).steps(own, ReducerState())
+    shard = run_steps(steps, lambda collective: collective("test"))
+    np.testing.assert_array_equal(shard, 10 * shards[group.rank])
+    group.barrier(lambda: "end the test")
