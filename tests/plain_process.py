@@ -25,7 +25,13 @@ class Placeholder(types.ModuleType):
         if name == "KERAS_3":
             # Test modules read it on import, and it says nothing about tfdist.
             return not keras.__version__.startswith("2.")
+        if name == "keras":
+            return keras
         return Placeholder(f"{self.__name__}.{name}")
+
+    def __mro_entries__(self, bases):
+        """Lets a test module define subclasses of tfdist's classes, which raise when created."""
+        return (type("Placeholder", (), {"__new__": lambda *args, **kwargs: self()}),)
 
     def __call__(self, *args, **kwargs):
         raise RuntimeError(

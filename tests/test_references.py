@@ -9,6 +9,7 @@ import pytest
 
 import tfdist
 from tests.harness import Layout, on_ranks
+from tests.plain_process import Placeholder
 from tests.references import compute_without_tfdist, plain_reference
 from tests.training import assert_equal_on_all_ranks
 
@@ -40,3 +41,11 @@ def test_a_patch_in_the_caller_cannot_reach_the_reference():
 def test_a_plain_reference_cannot_use_tfdist():
     with pytest.raises(RuntimeError, match=r"used tfdist\.optimizers\.LARS"):
         compute_without_tfdist(lambda: tfdist.optimizers.LARS(0.1))
+
+
+def test_a_subclass_of_a_placeholder_can_be_defined_but_not_used():
+    class Custom(Placeholder("tfdist").sync.Sync):
+        pass
+
+    with pytest.raises(RuntimeError, match=r"used tfdist\.sync\.Sync"):
+        Custom()

@@ -133,6 +133,18 @@ def test_the_remaining_ranks_replay_a_step():
     assert run(3, work) == [([3 + 2 + 2], 3), ([3 + 2 + 2], 3), None]
 
 
+def test_a_step_that_has_changed_state_is_undone_before_its_replay():
+    def work(rank, mesh, control, retrier):
+        values = [0]
+        if rank == 2:  # It is lost between the step's two collectives.
+            Step(control, values).run()
+            return None
+        retrier.run(Step(control, values, lambda: control.all_gather_array(np.zeros(1))))
+        return values
+
+    assert run(3, work) == [[2], [2], None]
+
+
 def test_a_worker_joins_while_another_rank_is_lost():
     def work(rank, mesh, control, retrier):
         values = [0]

@@ -339,6 +339,10 @@ def strategy_of(features):
         return tf.distribute.get_strategy()
     pipelined = 2 if "ranks" in features.pipeline else bool(features.pipeline)
     what, _, within = features.sharding.partition(" within ")
+    if features.loses_a_rank and features.oracle.rounding:
+        # Ranks name their hosts again after a loss, and on one host they would round differently.
+        # An elastic set has its processes to itself, so this need not be undone.
+        place_ranks(pytest.MonkeyPatch(), per_host=features.ranks // 2)
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=features.ranks // 2)  # compression is between hosts
         return tfdist.HierarchicalStrategy(
