@@ -1,9 +1,9 @@
 """The `tfdist` command line.
 
-`app` registers the commands `run`, `check`, `plan`, `selftest` and `member`, each of which has a
-module or package of that name. Start with `run`: `start` builds a launcher's command line, `follow`
-runs it and merges the output, and `rank` wraps the script in each process. `workers` is the
-built-in launcher, which needs only Python and ssh.
+`app` registers the commands `run`, `check`, `plan`, `selftest`, `verify` and `member`, each of
+which has a module or package of that name. Start with `run`: `start` builds a launcher's command
+line, `follow` runs it and merges the output, and `rank` wraps the script in each process. `workers`
+is the built-in launcher, which needs only Python and ssh.
 """
 
 import sys

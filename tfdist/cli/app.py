@@ -7,6 +7,7 @@ from tfdist.cli.member.command import member
 from tfdist.cli.plan import plan
 from tfdist.cli.run import run
 from tfdist.cli.selftest.command import selftest
+from tfdist.cli.verify.command import verify
 
 # Rich's table truncates long options at 80 columns.
 app = typer.Typer(
@@ -24,3 +25,6 @@ app.command(
 )(member)
 app.command(short_help="Predict step time and memory, and recommend settings.")(plan)
 app.command(short_help="Verify training results on your devices.")(selftest)
+app.command(context_settings=_TAKES_SCRIPT, short_help="Compare your script with plain Keras.")(
+    verify
+)

@@ -1,0 +1,69 @@
+"""Turns the workers' results into a verdict and an exit code."""
+
+from typing import NamedTuple
+
+from tfdist.cli.verify.results import Result
+
+EQUAL = 0
+DIFFERENT = 1
+NOT_VERIFIED = 3  # 2 is a usage error
+_MAX_LISTED = 8
+
+
+class Verdict(NamedTuple):
+    """An exit code, and the text that explains it."""
+
+    code: int
+    text: str
+
+
+def check_reference(reference: Result) -> Verdict | None:
+    """Returns a verdict if the run in plain Keras left nothing to compare with."""
+    if reference.problem:
+        return _not_verified(reference.problem)
+    if not reference.is_finished:
+        return _not_verified("the script did not finish its steps in plain Keras.")
+    if not reference.steps:
+        return _not_verified(
+            "the script ran no step of fit, train_on_batch or a @tfdist.data_parallel function."
+        )
+    return None
+
+
+def judge(reference: Result, ranks: list[Result]) -> Verdict:
+    """Returns the verdict on the ranks; a difference counts even if they failed afterwards."""
+    differing = [rank for rank, result in enumerate(ranks) if result.differences]
+    if differing:
+        first = min(differing, key=lambda rank: ranks[rank].differing_step)
+        lines = _list_differences(first, ranks[first])
+        lines.extend(f"Hint: {hint}" for hint in sorted(reference.hints))
+        return Verdict(DIFFERENT, "\n".join(lines))
+
+    for result in ranks:
+        if result.problem:
+            return _not_verified(result.problem)
+    for rank, result in enumerate(ranks):
+        if result.is_finished and result.steps < reference.steps:
+            text = f"DIFFERENT: rank {rank} ended before step {result.steps + 1}."
+            return Verdict(DIFFERENT, text)
+    if not all(result.is_finished for result in ranks):
+        return _not_verified("the script ran in plain Keras, but did not finish on the ranks.")
+    return Verdict(
+        EQUAL,
+        f"EQUAL: {ranks[0].num_compared} losses, weights and optimizer variables match plain Keras "
+        f"on all ranks, up to step {reference.steps}.",
+    )
+
+
+def _not_verified(reason: str) -> Verdict:
+    return Verdict(NOT_VERIFIED, f"NOT VERIFIED: {reason}")
+
+
+def _list_differences(rank: int, result: Result) -> list[str]:
+    when = f"in step {result.differing_step}" if result.differing_step else "before step 1"
+    lines = [f"DIFFERENT: {result.differences[0].name} differs first, {when} on rank {rank}."]
+    for name, detail in result.differences[:_MAX_LISTED]:
+        lines.append(f"  {name} {detail}")
+    if len(result.differences) > _MAX_LISTED:
+        lines.append(f"  and {len(result.differences) - _MAX_LISTED} more")
+    return lines
