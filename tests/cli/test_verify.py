@@ -154,8 +154,8 @@ FAULTS = {
         "loss differs first, in step 1",
     ),
     "small_learning_rate": (
-        "fit(compiled(optimizer=keras.optimizers.SGD(1.1e-4 if ON_RANKS else 1e-4)))",
-        "kernel differs first, in step 1",
+        "fit(compiled(optimizer=keras.optimizers.SGD(1.5e-4 if ON_RANKS else 1e-4)))",
+        "first/kernel differs first, in step 1",
     ),
     "wrong_loss_reduction": (
         "tfdist.distribute(loss_reduction='sum'); fit(GAN())",
