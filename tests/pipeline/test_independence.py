@@ -59,25 +59,14 @@ def test_layers_that_look_across_the_batch(layers, warnings):
     assert len(lines) == warnings
 
 
-@pytest.mark.parametrize(("global_batch_size", "warnings"), [(None, 0), (8, 1)])
-def test_a_sum_that_a_layer_adds_only_in_a_replica(global_batch_size, warnings):
-    class Penalized(L.Layer):
-        def call(self, x):
-            if tf.distribute.get_replica_context():
-                self.add_loss(
-                    tf.nn.compute_average_loss(x[:, 0], global_batch_size=global_batch_size)
-                )
-            return x
+def test_an_activation_that_looks_across_the_batch():
+    def center(x):
+        return x - tf.reduce_mean(x, 0)
 
-    with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
-        PipelineModel(
-            keras.Sequential([keras.Input((2,)), L.Dense(2), Penalized()]),
-            1,
-            "gpipe",
-            2,
-            "parameters",
-        )
-    assert sum("adds a sum" in line for line in lines) == warnings
+    plain = keras.Sequential([keras.Input((2,)), L.Dense(2, activation=center)])
+    with keras.utils.custom_object_scope({"center": center}), logged() as lines:
+        PipelineModel(plain, 1, "gpipe", 2, "parameters")
+    assert sum("combines different samples" in line for line in lines) == 1
 
 
 @pytest.mark.slow

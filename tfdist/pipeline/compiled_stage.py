@@ -5,12 +5,15 @@ from typing import Any, TypeAlias
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap, variable_path
+from tfdist.data.map_analysis.rules import CONSTANT, SAMPLES
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.empty_microbatches import with_dummy_sample
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
-from tfdist.pipeline.layers.keras_versions import call_with_weights
+from tfdist.pipeline.layers.keras_versions import call_with_weights, LayerLoss
+from tfdist.pipeline.loss_reductions import classify_tensors, MEAN, SUM
 from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
 
@@ -33,6 +36,9 @@ class CompiledStage:
     Both are pruned from one traced graph, so that nothing is computed twice. With `recompute`, only
     the inputs and the results of random and stateful operations are saved, and the rest is
     recomputed.
+
+    Attributes:
+        inexact_layers: The names of the layers whose losses may change if a batch is split.
     """
 
     def __init__(
@@ -62,12 +68,21 @@ class CompiledStage:
         self._recompute = recompute
         self._input_specs = [cut.specs[i] for i in self._part.takes]
         self._output_specs = [cut.specs[i] for i in self._part.gives]
+        # Masks have no entry.
+        self._input_kinds = [cut.kinds.get(i, SAMPLES) for i in self._part.takes]
+        self._has_summed_loss = False
+        self.inexact_layers: set[str] = set()
         self._trace()
 
     def forward(
-        self, inputs: Sequence[tf.Tensor], weights: Sequence[tf.Tensor]
+        self, inputs: Sequence[tf.Tensor], weights: Sequence[tf.Tensor], fraction: tf.Tensor
     ) -> tuple[list[tf.Tensor], tf.Tensor, list[tf.Tensor]]:
-        """Returns the outputs, the sum of the layers' losses, and the tensors for `backward`."""
+        """Returns the outputs, the sum of the layers' losses, and the tensors for `backward`.
+
+        `fraction` is the inputs' part of the global batch, by which the caller weights the loss.
+        """
+        if self._has_summed_loss:
+            inputs = [*inputs, fraction]
         with tf.device(self.device):
             results = list(self._forward(*inputs, *weights))
         ends = len(self._output_specs)
@@ -96,14 +111,18 @@ class CompiledStage:
         weights = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.variables]
         # Integers have no gradient.
         gradients = [spec for spec in self._output_specs if spec.dtype.is_floating]
-        specs = [*self._input_specs, *weights, *gradients, tf.TensorSpec([], tf.float32)]
+        scalar = tf.TensorSpec([], tf.float32)
+        specs = [scalar, *self._input_specs, *weights, *gradients, scalar]
         notes: dict[str, Any] = {}
         graph = tf.compat.v1.wrap_function(
             lambda *args: self._forward_and_backward(notes, *args), specs
         )
         self._check_uses(graph)
-        tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
+        fraction, *tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
+        # Other stages need not wait for the all-reduce of the batch size.
+        if self._has_summed_loss:
+            inputs.append(fraction)
         operations = graph.graph.get_operations()
         forward = operations[: notes["operations"]]
         backward = operations[notes["operations"] :]
@@ -133,16 +152,18 @@ class CompiledStage:
         )
         self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], grads))
 
-    def _forward_and_backward(self, notes: dict[str, Any], *args: tf.Tensor) -> list[tf.Tensor]:
+    def _forward_and_backward(
+        self, notes: dict[str, Any], fraction: tf.Tensor, *args: tf.Tensor
+    ) -> list[tf.Tensor]:
         inputs, weights, gradients = _split(args, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
             if self._factors is None:  # K-FAC would count the dummy
                 outputs, losses = with_dummy_sample(
-                    self._model, inputs, lambda padded: self._call(padded, weights)
+                    self._model, inputs, lambda padded: self._call(padded, weights, fraction)
                 )
             else:
-                outputs, losses = self._call(inputs, weights)
-            loss = tf.add_n([tf.cast(value, tf.float32) for value in losses] or [tf.zeros([])])
+                outputs, losses = self._call(inputs, weights, fraction)
+            loss = tf.add_n(losses or [tf.zeros([])])
             notes["operations"] = len(tf.compat.v1.get_default_graph().get_operations())
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
             ends = [value for value in outputs if value.dtype.is_floating]
@@ -172,7 +193,7 @@ class CompiledStage:
         return outputs
 
     def _call(
-        self, inputs: list[tf.Tensor], weights: list[tf.Tensor]
+        self, inputs: list[tf.Tensor], weights: list[tf.Tensor], fraction: tf.Tensor
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
         """Returns the layers' outputs and losses; masks enter and leave as separate tensors."""
         part = self._part
@@ -181,7 +202,37 @@ class CompiledStage:
             attach_mask(tensors[tensor], tensors[mask])
         outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.uses], weights)
         tensors.update(zip(part.makes, outputs, strict=True))
-        return [*outputs, *(mask_of(tensors[i]) for i in part.masks_made.values())], losses
+        masks = [mask_of(tensors[i]) for i in part.masks_made.values()]
+        return [*outputs, *masks], self._scale_losses(losses, inputs, outputs, fraction)
+
+    def _scale_losses(
+        self,
+        losses: list[LayerLoss],
+        inputs: list[tf.Tensor],
+        outputs: list[tf.Tensor],
+        fraction: tf.Tensor,
+    ) -> list[tf.Tensor]:
+        """Returns scalars that add up to the global batch's losses once weighted by `fraction`."""
+        if not losses:
+            return []
+        totals = [tf.reduce_sum(loss.value) for loss in losses]
+        names = [tensor.name for tensor in inputs]
+        input_kinds = dict(zip(names, self._input_kinds, strict=True))
+        kinds = classify_tensors(fraction.graph, input_kinds, outputs)
+
+        scaled = []
+        for loss, total in zip(losses, totals, strict=True):
+            kind = kinds[total.name]
+            # Keras 3 sums a vector. Keras 2 first adds all other losses to each of its entries.
+            is_broadcast = not KERAS_3 and loss.value.shape.num_elements() != 1
+            if is_broadcast or kind not in (SUM, MEAN, CONSTANT):
+                self.inexact_layers.add(loss.layer)
+            if kind is SUM:
+                self._has_summed_loss = True
+                scaled.append(tf.math.divide_no_nan(total, fraction))
+            else:
+                scaled.append(total)
+        return scaled
 
     def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}

@@ -10,11 +10,13 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.data.map_analysis.rules import CONSTANT, SAMPLES
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of, LayerCall, mask_of
 from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights
 from tfdist.pipeline.layers.tracing import spec_of, trace
+from tfdist.pipeline.loss_reductions import classify_tensors, TensorKind
 
 
 class Part(NamedTuple):
@@ -50,6 +52,7 @@ class Cut(NamedTuple):
     outputs: list[int]
     specs: dict[int, tf.TensorSpec]  # of the tensors that enter or leave a stage
     output_masks: dict[int, int]  # output -> the mask that the loss and metrics get with it
+    kinds: dict[int, TensorKind]  # how tensors depend on the samples; empty without losses
 
     def crossing(self, stage: int) -> list[int]:
         """Returns the tensors that a stage passes to the next."""
@@ -97,13 +100,13 @@ def cut(
         parts.append(Part(part, uses, makes, carries, {}, {}))
     first = [number[id(tensor)] for tensor in inputs]
     last = [number[id(tensor)] for tensor in outputs]
-    model_cut = Cut(parts, first, last, {i: spec_of(tensors[i].symbolic) for i in first}, {})
+    model_cut = Cut(parts, first, last, {i: spec_of(tensors[i].symbolic) for i in first}, {}, {})
     _add_specs_and_masks(model_cut, tensors)
     return model_cut
 
 
 def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
-    """Adds the specs and masks of what crosses stages, by tracing a forward pass.
+    """Adds the specs, masks and kinds of what crosses stages, by tracing a forward pass.
 
     The symbolic graph does not tell: KerasHub's layers attach masks only inside `call`, and a dtype
     policy may have changed.
@@ -125,13 +128,15 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
 
     def forward(*inputs: tf.Tensor) -> None:
         tensors.update(zip(model_cut.inputs, inputs, strict=True))
+        losses = []
         for part in model_cut.parts:
             part.masks_used.update(masks_of(part.uses))
             weights = [
                 first_copy(unwrap(variable)).read_value()
                 for variable in part.model.trainable_variables
             ]
-            outputs, _ = call_with_weights(part.model, [tensors[i] for i in part.uses], weights)
+            outputs, added = call_with_weights(part.model, [tensors[i] for i in part.uses], weights)
+            losses.extend(added)
             for i, output in zip(part.makes, outputs, strict=True):
                 declared = spec_of(edges[i].symbolic).shape
                 if isinstance(output, tf.Tensor) and output.shape.is_compatible_with(declared):
@@ -143,6 +148,8 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
                 if mask is not None:
                     origins.setdefault(id(mask), (part, i, mask))
         model_cut.output_masks.update(masks_of(model_cut.outputs))
+        if losses:
+            _add_kinds(model_cut, tensors)
 
     trace(forward, [edges[i].symbolic for i in model_cut.inputs])
     for stage, part in enumerate(model_cut.parts):
@@ -151,6 +158,15 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
             needed.update(later.masks_used.values())
         for earlier in model_cut.parts[:stage]:
             part.carries.extend(mask for mask in earlier.masks_made if mask in needed)
+
+
+def _add_kinds(model_cut: Cut, tensors: dict[int, tf.Tensor]) -> None:
+    """Records how traced tensors depend on the samples, which a later stage cannot see."""
+    input_kinds = {tensors[i].name: SAMPLES for i in model_cut.inputs}
+    outputs = [tensors[i] for i in model_cut.outputs]
+    kinds = classify_tensors(tf.compat.v1.get_default_graph(), input_kinds, outputs)
+    for i, tensor in tensors.items():
+        model_cut.kinds[i] = kinds[tensor.name] if tf.is_symbolic_tensor(tensor) else CONSTANT
 
 
 def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:

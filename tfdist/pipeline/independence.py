@@ -10,7 +10,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_user_code
+from tfdist._compat.user_code import has_user_code, is_library_module
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError
 from tfdist.dataflow.dependence import Dependence, Form
@@ -25,9 +25,10 @@ def warn_of_batch_dependence(model: keras.Model) -> None:
     """Warns if a sample's result depends on the rest of its batch.
 
     This is not an error: a mask may cancel padding, and micro-batch statistics may be intended.
+    The layers' losses are checked when the stages are traced; see `loss_reductions`.
     """
     reason = _padding(model)
-    if not reason and has_user_code(model):
+    if not reason and (has_user_code(model) or _has_custom_activation(model)):
         reason = _traced(model, leaves_scope=tf.distribute.has_strategy())
     if reason:
         _log.warning(
@@ -36,6 +37,16 @@ def warn_of_batch_dependence(model: keras.Model) -> None:
             model.name,
             reason,
         )
+
+
+def _has_custom_activation(model: keras.Model) -> bool:
+    for layer in model._flatten_layers():
+        for name in ("activation", "recurrent_activation"):
+            activation = getattr(layer, name, None)
+            module = getattr(activation, "__module__", None) or ""
+            if callable(activation) and not is_library_module(module):
+                return True
+    return False
 
 
 def _padding(model: keras.Model) -> str:
@@ -82,12 +93,6 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
         analysis = Analysis(Sources(), reasons.append)
         for output in outputs:
             analysis.resolve(output)
-        if any(
-            analysis.resolve(loss).dependence.degree
-            for loss in model.losses
-            if isinstance(loss, tf.Tensor) and not loss.shape.rank
-        ):
-            reasons.append("a layer adds a sum over the samples to the loss")
 
     try:
         for_any_batch_size(forward, model.inputs).get_concrete_function()

@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
+from tfdist._compat.variables import hide_batch_size
 from tfdist.arguments import check_known, check_number
 from tfdist.cluster.devices import default_devices, stage_devices
 from tfdist.cluster.notice import notice
@@ -25,6 +26,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import cuts_nested_models, stage_starts
 from tfdist.pipeline.draining import begin_steps, discard, drain
+from tfdist.pipeline.evaluation import may_split_sums, scale_sums
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
@@ -208,22 +210,36 @@ class PipelineModel(keras.Model):
             plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes
         )
         self._hidden.runner = self._hidden.iterator = None
+        self._hidden.sharded_call = None
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
         self.built = True
 
     def call(self, inputs: object, training: bool | None = None) -> object:
-        tensors = dict(zip(self._hidden.cut.inputs, inputs_of(self.model, inputs), strict=True))
+        flat_inputs = inputs_of(self.model, inputs)
+        has_losses = bool(self._hidden.cut.kinds)
+        scales_sums = has_losses and may_split_sums(self, flat_inputs)
+        if scales_sums:
+            # Or a sum divided by the shard's size would look like one divided by a constant.
+            flat_inputs = [hide_batch_size(tensor) for tensor in flat_inputs]
+
+        tensors = dict(zip(self._hidden.cut.inputs, flat_inputs, strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
             with tf.device(device), as_stage():
                 outputs = part.model([tensors[i] for i in part.uses], training=training)
             tensors.update(zip(part.makes, outputs, strict=True))
-        return outputs_like(self.model, [tensors[i] for i in self._hidden.cut.outputs])
+        flat_outputs = [tensors[i] for i in self._hidden.cut.outputs]
+        self._hidden.sharded_call = (flat_inputs, flat_outputs) if scales_sums else None
+        return outputs_like(self.model, flat_outputs)
 
     @property
     def losses(self) -> list[tf.Tensor]:
-        return super().losses if self._extra_losses is None else self._extra_losses
+        if self._extra_losses is not None:
+            return self._extra_losses
+        if self._hidden.sharded_call is not None:
+            return scale_sums(super().losses, *self._hidden.sharded_call)
+        return super().losses
 
     def tfdist_features(self) -> Features:
         """Returns this model's features for the table in `tfdist.compatibility`."""

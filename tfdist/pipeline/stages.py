@@ -91,6 +91,27 @@ class Stages:
         }
         self._warn_of_embeddings(model)
 
+    def warn_of_inexact_losses(self, microbatches: int) -> None:
+        """Names this process's layers whose losses may change because batches are split."""
+        if self._owners is None:
+            is_first_pipeline = getattr(self._strategy, "is_chief", True)
+        else:
+            is_first_pipeline = self._owners.pipeline == 0
+        layers: set[str] = set()
+        for stage in self._compiled.values():
+            layers.update(stage.inexact_layers)
+
+        # Validation splits a batch among all ranks, even those of one pipeline.
+        is_split = microbatches > 1 or self._replicas > 1
+        if layers and is_first_pipeline and is_split:
+            _log.warning(
+                "A pipeline computes a layer's loss on part of a batch at a time, so results may "
+                "differ from the plain model unless it is a mean or a sum over the samples. Pass "
+                "each scalar mean or sum to its own `add_loss` call, or compute the term in the "
+                'compiled loss with schedule="gpipe". Received: layers=%s',
+                sorted(layers),
+            )
+
     def _warn_of_embeddings(self, model: keras.Model) -> None:
         layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
         tables = [
@@ -177,10 +198,12 @@ class Stages:
             for variable in self._compiled[k].statistics
             if k in self._masked
         ]
-        outputs, loss, saved = self._compiled[k].forward([tensors[i] for i in part.takes], weights)
+        inputs = [tensors[i] for i in part.takes]
+        fraction = minibatch["share"] * minibatch["part"]
+        outputs, loss, saved = self._compiled[k].forward(inputs, weights, fraction)
         for variable, value in before:
             variable.assign(
-                tf.where(minibatch["share"] * minibatch["part"] > 0, variable.read_value(), value),
+                tf.where(fraction > 0, variable.read_value(), value),
                 read_value=False,
             )
         later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import tensorflow as tf
 
@@ -15,13 +16,21 @@ from tfdist.pipeline.layers.graph import outputs_like
 from tfdist.pipeline.layers.group import LayerGroup
 
 
+class LayerLoss(NamedTuple):
+    """A float32 loss, and the name of the layer that added it."""
+
+    layer: str
+    value: tf.Tensor
+
+
 def call_with_weights(
     model: LayerGroup, inputs: list[tf.Tensor], weights: list[tf.Tensor]
-) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
+) -> tuple[list[tf.Tensor], list[LayerLoss]]:
     """Returns a stage's training outputs and losses, with `weights` as its trainable variables."""
     if not KERAS_3:
         with _in_attributes(model, weights):
-            return list(tf.nest.flatten(model(inputs, training=True))), list(model.losses)
+            outputs = model(inputs, training=True)
+            return list(tf.nest.flatten(outputs)), _with_layer_names(model, model.losses)
     variables = [first_copy(unwrap(variable)) for variable in model.non_trainable_variables]
     before = [variable.read_value() for variable in variables]
     outputs, after, losses = model.stateless_call(
@@ -30,7 +39,18 @@ def call_with_weights(
     for variable, old, new in zip(variables, before, after, strict=True):
         if new is not old:
             variable.assign(new, read_value=False)
-    return list(tf.nest.flatten(outputs)), list(losses)
+    return list(tf.nest.flatten(outputs)), _with_layer_names(model, losses)
+
+
+def _with_layer_names(model: LayerGroup, losses: list[tf.Tensor]) -> list[LayerLoss]:
+    """Names the losses of the last call; weight regularizers get the name of the stage."""
+    names: dict[int, str] = {}
+    for layer in model._flatten_layers():
+        loss_ids = layer._loss_ids if KERAS_3 else map(id, layer._losses)
+        names.update(dict.fromkeys(loss_ids, layer.name))
+    return [
+        LayerLoss(names.get(id(loss), model.name), tf.cast(loss, tf.float32)) for loss in losses
+    ]
 
 
 @contextlib.contextmanager
