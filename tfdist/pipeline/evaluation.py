@@ -15,12 +15,10 @@ from tfdist.step.replicas import current_step, in_replica, step_context
 
 def may_split_sums(pipeline: keras.Model, inputs: Sequence[tf.Tensor]) -> bool:
     """Returns whether Keras is tracing a pipeline on a shard, and its layers may add sums."""
-    if not in_replica() or step_context().step is None:
+    if not in_replica() or step_context().step is None or not has_user_code(pipeline.model):
         return False
     step = current_step()
     if step.model is not pipeline or step.is_prediction or has_custom_step(pipeline):
-        return False
-    if not has_user_code(pipeline.model):
         return False
     return all(tf.is_symbolic_tensor(tensor) and tensor.shape.rank for tensor in inputs)
 

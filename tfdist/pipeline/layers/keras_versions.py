@@ -49,7 +49,8 @@ def _with_layer_names(model: LayerGroup, losses: list[tf.Tensor]) -> list[LayerL
         loss_ids = layer._loss_ids if KERAS_3 else map(id, layer._losses)
         names.update(dict.fromkeys(loss_ids, layer.name))
     return [
-        LayerLoss(names.get(id(loss), model.name), tf.cast(loss, tf.float32)) for loss in losses
+        LayerLoss(names.get(id(loss), str(model.name)), tf.cast(loss, tf.float32))
+        for loss in losses
     ]
 
 
