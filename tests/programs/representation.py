@@ -121,7 +121,7 @@ class DualEncoder(Trainer):
 
     def __init__(self):
         super().__init__("loss")
-        self.image_encoder = conv_encoder(6)
+        self.image_encoder = conv_encoder(6, use_bias=False)
         self.text_encoder = keras.Sequential(
             [keras.Input((5,)), layers.Embedding(12, 6), layers.GlobalAveragePooling1D()]
         )
