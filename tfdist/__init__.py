@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from tfdist.cluster.run_function import run as run
     from tfdist.cluster.topology import Topology as Topology
     from tfdist.errors import RankMismatchError as RankMismatchError
+    from tfdist.step.global_batch.per_sample import per_sample as per_sample
     from tfdist.strategy import HierarchicalStrategy as HierarchicalStrategy
+    from tfdist.strategy.data_parallel import data_parallel as data_parallel
     from tfdist.strategy.distribute import distribute as distribute
 else:
     # Imported when first used: TensorFlow takes three seconds, which the command line need not wait
@@ -43,7 +45,9 @@ else:
         "HierarchicalStrategy": "strategy",
         "RankMismatchError": "errors",
         "Topology": "cluster.topology",
+        "data_parallel": "strategy.data_parallel",
         "distribute": "strategy.distribute",
+        "per_sample": "step.global_batch.per_sample",
         "run": "cluster.run_function",
     }
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tensorflow as tf
+
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
 
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
@@ -15,6 +17,16 @@ _WRAPPERS = {
     "TFOpLambda",
     "TensorFlowOpLayer",
 }
+# Built-in layers that combine samples, or may run code that is not among their layers.
+_MIXING = {"CutMix", "FeatureSpace", "JaxLayer", "FlaxLayer", "MixUp", "TFSMLayer"}
+_AXES = ("axis", "axes", "_attention_axes")
+_FUNCTIONS = (
+    "activation",
+    "recurrent_activation",
+    "activity_regularizer",
+    "_standardize",
+    "_split",
+)
 
 
 def is_library_module(name: str) -> bool:
@@ -63,7 +75,7 @@ def has_unbuilt_layers(model: keras.Model) -> bool:
 
 
 def has_user_code(model: keras.Model) -> bool:
-    """Returns whether a step runs anything but Keras's layers, which keep samples independent."""
+    """Returns whether a step runs anything but Keras's own layers."""
     for layer in model._flatten_layers():
         has_operations = any(
             not isinstance(op, keras.layers.Layer) for op in getattr(layer, "_operations", ())
@@ -71,3 +83,41 @@ def has_user_code(model: keras.Model) -> bool:
         if user_classes(layer) or type(layer).__name__ in _WRAPPERS or has_operations:
             return True
     return has_custom_step(model)
+
+
+def may_mix_samples(model: keras.Model) -> bool:
+    """Returns False only for a model of built-in layers that are set to treat each sample alone."""
+    return has_user_code(model) or any(map(_may_mix, model._flatten_layers()))
+
+
+def _may_mix(layer: keras.layers.Layer) -> bool:
+    if type(layer).__name__ in _MIXING or {"call", "predict_step"} & vars(layer).keys():
+        return True
+    if getattr(layer, "stateful", False) or getattr(layer, "time_major", False):
+        return True
+    for name in _FUNCTIONS:
+        function = getattr(layer, name, None)
+        if callable(function) and not _is_per_sample_function(function):
+            return True
+
+    equation = getattr(layer, "equation", "...,->...")
+    inputs, weights, outputs = equation.replace("->", ",").split(",")
+    if inputs[0] != outputs[0] or inputs[0] in weights:
+        return True
+    for name in _AXES:
+        if hasattr(layer, name):
+            axes = getattr(layer, name)
+            # Depending on the rank, a negative axis may be the first.
+            if any(axis == 0 or axis < -1 for axis in tf.nest.flatten(axes) if axis is not None):
+                return True
+    # In a vector, the last axis is the batch axis too.
+    shapes = (getattr(layer, "_build_shapes_dict", None) or {}).values()
+    takes_vector = any(isinstance(shape, tuple) and len(shape) == 1 for shape in shapes)
+    return takes_vector and (hasattr(layer, "axis") or hasattr(layer, "activation"))
+
+
+def _is_per_sample_function(function: object) -> bool:
+    """Returns whether an activation or activity regularizer is a built-in that mixes no samples."""
+    module = getattr(function, "__module__", None) or ""
+    is_builtin = is_keras_module(module) and (".activations" in module or ".regularizers" in module)
+    return is_builtin and "Orthogonal" not in type(function).__name__

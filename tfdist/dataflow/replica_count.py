@@ -26,6 +26,7 @@ class Reading:
     """
 
     replicas: int
+    on_product: Callable[[], None]
     is_explained: bool = False
 
 
@@ -56,6 +57,7 @@ class _Tracked:
     ) -> Number:
         if not isinstance(other, int | float):
             return NotImplemented
+        self.reading.on_product()
         plain = other._explained() if isinstance(other, _Tracked) else other
         result = (
             function(self._explained(), plain) if is_left else function(plain, self._explained())

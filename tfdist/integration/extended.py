@@ -32,6 +32,7 @@ from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
 from tfdist.xla.compiler import Jit, run_compiled
@@ -83,6 +84,11 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         step = self.runner.context.step
         replicas = self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
+        if is_tracing_globally():
+            frame = user_frame()
+            if frame is None or frame.f_code.co_name == "scale_regularization_loss":
+                return 1
+            return self.runner.replica_count_reads.read(replicas, frame, step and step.model)
         if replicas > 1 and (not is_in_step or corrector() is not None):
             frame = user_frame()
             if frame is not None:
@@ -185,6 +191,31 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             patch_optimizers()
         outputs, self.means = self.runner.run(fn, args, kwargs, replicas, jit)
         return outputs
+
+    @tf.autograph.experimental.do_not_convert
+    def run_global(
+        self,
+        fn: Callable[..., object],
+        name: str,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        jit: Jit,
+    ) -> object:
+        """Traces a step that is written for one process, given the global batch.
+
+        This is a collective: every rank must call it.
+        """
+        self.random_owner = weakref.ref(self._container_strategy())
+        if not self._world.has_other_replicas:
+            return self._run_step(fn, args, kwargs, jit)
+
+        def step(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+            return fn(*args, **kwargs)
+
+        step.__name__ = name
+        patch_optimizers()
+        replicas = super()._call_for_each_replica
+        return self.runner.run(step, (args, kwargs), None, replicas, jit, is_global=True)[0]
 
     def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
         """Wraps a user's `tf.function` together with the phases around the replicas.

@@ -9,6 +9,7 @@ from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.fit.predictions import patch_predictions
 from tfdist.integration.fit.single_batches import patch_single_batches
 from tfdist.integration.keras_hub import patch_keras_hub
+from tfdist.integration.layers.batch_normalization import patch_batch_normalization
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
@@ -40,6 +41,7 @@ def patch_keras() -> None:
     patch_metrics()
 
     patch_batch_shapes()
+    patch_batch_normalization()
     patch_layer_statistics()
     patch_layer_build()
 

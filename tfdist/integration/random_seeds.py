@@ -7,12 +7,18 @@ import weakref
 
 import tensorflow as tf
 from tensorflow.python.framework import random_seed
+from tensorflow.python.ops import stateful_random_ops
 
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
+from tfdist.spmd.markers import mark, Seed
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
-_SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
+_OWN_STREAMS = (
+    "global_randomness has no effect on a step that runs per replica, as in strategy.run: each "
+    "replica draws its own random numbers. Write the step for one process."
+)
 
 
 def seed_offset() -> int:
@@ -23,7 +29,11 @@ def seed_offset() -> int:
     step = step_context().step if in_replica() else None
     if step is None or (step.graph.building_function and tf.executing_eagerly()):
         return 0
-    return int(step_context().group.first_random_stream + step_context().replica) * _SEED_STRIDE
+    if step.is_whole_batch:
+        return 0
+    if step_context().global_randomness:
+        step_context().warn_once(_OWN_STREAMS)
+    return step_context().seed_offset(step_context().replica)
 
 
 @patch(
@@ -61,6 +71,8 @@ def patch_seeds(patch: Patch) -> None:
     @functools.wraps(original)
     def next_seed(self: keras.random.SeedGenerator, *args: object, **kwargs: object) -> tf.Tensor:
         seed = original(self, *args, **kwargs)
+        if is_tracing_globally() and tf.is_symbolic_tensor(seed):
+            return mark([seed], Seed())[0]
         if tf.is_tensor(seed) and seed_offset():
             seed = seed + tf.constant([seed_offset(), 0], seed.dtype)
         return seed
@@ -81,7 +93,14 @@ def patch_op_seeds(patch: Patch) -> None:
             first = (first + seed_offset()) % 2**31
         return first, second
 
+    replica_id = stateful_random_ops.get_replica_id
+
+    def get_replica_id() -> tf.Tensor | None:
+        # `tf.random.Generator` mixes the id into its key, which one process does not.
+        return None if is_tracing_globally() else replica_id()
+
     patch.set(random_seed, "get_seed", get_seed)
+    patch.set(stateful_random_ops, "get_replica_id", get_replica_id)
 
 
 @patch(

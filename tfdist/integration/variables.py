@@ -8,6 +8,7 @@ from tensorflow.python.distribute import values, values_util
 from tfdist._compat.variables import depends_on_samples, upstream_ops
 from tfdist.errors import UsageError
 from tfdist.state.placement import Owned, Placement, REPLICATED
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import corrector
 from tfdist.step.step import Step
 
@@ -43,7 +44,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
     ) -> object:
         step = self._distribute_strategy.extended.runner.context.step
         copy = self._get_on_device_or_primary()
-        if step is None:
+        if step is None or is_tracing_globally():
             return update_fn(copy, value, **kwargs)
         is_mean = self._aggregation == tf.VariableAggregation.MEAN and self.dtype.is_floating
         if self._aggregation == tf.VariableAggregation.SUM or is_mean:
@@ -134,6 +135,8 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
         self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
     ) -> object:
         step = self._distribute_strategy.extended.runner.context.step
+        if is_tracing_globally():
+            return update_fn(self._get_on_device_or_primary(), value, **kwargs)
         if (
             step is None
             or self._aggregation != tf.VariableAggregation.NONE

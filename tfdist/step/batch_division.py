@@ -10,7 +10,7 @@ from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.calls import current_call, is_running, passes_whole_batch
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.batches import count_samples, take_shard
+from tfdist.data.batches import count_samples, is_batched, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
@@ -30,12 +30,20 @@ def shard_batch(
     is_client = group.in_local_step and sync.has_client_data
     if not (batch and (passes_whole_batch(call) or is_client or inputs.reads_global_batches(call))):
         return batch
+    return shard_global_batch(batch, group, checks_input=checks_input, is_client=is_client)
+
+
+def shard_global_batch(
+    batch: Batch, group: ProcessGroup, *, checks_input: bool, is_client: bool = False
+) -> Batch:
+    """Gives each local replica its shard of a batch that all ranks, or one client, have in full."""
     batch = tf.nest.map_structure(
         lambda value: tf.convert_to_tensor(value) if isinstance(value, np.ndarray) else value, batch
     )
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
-            group.record_fingerprint(numbered(fingerprint_of(batch), 1))
+            tensors = tf.nest.map_structure(lambda x: x if is_batched(x) else None, batch)
+            group.record_fingerprint(numbered(fingerprint_of(tensors), 1))
         # A client's batch is this rank's alone, also where ranks may change.
         world = group.active_world
         shards: Sequence[int | tf.Tensor]

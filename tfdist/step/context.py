@@ -17,17 +17,25 @@ from tfdist.step.analysis.notices import Notices
 from tfdist.step.batch_shard import BatchShard, zero_if_empty
 from tfdist.step.step import Step
 
+_SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
+
 
 class StepContext:
     """Weights what replicas compute by their samples, so that its sum is what one process computes.
 
     Attributes:
         group: The process group.
+        sync_batch_norm: Whether all batch normalization uses the global batch.
+        global_randomness: Whether random numbers are drawn as in one process.
         step: The call of `Strategy.run` that is being traced, or runs eagerly; None outside of one.
     """
 
-    def __init__(self, group: ProcessGroup) -> None:
+    def __init__(
+        self, group: ProcessGroup, *, sync_batch_norm: bool = False, global_randomness: bool = False
+    ) -> None:
         self.group = group
+        self.sync_batch_norm = sync_batch_norm
+        self.global_randomness = global_randomness
         self._notices = Notices()
         self.step: Step | None = None
 
@@ -40,6 +48,10 @@ class StepContext:
     def replica(self) -> int:
         """The index of the calling replica within this rank."""
         return int(values_util.get_current_replica_id_as_int())
+
+    def seed_offset(self, replica: int) -> int:
+        """Returns what a local replica adds to seeds, for a random stream of its own."""
+        return int(self.group.first_random_stream + replica) * _SEED_STRIDE
 
     def batch_share(self) -> tf.Tensor:
         """Returns this replica's share of the samples of the global batch."""

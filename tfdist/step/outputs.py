@@ -12,6 +12,8 @@ from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
 AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
+StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
+"""What the replicas return, and for a custom step the global value of each number in its logs."""
 _SUM = tf.VariableAggregation.SUM
 
 

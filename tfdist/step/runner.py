@@ -10,14 +10,15 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist._compat.user_code import has_custom_step, may_mix_samples
 from tfdist._compat.variables import training_variables_of
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
-from tfdist.data.batches import is_nonempty, static_count
+from tfdist.data.batches import is_batched, is_nonempty, static_count
 from tfdist.data.dummy_samples import DummySamples
+from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
@@ -26,14 +27,23 @@ from tfdist.state.store import StateStore
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, label_samples, run_analyzed
-from tfdist.step.batch_division import count_shards, of_replicas, shard_batch
+from tfdist.step.batch_division import count_shards, of_replicas, shard_batch, shard_global_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
+from tfdist.step.global_batch.batch_sizes import static_sizes
+from tfdist.step.global_batch.partitioning import Partitioning
+from tfdist.step.global_batch.whole_batch import gather_batch
 from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
-from tfdist.step.outputs import mean_outputs, pending_metrics, publish_variables, store_metrics
+from tfdist.step.outputs import (
+    mean_outputs,
+    pending_metrics,
+    publish_variables,
+    StepResults,
+    store_metrics,
+)
 from tfdist.step.step import Step
 from tfdist.step.weights import Weights
 from tfdist.xla.compiler import Jit
@@ -42,8 +52,6 @@ _Result = TypeVar("_Result")
 Keywords: TypeAlias = dict[str, object] | None
 Replicas: TypeAlias = Callable[[Callable[..., object], Batch, Keywords], object]
 """Calls a function on each of this rank's replicas."""
-StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
-"""What the replicas return, and for a custom step the global mean of each number in its logs."""
 
 
 class StepOptions(NamedTuple):
@@ -52,6 +60,8 @@ class StepOptions(NamedTuple):
     loss_reduction: Literal["auto", "mean", "sum"] = "auto"
     checks_input: bool = True
     is_pipeline: bool = False
+    sync_batch_norm: bool = False
+    global_randomness: bool = False
 
 
 class StepRunner:
@@ -91,6 +101,8 @@ class StepRunner:
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
         replica_count_reads: Tracks where the user's code has read the number of replicas.
+        partitioning: Traces steps on the global batch, and decides how they run.
+        has_global_outputs: Whether the last step has returned the values of one process.
         dummies: Supplies a sample to replicas that have none.
         compression_state: The residuals of gradient compression.
         noise_scale_meter: Measures the gradients during the exchange, while a callback sets it.
@@ -101,11 +113,17 @@ class StepRunner:
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
         self.group = group
         self.options = options or StepOptions()
-        self.context = StepContext(group)
+        self.context = StepContext(
+            group,
+            sync_batch_norm=self.options.sync_batch_norm,
+            global_randomness=self.options.global_randomness,
+        )
         self.inputs = InputTracker(group)
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
         self.replica_count_reads = ReplicaCountReads()
+        self.partitioning = Partitioning(self.context, self.replica_count_reads, self.all_reduce)
+        self.has_global_outputs = False
         self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
@@ -140,6 +158,8 @@ class StepRunner:
         kwargs: Keywords,
         replicas: Replicas,
         jit: Jit = False,
+        *,
+        is_global: bool = False,
     ) -> StepResults:
         """Traces one step, or runs it eagerly.
 
@@ -151,8 +171,9 @@ class StepRunner:
             kwargs: Its keyword arguments.
             replicas: Calls a function on each of this rank's replicas.
             jit: Whether XLA compiles the parts between collectives.
+            is_global: Whether `fn` is a hand-written step for one process, and `batch` is global.
         """
-        call = current_call()
+        call = None if is_global else current_call()
         group = self.group
         # A pipeline's step is tfdist's own, so nothing in it needs correcting.
         user_model = None
@@ -160,8 +181,9 @@ class StepRunner:
             user_model = call.model
         # A custom `train_step` is written for one process, where a loss is a mean over the batch.
         is_custom = user_model is not None and has_custom_step(user_model)
-        step = Step(fn, averages=is_custom and self.options.loss_reduction != "sum")
+        step = Step(fn, call, averages=is_custom and self.options.loss_reduction != "sum")
         self.context.step = step
+        self.has_global_outputs = False
         if self.inputs.shards_may_change and mentions_replicas(call):
             # The user's code may bake in the number of replicas: trace again when that changes.
             group.has_constants = True
@@ -172,24 +194,38 @@ class StepRunner:
             if not group.in_local_step:
                 self.sync.before_synchronous_step()
 
-            shards = shard_batch(
-                batch, group, self.sync, self.inputs, checks_input=self.options.checks_input
-            )
+            checks = self.options.checks_input
+            if is_global and any(map(is_batched, tf.nest.flatten(batch))):
+                shards = shard_global_batch(batch, group, checks_input=checks)
+            else:
+                shards = shard_batch(batch, group, self.sync, self.inputs, checks_input=checks)
             arguments = of_replicas((shards, kwargs), group)
             step.are_nonempty = [is_nonempty(values) for values in arguments]
             is_analyzed = self.analyzes(user_model)
+            needs_dummies = may_need_dummies(step, shards, group, is_analyzed=is_analyzed)
             phases = functools.partial(
                 self._run_phases,
                 step=step,
                 kwargs=kwargs,
                 replicas=replicas,
-                needs_dummies=may_need_dummies(step, shards, group, is_analyzed=is_analyzed),
+                needs_dummies=needs_dummies,
                 averages_outputs=is_custom and not step.is_prediction,
             )
 
-            # Up to three transformations enclose the phases: the analysis, weight sharding and XLA.
-            if is_analyzed:
-                run_step = functools.partial(self._run_analyzed, step, phases, fn, shards)
+            # Up to three transformations enclose the step: partitioning, weight sharding and XLA.
+            if is_analyzed and tf.executing_eagerly():
+                run_step = functools.partial(self._run_eagerly, step, phases, fn, shards)
+            elif is_analyzed or is_global:
+                was_global = shards is not batch and not isinstance(batch[0], LocalShards)
+                run_step = functools.partial(
+                    self._run_partitioned,
+                    step,
+                    fn,
+                    (shards, kwargs),
+                    sizes=static_sizes(batch) if was_global else None,
+                    needs_dummies=needs_dummies,
+                    per_replica=functools.partial(self._run_analyzed, step, phases, fn, shards),
+                )
             else:
                 run_step = functools.partial(phases, fn, shards)
             is_sharded = self.weights.begin_step()
@@ -201,6 +237,8 @@ class StepRunner:
                 )
             else:
                 results = run_step()
+            for callback in step.on_success:
+                callback()
 
             if group.in_local_step:
                 self.sync.record_written(list(step.written.values()))
@@ -225,7 +263,10 @@ class StepRunner:
         averages_outputs: bool,
     ) -> StepResults:
         count_shards(step, (shards, kwargs), self.group, self.sync)  # the step's barrier
-        if needs_dummies:
+        if step.is_whole_batch:
+            shards = gather_batch(step, shards, self.group)
+            fn = without_dummy_outputs(fn, step, self.context)
+        elif needs_dummies:
             shards = fill_empty_shards(step, shards, self.group, self.dummies)
             fn = without_dummy_outputs(fn, step, self.context)
         arguments = of_replicas((shards, kwargs), self.group)
@@ -242,6 +283,49 @@ class StepRunner:
             return outputs, {}
         return outputs, mean_outputs(outputs, self.context, self.all_reduce)
 
+    def _run_partitioned(
+        self,
+        step: Step,
+        fn: Callable[..., object],
+        arguments: tuple[Batch, Keywords],
+        *,
+        sizes: Sequence[int] | None,
+        needs_dummies: bool,
+        per_replica: Callable[[], StepResults],
+    ) -> StepResults:
+        """Runs a step with the meaning that it has on the global batch, unless it has none."""
+        planned = self.partitioning.plan(step, fn, of_replicas(arguments, self.group), sizes)
+        if planned is None:
+            return per_replica()
+
+        def fill(shards: Batch) -> Batch:
+            return fill_empty_shards(step, shards, self.group, self.dummies)
+
+        step.averages = False  # the replicas' gradients are terms of a sum
+        self.has_global_outputs = True
+        count_shards(step, arguments, self.group, self.sync)  # the step's barrier
+        return planned.run(fill if needs_dummies else None)
+
+    def _run_eagerly(
+        self,
+        step: Step,
+        phases: Callable[[Callable[..., object], Batch], StepResults],
+        fn: Callable[..., object],
+        shards: Batch,
+    ) -> StepResults:
+        """Runs an eager step on the whole batch, unless it is written for replicas."""
+        if self.partitioning.runs_on_whole_batch(step):
+            try:
+                with step.having(is_whole_batch=True):
+                    return phases(fn, shards)
+            except (ValueError, tf.errors.InvalidArgumentError):
+                # A constant for the per-replica batch size fails in the first forward pass.
+                if step.num_reductions or self.partitioning.has_run(step):
+                    raise
+            step.restart()
+            self.partitioning.fall_back(step)
+        return self._run_analyzed(step, phases, fn, shards)
+
     def _run_analyzed(
         self,
         step: Step,
@@ -256,13 +340,14 @@ class StepRunner:
         return run_analyzed(step, run_corrected, tuple(shards), self.group.active_world.num_local)
 
     def analyzes(self, model: keras.Model | None) -> bool:
-        """Returns whether a model's steps run under the analysis of `tfdist.dataflow`.
+        """Returns whether a model's steps are traced on the global batch and partitioned.
 
-        The analysis makes reductions over a shard in the user's code act on the global batch.
+        A model of built-in layers that treat each sample alone runs on shards as it is.
         """
-        if model is None or self.options.is_pipeline:
+        options = self.options
+        if model is None or options.is_pipeline or options.loss_reduction != "auto":
             return False
-        return self.options.loss_reduction == "auto" and has_user_code(model)
+        return options.sync_batch_norm or options.global_randomness or may_mix_samples(model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

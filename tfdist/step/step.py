@@ -6,16 +6,23 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call
+from tfdist._compat.calls import Call
 from tfdist._compat.user_code import may_merge_slices
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.step.batch_shard import BatchShard
+
+_STEPS = {
+    **dict.fromkeys(("fit", "train"), "train_step"),
+    **dict.fromkeys(("evaluate", "test"), "test_step"),
+    "predict": "predict_step",
+}
 
 
 class Step:
     """The purpose and the progress of one call of `Strategy.run`.
 
     Attributes:
+        name: Its name in messages, such as "Net.train_step".
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed
@@ -25,6 +32,7 @@ class Step:
         static_counts: The batch size in the shapes that each local replica sees, with a dummy
             sample; None if unknown.
         is_analyzed: Whether it runs under `tfdist.dataflow`.
+        is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the
             batch, into constants.
@@ -37,18 +45,22 @@ class Step:
             samples, by id.
         reducer_state: The compression residuals of the last exchange.
         before_barrier: Called each time the step runs, just before its barrier.
+        on_success: Called once it has been traced, or has run eagerly, without an error.
     """
 
-    def __init__(self, fn: Callable[..., object], *, averages: bool) -> None:
-        call = current_call()
+    def __init__(self, fn: Callable[..., object], call: Call | None, *, averages: bool) -> None:
         name = getattr(fn, "__name__", type(fn).__name__)
         self._purpose = f"{call.method}: {name}" if call else f"run {name}"
+        self.name = name
+        if call is not None:
+            self.name = f"{type(call.model).__name__}.{_STEPS[call.method.partition('_')[0]]}"
         self.averages = averages
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
         self.is_accumulated = False
         self.is_analyzed = False
+        self.is_whole_batch = False
         self.is_in_stage = False
         self.has_static_sizes = False
         self.has_read_sizes = False
@@ -56,6 +68,7 @@ class Step:
         self.are_nonempty: list[bool] = []
         self.static_counts: list[int | None] = []
         self.before_barrier: Callable[[], None] = lambda: None
+        self.on_success: list[Callable[[], None]] = []
         self.restart()
 
     def restart(self) -> None:
@@ -95,12 +108,19 @@ class Step:
     def record_reduction(self, values: list[tf.Tensor]) -> None:
         self.num_reductions += 1
         self._shapes += [f"{value.shape} {value.dtype.name}" for value in values]
+        self._describe()
+
+    def _describe(self) -> None:
         shapes = ", ".join(self._shapes)
         checksum = zlib.crc32(shapes.encode())
         self._description = (
             f"{self._purpose}, which reduces {len(self._shapes)} tensors ({shapes[:80]}..., "
             f"{checksum:08x})"
         )
+
+    def record_gather(self, dtype: tf.DType) -> None:
+        self._shapes.append(f"gathered {dtype.name}")
+        self._describe()
 
     def enter_barrier(self) -> str:
         """Returns the purpose that each step's barrier compares between ranks."""

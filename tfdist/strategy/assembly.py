@@ -62,8 +62,11 @@ class Options:
     shard_optimizer: bool | Literal["hosts"]
     loss_reduction: Literal["auto", "mean", "sum"]
     shard_weights: bool | Literal["hosts"]
+    sync_batch_norm: bool = False
+    global_randomness: bool = False
 
     def __post_init__(self) -> None:
+        self._check_global_batch_options()
         check_known("check_input", self.check_input, get_args(InputCheck))
         check_known("algorithm", self.algorithm, ALGORITHMS)
         check_known("loss_reduction", self.loss_reduction, ("auto", "mean", "sum"))
@@ -92,6 +95,23 @@ class Options:
         if self.fusion_bytes < 0:
             raise InvalidArgumentError(
                 "`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes
+            )
+
+    def _check_global_batch_options(self) -> None:
+        for name in ("sync_batch_norm", "global_randomness"):
+            check_known(name, getattr(self, name), (True, False))
+            if getattr(self, name) and (self.pipelined or self.sync is not None):
+                raise InvalidArgumentError(
+                    f"`{name}` needs the global batch in every step, which pipelines and sync "
+                    "policies do not have. Omit it.",
+                    pipelined=self.pipelined,
+                    sync=self.sync,
+                )
+        if self.global_randomness and self.loss_reduction != "auto":
+            raise InvalidArgumentError(
+                '`global_randomness` needs loss_reduction="auto": with any other, steps run on '
+                "each replica's samples alone.",
+                loss_reduction=self.loss_reduction,
             )
 
     def features(self, backend: Backend) -> Features:
@@ -176,7 +196,11 @@ def assemble(options: Options) -> Assembly:
         in_local_step=sync is not None and topology.size == 1,
     )
     step_options = StepOptions(
-        options.loss_reduction, options.check_input != "off", bool(options.pipelined)
+        options.loss_reduction,
+        options.check_input != "off",
+        bool(options.pipelined),
+        options.sync_batch_norm,
+        options.global_randomness,
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
@@ -340,6 +364,8 @@ def _settings(options: Options, backend: Backend) -> dict[str, object]:
     names = "algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer", "shard_weights"
     return {
         **{name: getattr(options, name) for name in names},
+        "sync_batch_norm": options.sync_batch_norm,
+        "global_randomness": options.global_randomness,
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

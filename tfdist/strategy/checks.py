@@ -30,7 +30,12 @@ def check_same_device_type(have_gpus: Sequence[int]) -> None:
 
 
 def check_call(
-    call: Call, element_spec: object, batch_size: int | None, topology: Topology
+    call: Call,
+    element_spec: object,
+    batch_size: int | None,
+    topology: Topology,
+    *,
+    is_partitioned: bool = False,
 ) -> None:
     """Refuses a model or dataset that would give other results than in one process."""
     model = call.model
@@ -50,9 +55,12 @@ def check_call(
             )
             raise UnsupportedError(message, compiled_outside_scope=model.name)
         _check_batched(model, element_spec)
-        _check_stateless(model)
+        if not is_partitioned:
+            _check_stateless(model)
     # In validation, replicas may be without samples.
-    if is_trained_on(call) and batch_size is not None and batch_size < replicas:
+    # The first axis of a partitioned step's batch need not be its samples.
+    is_too_small = batch_size is not None and batch_size < replicas and not is_partitioned
+    if is_trained_on(call) and is_too_small:
         message = (
             f"The batch size is global, so it must be at least the number of replicas ({topology})."
         )

@@ -24,6 +24,7 @@ from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.step.analysis.tracing import Batch
+from tfdist.step.global_batch.tracing import record_replica_use
 from tfdist.step.runner import Keywords
 from tfdist.strategy.assembly import assemble, Options
 from tfdist.strategy.preflight import Preflight
@@ -70,13 +71,18 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             `tfdist run --min-np`.
         shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its
             optimizer state; "hosts" for one rank of each host. Defaults to `False`.
-        loss_reduction: How a custom `train_step` reduces its loss over a replica's samples. "auto"
-            infers it from what the step computes, and corrects or refuses what would differ from
-            one process. "mean" averages the replicas' gradients and "sum" adds them up; both turn
-            that analysis off. Defaults to `"auto"`.
+        loss_reduction: What a custom step means. With "auto" it describes the global batch, and
+            gives the result of one process. With "mean" or "sum" it runs unchanged on each
+            replica's samples, and the gradients are averaged or added. Defaults to `"auto"`.
         shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer
             state (ZeRO stage 3, FSDP); "hosts" shards within each host. Needs one process for each
             device. Defaults to `False`.
+        sync_batch_norm: Whether every batch normalization, also in a loaded model, uses the
+            statistics of the global batch. It costs a few small all-reduces for each layer and
+            step. Defaults to `False`: each replica uses its own samples.
+        global_randomness: Whether dropout and other seeded random operations draw what one process
+            draws. Each replica then generates the numbers of the global batch, and keeps its shard.
+            Defaults to `False`: each replica has a stream of its own.
 
     Raises:
         InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is
@@ -106,6 +112,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         shard_optimizer: bool | Literal["hosts"] = False,
         loss_reduction: Literal["auto", "mean", "sum"] = "auto",
         shard_weights: bool | Literal["hosts"] = False,
+        sync_batch_norm: bool = False,
+        global_randomness: bool = False,
     ) -> None:
         check_backend()
         options = Options(
@@ -121,6 +129,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             shard_optimizer,
             loss_reduction,
             shard_weights,
+            sync_batch_norm,
+            global_randomness,
         )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own
@@ -152,6 +162,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def rank(self) -> int:
         """This process's rank, from 0."""
+        record_replica_use("reads its rank")
         return self._world.rank
 
     @property
@@ -287,10 +298,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs
-        final = {
-            **self.extended.means,
-            **global_metrics(current_call(), outputs, self.extended.means),
-        }
+        final = dict(self.extended.means)
+        if not self.extended.runner.has_global_outputs:
+            final |= global_metrics(current_call(), outputs, self.extended.means)
         if final:
             outputs = {**outputs, **final}
             # Keras will now reduce these over the ranks, although they are global already.

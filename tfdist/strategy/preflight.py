@@ -133,8 +133,18 @@ class Preflight:
         trains = is_trained_on(call)
         # The batch size of a per-rank dataset is not the global one.
         global_size = None if dataset is None or is_per_rank(dataset) else batch_size
+        is_global = dataset is not None and not is_per_rank(dataset)
+        is_partitioned = (
+            is_global
+            and self._runner.analyzes(call.model)
+            and not self._runner.sync.has_local_steps
+        )
         check_call(
-            call, getattr(dataset, "element_spec", None), global_size, self._strategy.topology
+            call,
+            getattr(dataset, "element_spec", None),
+            global_size,
+            self._strategy.topology,
+            is_partitioned=is_partitioned,
         )
         self._check_features(call.model, trains=trains)
         make_replica_safe(optimizer)

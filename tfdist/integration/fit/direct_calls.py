@@ -11,6 +11,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 from tfdist.data.local_shards import AnyBatchSize
 from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
+from tfdist.step.global_batch.batch_sizes import BySize
 from tfdist.step.runner import runner_of
 
 _MAX_SIGNATURES = 64
@@ -99,10 +100,12 @@ def patch_direct_calls(patch: Patch) -> None:
             traced = tf.function(step.python_function, reduce_retracing=True)
             return DirectCalls(traced, wrap(self, traced))
 
-        return with_fallback(
-            DirectCalls(step, wrap(self, step)),
-            retraced,
-            runner_of(self.distribute_strategy).context,
-        )
+        context = runner_of(self.distribute_strategy).context
+
+        def by_size(function: StepFunction) -> StepFunction:
+            return BySize(function, retraced, context.group)
+
+        first = by_size(DirectCalls(step, wrap(self, step)))
+        return with_fallback(first, lambda: by_size(retraced()), context)
 
     patch.set(keras.Model, "_autoconvert_optionals", wrap_directly)

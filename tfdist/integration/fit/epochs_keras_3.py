@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import tensorflow as tf
 from keras.src.backend.tensorflow import trainer
@@ -21,6 +22,7 @@ from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
+from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
 from tfdist.step.runner import runner_of
 
 
@@ -202,7 +204,7 @@ def patch_epoch_iterator(patch: Patch) -> None:
             with warnings.catch_warnings():
                 if has_custom_step:
                     warnings.simplefilter("ignore")
-                build(self, data_batch=dataset.batch_like(may_read=may_read))
+                _build_for_batch(self, build, dataset.batch_like(may_read=may_read))
         except Exception:
             # The model's `call` may take other inputs than the training data. Its step then builds
             # what it calls.
@@ -210,6 +212,25 @@ def patch_epoch_iterator(patch: Patch) -> None:
                 raise
 
     patch.set(keras.Model, "_maybe_symbolic_build", build_by_shapes)
+
+
+def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: object) -> None:
+    """Builds a model for the global batch size or, if its code does not allow that, for a shard."""
+    size = nominal_size(current_call())
+    if size is not None and runner_of(model.distribute_strategy).analyzes(model):
+        declared = iter(declared_sizes(current_call()))
+
+        def of_batch(part: tf.TensorSpec) -> tf.TensorSpec:
+            if not isinstance(part, tf.TensorSpec) or not part.shape.rank:
+                return part
+            length = next(declared, size)
+            return tf.TensorSpec([length, *part.shape[1:]], part.dtype)
+
+        with contextlib.suppress(Exception), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            build(model, data_batch=tf.nest.map_structure(of_batch, shard))
+            return
+    build(model, data_batch=shard)
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:

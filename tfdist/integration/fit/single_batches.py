@@ -9,6 +9,7 @@ from tfdist._compat.calls import current_call, passes_whole_batch
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
+from tfdist.step.global_batch.batch_sizes import BySize
 
 
 class _StepFunctions:
@@ -50,10 +51,19 @@ def _making_two(name: str) -> Callable[..., object]:
             or not group_of(strategy).global_world.has_other_replicas
         ):
             return make(self, force)
-        make(self, True)
-        of_shards = getattr(self, name)
-        make(self, True)
-        setattr(self, name, _StepFunctions(of_shards, getattr(self, name)))
+
+        def created() -> Callable[..., object]:
+            current = getattr(self, name)
+            make(self, True)
+            function = getattr(self, name)
+            setattr(self, name, current)
+            return function
+
+        of_shards = created()
+        # The other steps are wrapped within Keras's function, by `patch_direct_calls`.
+        if name == "predict_function" and self.steps_per_execution == 1:
+            of_shards = BySize(of_shards, created, group_of(strategy))
+        setattr(self, name, _StepFunctions(of_shards, created()))
         return None
 
     return make_function

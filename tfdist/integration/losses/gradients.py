@@ -9,11 +9,14 @@ from collections.abc import Callable, Iterable
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.user_code import has_user_code
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
 from tfdist.dataflow.lookups import note_lookups_in_graph
+from tfdist.step.global_batch.optimizer_call import defer_update
+from tfdist.step.global_batch.tracing import COLLECTIVES, is_tracing_globally, record_replica_use
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
 Differentiate = Callable[[object, object, object], object]
@@ -130,7 +133,7 @@ def _note_lookups(gradients: object) -> None:
     step = current_step()
     context = step_context()
     sparse = [value for value in tf.nest.flatten(gradients) if isinstance(value, tf.IndexedSlices)]
-    if not sparse or step.merges_slices or step.is_in_stage:
+    if not sparse or step.merges_slices or step.is_in_stage or step.is_whole_batch:
         return
 
     has_other_replicas = context.group.active_world.num_replicas > 1
@@ -195,10 +198,25 @@ def patch_optimizers() -> None:
             patch_gradients.set(cls, name, wrapped)
 
 
+@tf.autograph.experimental.do_not_convert
+def _defer(
+    optimizer: keras.optimizers.Optimizer,
+    apply: Callable[[list[Gradient]], object],
+    gradients: list[Gradient],
+) -> None:
+    if any(getattr(inner, "sees_layers", False) for inner in nested(optimizer)):
+        # It reads the tensors of layers, which only a replica's own trace has.
+        record_replica_use("is trained by K-FAC")
+    defer_update(apply, gradients)
+
+
 def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
     def apply(
         self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object
     ) -> object:
+        if is_tracing_globally():
+            _defer(self, lambda local: original(self, local, *args, **kwargs), list(grads))
+            return None
         current = corrector()
         if current is None:
             return original(self, grads, *args, **kwargs)
@@ -216,11 +234,21 @@ def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[...
         *args: object,
         **kwargs: object,
     ) -> object:
+        aggregates = kwargs.get("experimental_aggregate_gradients", True)
+        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
+        if is_tracing_globally():
+            if is_reduced:
+                record_replica_use(COLLECTIVES)
+            gradients, variables = zip(*grads_and_vars, strict=True)
+
+            def apply(local: list[Gradient]) -> object:
+                return original(self, list(zip(local, variables, strict=True)), *args, **kwargs)
+
+            _defer(self, apply, list(gradients))
+            return self.iterations
         current = corrector()
         if current is None:
             return original(self, grads_and_vars, *args, **kwargs)
-        aggregates = kwargs.get("experimental_aggregate_gradients", True)
-        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
         pairs = [
             (current.for_optimizer(gradient, is_reduced=is_reduced), variable)
             for gradient, variable in grads_and_vars

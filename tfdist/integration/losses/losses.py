@@ -15,6 +15,7 @@ from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.integration.losses.scaling import loss_state, relative_weight
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import (
     as_one_process,
     corrector,
@@ -183,6 +184,9 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         y_pred: tf.Tensor,
         sample_weight: tf.Tensor | None = None,
     ) -> tf.Tensor:
+        if is_tracing_globally():
+            with _allowing_means(self, allows=True):
+                return original(self, y_true, y_pred, sample_weight)
         reduction = _reduction(self)
         if reduction == "none" or not in_replica():
             return original(self, y_true, y_pred, sample_weight)

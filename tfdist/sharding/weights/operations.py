@@ -6,6 +6,7 @@ import tensorflow as tf
 from tensorflow.python.framework.auto_control_deps_utils import get_read_write_resource_inputs
 from tensorflow.python.ops.handle_data_util import copy_handle_data
 
+from tfdist.spmd.graphs import create_like, interface_of
 from tfdist.xla.placement import needed_operations
 
 ELEMENTWISE = frozenset(
@@ -108,12 +109,7 @@ def may_inline(op: tf.Operation) -> bool:
     if not op.type.endswith("PartitionedCall"):
         return False
     # TensorFlow may replace a function that has an interface, as Keras 2's LSTM by cuDNN's.
-    return not _interface_of(op.graph, op.get_attr("f").name)
-
-
-def _interface_of(graph: tf.Graph, function: str) -> bytes:
-    attributes = graph._get_function(function).cached_definition.attr
-    return attributes["api_implements"].s if "api_implements" in attributes else b""
+    return not interface_of(op.graph, op.get_attr("f").name)
 
 
 def is_collective(op: tf.Operation) -> bool:
@@ -142,36 +138,10 @@ def copy_operation(
     op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
 ) -> tf.Operation:
     """Copies an operation into the current graph, with other inputs."""
-    graph = tf.compat.v1.get_default_graph()
-    attributes = {
-        name: value
-        for name, value in op.node_def.attr.items()
-        if name not in ("_class", "_output_shapes")
-    }
-    for value in attributes.values():
-        functions = [value.func] if value.HasField("func") else value.list.func
-        for function in functions:
-            for name in [function.name, *_implementations(op.graph, function.name)]:
-                graph._add_function_recursive(op.graph._get_function(name))
-
-    with graph.device(op.device):
-        new = graph._create_op_internal(
-            op.type,
-            list(inputs),
-            [output.dtype for output in op.outputs],
-            name=op.name,
-            attrs=attributes,
-        )
+    with tf.compat.v1.get_default_graph().device(op.device):
+        new = create_like(op, inputs)
     if not on_shards:
         for traced, output in zip(op.outputs, new.outputs, strict=True):
             output.set_shape(traced.shape)
             copy_handle_data(traced, output)
     return new
-
-
-def _implementations(graph: tf.Graph, function: str) -> list[str]:
-    """Returns the functions by which TensorFlow may replace a function."""
-    interface = _interface_of(graph, function)
-    if not interface:
-        return []
-    return [name for name in graph._functions if _interface_of(graph, name) == interface]

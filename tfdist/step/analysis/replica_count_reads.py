@@ -24,9 +24,16 @@ def user_frame() -> FrameType | None:
 
 
 class ReplicaCountReads:
-    """The reads of the replica count by user code, which may end up hidden in a constant."""
+    """The reads of the replica count by user code, which may end up hidden in a constant.
+
+    Attributes:
+        has_any: Whether there has been a read.
+        num_products: How often Python code has multiplied or divided by the count.
+    """
 
     def __init__(self) -> None:
+        self.has_any = False
+        self.num_products = 0
         self._of_program: list[Reading] = []
         self._of_models: weakref.WeakKeyDictionary[object, list[Reading]] = (
             weakref.WeakKeyDictionary()
@@ -44,11 +51,16 @@ class ReplicaCountReads:
             readings = self._of_program
 
         unexplained = [reading for reading in readings if not reading.is_explained]
-        readings[:] = [*unexplained[:_LIMIT], Reading(replicas)]
+        readings[:] = [*unexplained[:_LIMIT], Reading(replicas, self._count_product)]
+        self.has_any = True
         return replica_count(readings[-1])
+
+    def _count_product(self) -> None:
+        self.num_products += 1
 
     def unexplained(self, model: object) -> Literal["", "program", "model"]:
         """Returns who has read the count without a visible use of it, or "" if nobody has."""
-        if not all(reading.is_explained for reading in self._of_models.get(model, ())):
+        of_model = [] if model is None else self._of_models.get(model, [])
+        if not all(reading.is_explained for reading in of_model):
             return "model"
         return "" if all(reading.is_explained for reading in self._of_program) else "program"

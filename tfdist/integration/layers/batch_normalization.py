@@ -1,0 +1,129 @@
+"""Patches that decide whether batch normalization uses each replica's samples or all."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.patches import Patch, patch
+from tfdist.spmd.markers import local_mean, with_sharded_gradient
+from tfdist.step.global_batch.tracing import is_tracing_globally
+from tfdist.step.replicas import current_step, in_replica, step_context
+
+Moments = tuple[tf.Tensor, tf.Tensor]
+
+
+@patch(
+    "On the global batch every batch normalization would be synchronized, and on replicas only "
+    "those that were created so."
+)
+def patch_batch_normalization(patch: Patch) -> None:
+    """Synchronizes a layer if it is `synchronized`, or the strategy has `sync_batch_norm`."""
+    owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
+    patch.set(owner, "call", _choosing_statistics(owner.call))
+    original = owner._moments
+
+    def keras_3_moments(self: keras.layers.Layer, inputs: tf.Tensor, mask: tf.Tensor) -> Moments:
+        if not _is_per_replica(self):
+            return original(self, inputs, mask)
+        return _local_moments(inputs, self._reduction_axes, mask, keep_dims=False)
+
+    def keras_2_moments(
+        self: keras.layers.Layer,
+        inputs: tf.Tensor,
+        reduction_axes: Sequence[int],
+        keep_dims: bool,
+        mask: tf.Tensor | None = None,
+    ) -> Moments:
+        if not _is_per_replica(self):
+            return original(self, inputs, reduction_axes, keep_dims, mask)
+        return _local_moments(inputs, reduction_axes, mask, keep_dims=keep_dims)
+
+    moments = keras_3_moments if KERAS_3 else keras_2_moments
+    patch.set(owner, "_moments", tf.autograph.experimental.do_not_convert(moments))
+    if not KERAS_3:
+        for module in (tf.compat.v1.nn, tf.compat.v2.compat.v1.nn):
+            patch.set(module, "fused_batch_norm", _unfusing(module.fused_batch_norm))
+
+
+def _is_per_replica(layer: keras.layers.Layer) -> bool:
+    return is_tracing_globally() and not layer.synchronized and not step_context().sync_batch_norm
+
+
+def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
+    @functools.wraps(normalize)
+    def call(
+        self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
+    ) -> tf.Tensor:
+        is_training = self.trainable and kwargs.get("training") is not False
+        if is_training and isinstance(inputs, tf.Tensor) and _is_per_replica(self):
+            # The gradient of a replica's statistics must be a sum over its own samples.
+            outputs = normalize(self, with_sharded_gradient(inputs), *args, **kwargs)
+            return with_sharded_gradient(outputs)
+        if in_replica() and step_context().sync_batch_norm and not current_step().is_whole_batch:
+            # On a copy, so that the saved model keeps its configuration.
+            synchronized = object.__new__(type(self))
+            vars(synchronized).update(vars(self), synchronized=True, fused=False)
+            return normalize(synchronized, inputs, *args, **kwargs)
+        return normalize(self, inputs, *args, **kwargs)
+
+    # Keras 2 does not follow `__wrapped__`, and would convert this by AutoGraph.
+    call.__signature__ = inspect.signature(normalize)  # type: ignore[attr-defined]
+    call.autograph_info__ = None  # type: ignore[attr-defined]
+    return call
+
+
+def _local_moments(
+    inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | None, *, keep_dims: bool
+) -> Moments:
+    """Returns the mean and variance of each replica's samples, within the global trace."""
+
+    def mean_of(values: tf.Tensor) -> tf.Tensor:
+        if mask is None:
+            return local_mean(tf.reduce_mean(values, axes, keepdims=True))
+        is_valid = tf.broadcast_to(tf.cast(mask, tf.bool)[..., None], tf.shape(values))
+        total = tf.reduce_mean(tf.where(is_valid, values, 0), axes, keepdims=True)
+        count = tf.reduce_mean(tf.cast(is_valid, values.dtype), axes, keepdims=True)
+        return tf.math.divide_no_nan(local_mean(total), local_mean(count))
+
+    mean = mean_of(inputs)
+    variance = mean_of(tf.math.squared_difference(inputs, tf.stop_gradient(mean)))
+    if keep_dims:
+        return mean, variance
+    return tf.squeeze(mean, axes), tf.squeeze(variance, axes)
+
+
+def _unfusing(fused: Callable[..., object]) -> Callable[..., object]:
+    """Spells out Keras 2's fused kernel where it is synchronized, so that it can be partitioned."""
+    signature = inspect.signature(fused)
+
+    @functools.wraps(fused)
+    def batch_norm(*args: object, **kwargs: object) -> object:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        named = bound.arguments
+        if not (named["is_training"] and is_tracing_globally() and step_context().sync_batch_norm):
+            return fused(*args, **kwargs)
+
+        x = tf.cast(named["x"], tf.float32)
+        channels = named["data_format"].index("C")
+        axes = [axis for axis in range(x.shape.rank) if axis != channels]
+        mean, variance = tf.nn.moments(x, axes, keepdims=True)
+        offset = tf.reshape(named["offset"], mean.shape)
+        scale = tf.reshape(named["scale"], mean.shape)
+        y = tf.nn.batch_normalization(x, mean, variance, offset, scale, named["epsilon"])
+
+        count = tf.cast(tf.size(x) // tf.size(mean), tf.float32)
+        mean = tf.reshape(mean, [-1])
+        unbiased = tf.reshape(variance, [-1]) * count / tf.maximum(count - 1, 1.0)
+        factor = named["exponential_avg_factor"]
+        if factor not in (None, 1.0):
+            mean = (1 - factor) * named["mean"] + factor * mean
+            unbiased = (1 - factor) * named["variance"] + factor * unbiased
+        return tf.cast(y, named["x"].dtype), mean, unbiased
+
+    return batch_norm

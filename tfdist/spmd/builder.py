@@ -1,0 +1,345 @@
+"""Builds the graph of a plan for the local replicas, all in step with each other."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping, Sequence
+
+import tensorflow as tf
+
+from tfdist.spmd.effects import is_assertion
+from tfdist.spmd.graphs import create_like
+from tfdist.spmd.markers import Deferred, marker_of
+from tfdist.spmd.placement import is_sum, Partial, Placement, REPLICATED, Sharded, SUMMED
+from tfdist.spmd.plan import Plan
+from tfdist.spmd.program import batch_of, Block, Kind, Locals, Node, Value
+from tfdist.spmd.resharding import check, length_of, Resharder
+from tfdist.spmd.scope import Scope
+from tfdist.spmd.signature import Layout
+from tfdist.xla.placement import short_name
+from tfdist.xla.scopes import outside_xla
+
+
+def build(plan: Plan, inputs: Sequence[Locals], resharder: Resharder) -> list[Locals]:
+    """Adds a plan's operations to the current graph, and returns its results.
+
+    This is a collective: every rank must call it. The graph must be that of a `tf.function`, whose
+    automatic control dependencies keep side effects in program order.
+    """
+    builder = Builder(resharder)
+    with tf.device(resharder.mesh.devices[0]):
+        for actual, value, tensors in zip(plan.inputs, plan.block.inputs, inputs, strict=True):
+            if value.needed:
+                if isinstance(actual.placement, Sharded) and plan.obstacle:
+                    tensors = resharder.gather(tensors, actual.placement)
+                builder.scope.define(value, value.placement, tensors)
+        builder.run(plan.block)
+        return list(map(builder.scope.get, plan.block.outputs, plan.results))
+
+
+class Builder:
+    """Builds the nodes of one block.
+
+    Attributes:
+        scope: The tensors of the values so far.
+    """
+
+    def __init__(self, resharder: Resharder, *, is_nested: bool = False) -> None:
+        self._resharder = resharder
+        self._mesh = resharder.mesh
+        self._is_nested = is_nested
+        self.scope = Scope(resharder)
+        self._handlers = {
+            Kind.BRANCH: self._control_flow,
+            Kind.CALLBACK: self._callback,
+            Kind.CONVERT: lambda node, layout, inputs: inputs,
+            Kind.COPY: self._on_each_replica,
+            Kind.LOCAL_MEAN: self._local_mean,
+            Kind.LOOP: self._control_flow,
+            Kind.NEW_BATCH: self._new_batch,
+            Kind.OBSERVE: self._observe,
+            Kind.ONCE: self._once,
+            Kind.ON_TOTAL: self._on_total,
+            Kind.READ_SUM: self._read_sum,
+            Kind.SEED: lambda node, layout, inputs: inputs,
+            Kind.SHAPE: self._global_shape,
+            Kind.WRITE_LOCAL: self._write_local,
+        }
+
+    def run(self, block: Block) -> None:
+        for node in block.nodes:
+            for layout in node.layouts:
+                results = self._handlers[node.kind](node, layout, self._inputs(node, layout))
+                for index, tensors in enumerate(results):
+                    if node.outputs[index].needed:
+                        self.scope.define(node.outputs[index], layout.outputs[index], tensors)
+
+    def _inputs(self, node: Node, layout: Layout) -> list[Locals]:
+        inputs = []
+        for index, value in enumerate(node.inputs):
+            if layout.batch is not None and index in layout.local_sizes:
+                positions = layout.local_sizes[index]
+                inputs.append(self.scope.local_sizes(value, positions, layout.batch))
+            else:
+                inputs.append(self.scope.get(value, layout.inputs[index]))
+        return inputs
+
+    def _create(
+        self,
+        node: Node,
+        inputs: Sequence[tf.Tensor],
+        attributes: Mapping[str, tf.compat.v1.AttrValue] | None = None,
+    ) -> list[tf.Tensor]:
+        """Copies a node's operation, which stays on the CPU if the user has put it there."""
+        is_pinned = short_name(node.op.device) == "CPU:0" and "CPU" not in self._mesh.devices[0]
+        with tf.device("CPU:0") if is_pinned else contextlib.nullcontext():
+            return list(create_like(node.op, inputs, attributes or node.attributes).outputs)
+
+    def _copy(self, node: Node, inputs: list[Locals]) -> list[Locals]:
+        return _transposed(self._resharder.map(lambda _, *own: self._create(node, own), *inputs))
+
+    def _on_each_replica(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        signature = node.signature
+        batch = layout.batch
+        if signature is None or batch is None:
+            return self._copy(node, inputs)
+        if signature.is_random:
+            return self._draw(node, inputs)
+
+        resharder = self._resharder
+        outputs = self._copy(node, inputs)
+        if signature.reduction == "Mean" and isinstance(layout.outputs[0], Partial):
+            outputs[0] = resharder.map(
+                lambda replica, mean: mean * resharder.share(batch, replica, mean.dtype), outputs[0]
+            )
+        if signature.needs_check:
+            message = (
+                "A reshape with -1 joins parts of different samples. Compute that length from "
+                "tf.shape instead. Rows and samples:"
+            )
+            rows = length_of(outputs[0][0])
+            samples = resharder.shards[batch].lengths[resharder.replicas[0]]
+            check(rows % samples == 0, message, rows, samples)
+        return outputs
+
+    def _draw(self, node: Node, inputs: list[Locals]) -> list[Locals]:
+        """Draws each replica's shard of random numbers from a stream of its own."""
+        if node.op.type.startswith("Stateless"):
+            varied: dict[Node, list[Locals]] = {}
+            seeds = [self._own_seed(value, varied) for value in node.inputs[1:]]
+            return self._copy(node, [inputs[0], *seeds])
+
+        def draw(replica: int, *own: tf.Tensor) -> list[tf.Tensor]:
+            seed = node.op.get_attr("seed")
+            if seed or node.op.get_attr("seed2"):
+                seed = (seed + self._mesh.seed_offset(replica)) % 2**31
+            return self._create(node, own, {"seed": tf.compat.v1.AttrValue(i=seed)})
+
+        return _transposed(self._resharder.map(draw, *inputs))
+
+    def _own_seed(self, value: Value, varied: dict[Node, list[Locals]]) -> Locals:
+        """Computes a value again, from a seed with each replica's offset."""
+        source = value.seed_source
+        if source is None or value.is_folded:
+            return self.scope.get(value, REPLICATED)
+        # The source may lie outside of this loop or branch.
+        is_visible = all(v.is_folded or self.scope.has(v, REPLICATED) for v in source.inputs)
+        if source.kind is Kind.SEED or not is_visible:
+            return self._resharder.map(self._with_offset, self.scope.get(value, REPLICATED))
+        if source not in varied:
+            varied[source] = self._copy(source, [self._own_seed(v, varied) for v in source.inputs])
+        return varied[source][source.outputs.index(value)]
+
+    def _with_offset(self, replica: int, seed: tf.Tensor) -> tf.Tensor:
+        offset = self._mesh.seed_offset(replica) % 2**31
+        return seed + tf.constant([offset, 0] if seed.shape == [2] else offset, seed.dtype)
+
+    def _once(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        outputs = self._create(node, [tensors[0] for tensors in inputs])
+        results = []
+        for value, tensor in zip(node.outputs, outputs, strict=True):
+            if value.needed and value.dtype not in (tf.resource, tf.variant):
+                shape = self._resharder.static_shape(value, REPLICATED, 0)
+                results.append(self._resharder.broadcast(tensor, shape))
+            else:
+                results.append([tensor] * len(self._resharder.replicas))
+        return results
+
+    def _global_shape(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        def scaled(sharding: Sharded, replica: int, sizes: tf.Tensor) -> tf.Tensor:
+            shards = self._resharder.shards[sharding.batch]
+            local = tf.cast(shards.lengths[replica], sizes.dtype)
+            result = sizes // local * tf.cast(shards.total, sizes.dtype)
+            if node.op.type == "Size":
+                return result
+            return tf.where(tf.range(tf.size(sizes)) == sharding.axis, result, sizes)
+
+        outputs = self._copy(node, inputs)
+        for index, placement in enumerate(layout.inputs):
+            if isinstance(placement, Sharded) and node.op.type != "Rank":
+                scale = functools.partial(scaled, placement)
+                outputs[index] = self._resharder.map(scale, outputs[index])
+        return outputs
+
+    def _observe(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        if not is_assertion(node.op):
+            return self._copy(node, list(map(self._estimate, inputs, layout.inputs)))
+        if node.inputs[0].is_folded and all(node.inputs[0].contents.flat):  # type: ignore[union-attr]
+            return [inputs[0]] * len(node.outputs)
+        batch = batch_of(layout.inputs[0])
+        if batch is not None:  # a dummy sample may be invalid
+            counts = self._resharder.shards[batch].counts
+            inputs[0] = self._resharder.map(lambda own, ok: ok | (counts[own] == 0), inputs[0])
+        return self._copy(node, inputs)
+
+    def _local_mean(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        return [self._estimate(inputs[0], layout.inputs[0])]
+
+    def _estimate(self, tensors: Locals, placement: Placement) -> Locals:
+        """Extrapolates a partial sum from each replica's samples; other values stay as they are."""
+        batch = batch_of(placement)
+        if batch is None or not is_sum(placement) or not tensors[0].dtype.is_floating:
+            return tensors
+        share = self._resharder.share
+        return self._resharder.map(lambda own, term: term / share(batch, own, term.dtype), tensors)
+
+    def _new_batch(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        assert layout.batch is not None
+        self._resharder.add_batch(layout.batch, layout.batch.size or length_of(inputs[0][0]))
+        return []
+
+    def _callback(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        marker = marker_of(node.op)
+        assert isinstance(marker, Deferred)
+        with tf.device(None):
+            return marker.callback.run(inputs, layout.inputs, self._resharder)
+
+    def _write_local(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        for value in node.inputs:
+            if value.variable is not None:
+                value.variable.record_write()
+        return self._copy(node, inputs)
+
+    def _read_sum(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        (result,) = node.outputs
+        variable = node.inputs[0].variable
+        terms = self._copy(node, inputs)
+        if variable is None or self._is_nested or REPLICATED not in result.needed:
+            return terms
+        # The step publishes its metrics anyway, so their totals cost no collective of their own.
+        total = variable.read_total()
+        self.scope.store(result, SUMMED, terms[0])
+        self.scope.store(result, REPLICATED, [total] * len(terms[0]))
+        return []
+
+    def _on_total(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        """Runs an operation while all copies of its summed variable hold the total."""
+        resharder = self._resharder
+        handles = inputs[0]
+        variable = node.inputs[0].variable
+        assert variable is not None
+
+        def read(_: int, handle: tf.Tensor) -> tf.Tensor:
+            return tf.raw_ops.ReadVariableOp(resource=handle, dtype=variable.dtype)
+
+        def write(_: int, handle: tf.Tensor, value: tf.Tensor) -> tf.Operation:
+            return tf.raw_ops.AssignVariableOp(resource=handle, value=value)
+
+        resharder.map(write, handles, self._mesh.all_reduce([resharder.map(read, handles)])[0])
+        outputs = self._write_local(node, layout, inputs)
+        resharder.map(write, handles, resharder.to_partial(resharder.map(read, handles), None))
+        return outputs
+
+    def _control_flow(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        """Builds a loop or branch for each replica, or one for all if they communicate in it."""
+        # Converted out here, a captured value is gathered once and not in each iteration.
+        for value, placement in node.captured:
+            self.scope.get(value, placement)
+        build_for = self._loop if node.kind is Kind.LOOP else self._branch
+        count = len(self._resharder.replicas)
+        groups = [slice(count)] if node.is_joint else [slice(i, i + 1) for i in range(count)]
+
+        results: list[Locals] = [[] for _ in node.outputs]
+        for group in groups:
+            with tf.device(self._mesh.devices[self._resharder.replicas[group][0]]):
+                outputs = build_for(node, [tensors[group] for tensors in inputs], group)
+            for result, tensors in zip(results, outputs, strict=True):
+                result += tensors
+        return results
+
+    def _nested(self, node: Node, group: slice) -> Builder:
+        """Returns a builder for a block of a node, and for some of this builder's replicas."""
+        resharder = Resharder(self._mesh, self._resharder.replicas[group], self._resharder.shards)
+        inner = Builder(resharder, is_nested=True)
+        for value, placement in node.captured:
+            inner.scope.store(value, placement, self.scope.get(value, placement)[group])
+        return inner
+
+    def _loop(self, node: Node, inputs: list[Locals], group: slice) -> list[Locals]:
+        condition, body = node.blocks
+        replicas = self._resharder.replicas[group]
+        invariants = []
+        for value in body.inputs:
+            shape_on = functools.partial(self._resharder.static_shape, value, value.placement)
+            invariants.append([shape_on(replica) for replica in replicas])
+
+        def with_invariants(variables: list[Locals]) -> list[Locals]:
+            tf.nest.map_structure(lambda t, shape: t.set_shape(shape), variables, invariants)
+            return variables
+
+        def run(block: Block, variables: list[Locals]) -> Scope:
+            inner = self._nested(node, group)
+            for value, tensors in zip(block.inputs, variables, strict=True):
+                inner.scope.define(value, value.placement, list(tensors))
+            inner.run(block)
+            return inner.scope
+
+        def proceeds(variables: list[Locals]) -> tf.Tensor:
+            return run(condition, variables).get(condition.outputs[0], REPLICATED)[0]
+
+        def iterate(variables: list[Locals]) -> list[list[Locals]]:
+            scope = run(body, variables)
+            return [with_invariants(list(map(scope.get, body.outputs, node.layouts[0].outputs)))]
+
+        parallel = 1 if node.communicates else node.op.get_attr("parallel_iterations")
+        return tf.while_loop(proceeds, iterate, [with_invariants(inputs)], [invariants], parallel)[
+            0
+        ]
+
+    def _branch(self, node: Node, inputs: list[Locals], group: slice) -> list[Locals]:
+        def run(block: Block) -> tuple[tf.Tensor, list[Locals]]:
+            inner = self._nested(node, group)
+            inner.run(block)
+            outputs = []
+            for value, result in zip(block.outputs, node.outputs, strict=True):
+                outputs.append(inner.scope.get(value, result.placement) if result.needed else [])
+            return tf.zeros([]), outputs  # a branch must return something
+
+        selector = self._agreed(inputs[0]) if node.communicates else inputs[0][0]
+        branches = [functools.partial(run, block) for block in node.blocks]
+        if node.op.type.endswith("Case"):
+            return tf.switch_case(selector, branches)[1]
+        return tf.cond(selector, *branches)[1]
+
+    def _agreed(self, selectors: Locals) -> tf.Tensor:
+        """Checks that all ranks take one branch, since they would otherwise wait forever."""
+
+        def moments(_: int, selector: tf.Tensor) -> tf.Tensor:
+            number = tf.cast(tf.reshape(selector, []), tf.float32)
+            return tf.stack([1.0, number, number**2])
+
+        ((totals, *_),) = self._mesh.all_reduce([self._resharder.map(moments, selectors)])
+        message = (
+            "All ranks must take the same branch of a tf.cond that applies gradients or "
+            "communicates, so its predicate must not depend on the rank. Received on this rank:"
+        )
+        with outside_xla():
+            is_unanimous = totals[0] * totals[2] == totals[1] * totals[1]
+            assertion = tf.raw_ops.Assert(condition=is_unanimous, data=[message, selectors[0]])
+            with tf.control_dependencies([assertion]):
+                return tf.identity(selectors[0])
+
+
+def _transposed(by_replica: Sequence[Sequence[tf.Tensor]]) -> list[Locals]:
+    return [list(tensors) for tensors in zip(*by_replica, strict=True)]

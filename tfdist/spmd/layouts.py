@@ -1,0 +1,141 @@
+"""Chooses how one operation runs, from its rule and the placements of its inputs."""
+
+from collections.abc import Hashable, Sequence
+
+from tfdist.spmd.placement import (
+    as_multiple,
+    Dim,
+    factor_of,
+    is_sum,
+    most_specific,
+    Multiple,
+    PER_REPLICA,
+    Placement,
+    product,
+    REPLICATED,
+    Sharded,
+    SUMMED,
+)
+from tfdist.spmd.program import Value
+from tfdist.spmd.signature import Layout, Signature
+
+
+def infer_shapes(signature: Signature, inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
+    """Adds to the outputs' shapes what the signature knows, above all where the batch size is."""
+    lengths: dict[Hashable, Dim] = {}
+    if signature.blocks is None:
+        for labels, value in zip(signature.inputs, inputs, strict=False):
+            for label, dim in zip(labels, value.shape or (), strict=False):
+                if label is not None:
+                    lengths[label] = most_specific([lengths.get(label), dim])
+    for labels, output in zip(signature.outputs, outputs, strict=True):
+        output.refine(signature.shape)
+        if labels or len(outputs) == 1:
+            output.refine(tuple(lengths.get(label) for label in labels))
+
+
+def sharded_layout(signature: Signature, inputs: Sequence[Value]) -> Layout | None:
+    """Returns the layout that follows the first input whose sharding the operation can keep."""
+    for index, value in enumerate(inputs):
+        sharding = value.placement
+        if not isinstance(sharding, Sharded) or value.shape is None:
+            continue
+        label = signature.label_of(index, sharding.axis)
+        if label is None:
+            continue
+
+        if signature.blocks is None:
+            layout = signature.along(label, sharding.batch, sharding.blocks, len(inputs))
+            merge_batches(value.shape[sharding.axis], inputs, layout)
+            return layout
+        layout = signature.along(label, sharding.batch, 1, len(inputs))
+        for position, other in enumerate(inputs):
+            if isinstance(other.placement, Sharded) and layout.inputs[position] != REPLICATED:
+                layout.inputs[position] = other.placement
+        return layout
+    return None
+
+
+def merge_batches(length: Dim, inputs: Sequence[Value], layout: Layout) -> None:
+    """Records that the axes along which an operation is sharded have one length."""
+    if not isinstance(length, Multiple) or length.factor is None:
+        return
+    for value, placement in zip(inputs, layout.inputs, strict=True):
+        if isinstance(placement, Sharded) and value.shape:
+            other = value.shape[placement.axis]
+            if isinstance(other, Multiple) and other.factor == length.factor:
+                length.batch.merge(other.batch)
+
+
+def linear_layout(
+    groups: Sequence[slice], inputs: Sequence[Value], outputs: Sequence[Value], *, may_grow: bool
+) -> Layout | None:
+    """Returns a layout that leaves partial sums unreduced, if the operation is linear in them."""
+    if any(output.has_batch_axis for output in outputs):  # soon, shards of it are needed anyway
+        return None
+    for group in groups:
+        terms = [value for value in inputs[group] if _is_unreduced(value)]
+        if not terms or any(value.placement == PER_REPLICA for value in inputs[group]):
+            continue
+        first = terms[0]
+        result = outputs[0]
+        is_rounded = first.dtype != result.dtype and not result.dtype.is_floating
+        if is_rounded or (not may_grow and all(_is_smaller(term, result) for term in terms)):
+            continue
+
+        placement = first.placement
+        is_mixed = any(value.placement != placement for value in terms)
+        # A replicated term is spread by the replicas' shares, which would round a count.
+        must_be_exact = not result.dtype.is_floating or result.shape == ()
+        if is_mixed or (must_be_exact and len(terms) < len(inputs[group])):
+            placement = SUMMED
+        required: list[Placement] = [REPLICATED] * len(inputs)
+        required[group] = [placement] * len(inputs[group])
+        return Layout(required, [placement] * len(outputs))
+    return None
+
+
+def _is_unreduced(value: Value) -> bool:
+    return is_sum(value.placement) and not value.is_reduced and not value.has_batch_axis
+
+
+def _is_smaller(first: Value, second: Value) -> bool:
+    if first.shape is None or second.shape is None:
+        return False
+    sizes = product(first.shape), product(second.shape)
+    if isinstance(sizes[0], int) and isinstance(sizes[1], int):
+        return sizes[0] < sizes[1]
+    return isinstance(sizes[0], int)
+
+
+def replicated_layout(inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
+    """Returns the layout that is right for every operation."""
+    return Layout([REPLICATED] * len(inputs), [REPLICATED] * len(outputs))
+
+
+def keep_per_replica(layout: Layout, inputs: Sequence[Value]) -> None:
+    """Lets per-replica values stand in for replicated ones; what they enter is per-replica too."""
+    for index, value in enumerate(inputs):
+        if value.placement == PER_REPLICA and layout.inputs[index] == REPLICATED:
+            layout.inputs[index] = PER_REPLICA
+            layout.outputs = [PER_REPLICA if p == REPLICATED else p for p in layout.outputs]
+
+
+def set_placement(value: Value, placement: Placement) -> None:
+    """Sets a placement, and describes a sharded axis as a multiple of its batch."""
+    value.placement = placement
+    if isinstance(placement, Sharded) and value.shape is not None:
+        shape = list(value.shape)
+        factor = factor_of(shape[placement.axis], placement.batch)
+        shape[placement.axis] = Multiple(placement.batch, factor)
+        value.shape = tuple(shape)
+
+
+def can_slice(value: Value, sharding: Sharded) -> bool:
+    """Returns whether the shape of a value is known to allow a sharding."""
+    if value.shape is None or sharding.axis >= len(value.shape):
+        return False
+    length = as_multiple(value.shape[sharding.axis], sharding.batch)
+    if length is None or length.factor == 0:
+        return False
+    return sharding.blocks == 1 or (length.factor or 1) % sharding.blocks == 0

@@ -1,0 +1,105 @@
+"""Identity operations by which code that is being traced instructs the partitioner."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeAlias
+
+import tensorflow as tf
+
+from tfdist.spmd.placement import Placement
+from tfdist.spmd.program import Locals, Value
+from tfdist.spmd.resharding import Resharder
+from tfdist.spmd.signature import Layout
+
+
+class Callback(Protocol):
+    """Python code that is written for replicas, and so runs when the graph is rebuilt."""
+
+    has_effect: bool
+    """Whether it runs even if nothing uses its outputs."""
+
+    def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
+        """Chooses the placements of its inputs and outputs."""
+
+    def run(
+        self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
+    ) -> list[Locals]:
+        """Adds its operations for all local replicas, and returns its outputs."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Deferred:
+    """Marks the inputs of a callback, followed by stand-ins for its outputs."""
+
+    callback: Callback
+    num_inputs: int
+
+
+class Seed:
+    """Marks a seed that replicas may vary, if each draws only for its own samples."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class LocalMean:
+    """Marks a mean over the batch that each replica takes over its own samples instead.
+
+    The operation is its own transpose, so its gradient is marked too, and names the `forward` mark.
+    """
+
+    forward: LocalMean | None = None
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class SameSharding:
+    """Marks a tensor, or with `forward` its gradient, which is converted to the same sharding."""
+
+    forward: SameSharding | None = None
+
+
+Marker: TypeAlias = Deferred | Seed | LocalMean | SameSharding
+
+
+def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
+    """Passes tensors through an operation that carries a marker."""
+    outputs = tf.identity_n(list(tensors))
+    op = outputs[0].op
+    vars(op.graph).setdefault("tfdist_markers", {})[op.name] = marker
+    return list(outputs)
+
+
+def marker_of(op: tf.Operation) -> Marker | None:
+    """Returns what `mark` has attached to an operation."""
+    return vars(op.graph).get("tfdist_markers", {}).get(op.name)
+
+
+def defer(
+    callback: Callback, inputs: Sequence[tf.Tensor], outputs: Sequence[tf.TensorSpec] = ()
+) -> list[tf.Tensor]:
+    """Has a callback run at this point of the program, and returns its outputs."""
+    stand_ins = [tf.compat.v1.placeholder(spec.dtype, spec.shape) for spec in outputs]
+    return mark([*inputs, *stand_ins], Deferred(callback, len(inputs)))[len(inputs) :]
+
+
+def local_mean(mean: tf.Tensor) -> tf.Tensor:
+    """Restricts a mean over the batch to the samples of each replica."""
+    marker = LocalMean()
+    return _mark_both_passes(mean, marker, LocalMean(marker))
+
+
+def with_sharded_gradient(tensor: tf.Tensor) -> tf.Tensor:
+    """Returns a tensor whose gradient is sharded if the tensor is."""
+    marker = SameSharding()
+    return _mark_both_passes(tensor, marker, SameSharding(marker))
+
+
+def _mark_both_passes(tensor: tf.Tensor, forward: Marker, backward: Marker) -> tf.Tensor:
+    @tf.custom_gradient
+    def marked(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
+        def gradient(upstream: tf.Tensor) -> tf.Tensor:
+            return _mark_both_passes(tf.convert_to_tensor(upstream), backward, backward)
+
+        return mark([value], forward)[0], gradient
+
+    return marked(tensor)

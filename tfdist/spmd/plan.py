@@ -1,0 +1,173 @@
+"""Plans the partitioning of a graph, and reports what the plan costs."""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+
+from tfdist.spmd.graphs import user_line
+from tfdist.spmd.placement import (
+    Batch,
+    Dim,
+    Multiple,
+    NotPartitionableError,
+    Placement,
+    product,
+    REPLICATED,
+    Shape,
+    Sharded,
+    static_length,
+)
+from tfdist.spmd.program import Block, Value
+from tfdist.spmd.propagation import Propagation
+from tfdist.spmd.scheduling import communicates, Scheduler, walk
+
+
+@dataclasses.dataclass(frozen=True)
+class Gather:
+    """A tensor with all samples that every replica receives.
+
+    Attributes:
+        operation: The type of the first operation that needs it.
+        line: The user's line that created that operation.
+    """
+
+    operation: str
+    line: str
+    dtype: tf.DType
+    shape: Shape | None
+
+    def __str__(self) -> str:
+        dims = "..." if self.shape is None else ", ".join(map(_describe, self.shape))
+        elements = None if self.shape is None or self.dtype == tf.string else product(self.shape)
+        size = ""
+        if isinstance(elements, Multiple) and elements.factor is not None:
+            size = f", {elements.factor * self.dtype.size:,} bytes per sample,"
+        return f"{self.dtype.name}[{dims}]{size} for {self.operation} at {self.line}"
+
+
+def _describe(dim: Dim) -> str:
+    length = static_length(dim)
+    if length is not None:
+        return str(length)
+    if not isinstance(dim, Multiple):
+        return "?"
+    return "batch" if dim.factor == 1 else f"{dim.factor or '?'} x batch"
+
+
+@dataclasses.dataclass
+class Plan:
+    """How a graph runs on the replicas.
+
+    Attributes:
+        inputs: The graph's inputs as the replicas have them.
+        block: The nodes to build. Its inputs differ from `inputs` if the whole batch is gathered.
+        results: The placement in which each output is returned.
+        gathers: The tensors that are gathered, in program order.
+        rules: The operation types whose rules it relies on.
+        graphs: The graph and all that it calls.
+        obstacle: Why every replica runs the whole graph on the whole batch; empty if none does.
+    """
+
+    inputs: list[Value]
+    block: Block
+    results: list[Placement]
+    gathers: list[Gather]
+    rules: set[str]
+    graphs: list[tf.Graph]
+    obstacle: str
+
+    @property
+    def sharded_fraction(self) -> float:
+        """The part of the products, convolutions and lookups on samples that runs on shards."""
+        if self.obstacle:
+            return 0.0
+        are_sharded = []
+        for node in walk(self.block):
+            is_costly = node.signature is not None and node.signature.is_costly
+            if is_costly and any(value.is_data for value in node.inputs):
+                are_sharded.append(node.layouts[0].outputs[0] != REPLICATED)
+        return sum(are_sharded) / len(are_sharded) if are_sharded else 1.0
+
+    @property
+    def constants(self) -> set[int]:
+        """The constants that meet the batch axis, and so may stand for a batch size."""
+        dims: list[Dim] = []
+        for node in walk(self.block):
+            pairs = list(zip(node.inputs, node.layouts[0].inputs, strict=True))
+            gathers = any(isinstance(v.placement, Sharded) and p == REPLICATED for v, p in pairs)
+            for value, placement in pairs:
+                if isinstance(placement, Sharded) and value.shape:
+                    dims.append(value.shape[placement.axis])
+                elif gathers and value.contents is not None:
+                    dims += value.contents.flat
+                elif gathers and value.shape:
+                    dims.append(value.shape[0])
+            if node.signature and node.signature.is_random and node.outputs[0].shape:
+                dims.append(node.outputs[0].shape[0])
+        lengths = [static_length(dim) for dim in dims]
+        return {length for length in lengths if length is not None and length > 0}
+
+
+def plan_graph(
+    graph: tf.Graph,
+    inputs: Sequence[Value],
+    result_placement: Callable[[Value], Placement] = lambda value: REPLICATED,
+    *,
+    global_randomness: bool = False,
+    obstacle: str = "",
+) -> Plan:
+    """Plans a function graph that was traced on the global batch.
+
+    Args:
+        graph: The graph.
+        inputs: What the replicas have of each input, captures included.
+        result_placement: Chooses the placement in which an output is returned.
+        global_randomness: Whether random numbers are always drawn for the global batch.
+        obstacle: A reason to run on the whole batch, if the caller knows one.
+    """
+    batches = [value.placement.batch for value in inputs if isinstance(value.placement, Sharded)]
+
+    def attempt(obstacle: str) -> Plan:
+        values = [value.copy() for value in inputs]
+        if obstacle:
+            for value in values:
+                value.placement = REPLICATED
+        propagation = Propagation([] if obstacle else _in_order(batches))
+        block = propagation.block(graph, values)
+
+        scheduler = Scheduler(global_randomness=global_randomness)
+        results = [result_placement(value) for value in block.outputs]
+        for value, placement in zip(block.outputs, results, strict=True):
+            scheduler.need(value, placement, None)
+        scheduler.schedule(block)
+        gathers = _gathers(scheduler.uses[::-1])
+        graphs = list(propagation.graphs)
+        return Plan(list(inputs), block, results, gathers, propagation.rules, graphs, obstacle)
+
+    try:
+        num_batches = len(set(batches))
+        plan = attempt(obstacle)
+        # A gather may have been for want of knowing that two batches have one size.
+        if plan.gathers and len(set(batches)) < num_batches:
+            plan = attempt(obstacle)
+    except NotPartitionableError as error:
+        return attempt(str(error))
+    return plan
+
+
+def _in_order(batches: Sequence[Batch]) -> list[Batch]:
+    return sorted(batches, key=lambda batch: batch.number)
+
+
+def _gathers(uses: Sequence[tuple[Value, Placement]]) -> list[Gather]:
+    gathers: dict[Value, Gather] = {}
+    for value, placement in uses:
+        if value in gathers or not communicates(value.placement, placement):
+            continue
+        # The all-reduce of a tensor with a batch axis costs as much as a gather.
+        if isinstance(value.placement, Sharded) or value.has_batch_axis:
+            op = value.needed[placement]
+            if op is not None:
+                gathers[value] = Gather(op.type, user_line(op), value.dtype, value.shape)
+    return list(gathers.values())

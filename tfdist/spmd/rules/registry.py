@@ -1,0 +1,56 @@
+"""The registry of rules, and helpers for labeling axes."""
+
+from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import NamedTuple, TypeAlias
+
+from tfdist.spmd.operands import Operands
+from tfdist.spmd.placement import Shape
+from tfdist.spmd.signature import Signature
+
+Labeling: TypeAlias = Callable[[Operands], Signature]
+
+FIRST = (slice(0, 1),)
+SECOND = (slice(1, 2),)
+EITHER = FIRST + SECOND
+ALL = (slice(None),)
+
+
+class Rule(NamedTuple):
+    """What is known of a type of operation.
+
+    Attributes:
+        signature: Labels the axes of an operation, or raises `UnknownError`.
+        linear: The groups of inputs in which the operation is jointly linear. It can run on partial
+            sums in one group, if its other inputs are replicated.
+    """
+
+    signature: Labeling
+    linear: Sequence[slice]
+
+
+RULES: dict[str, Rule] = {}
+
+
+def rule(types: str, linear: Sequence[slice] = ()) -> Callable[[Labeling], Labeling]:
+    """Registers a function as the rule of operation types, which are separated by spaces."""
+
+    def register(function: Labeling) -> Labeling:
+        RULES.update(dict.fromkeys(types.split(), Rule(function, linear)))
+        return function
+
+    return register
+
+
+def labels(rank: int, without: Collection[int] = ()) -> list[Hashable]:
+    """Labels axes by their position, except for some that must not be sharded."""
+    return [None if axis in without else axis for axis in range(rank)]
+
+
+def leading(count: int, rank: int) -> list[Hashable]:
+    """Labels only the first `count` axes."""
+    return labels(rank, range(count, rank))
+
+
+def broadcast(shape: Shape, rank: int) -> list[Hashable]:
+    """Labels axes by their position after broadcasting to a rank."""
+    return [None if dim == 1 else axis for axis, dim in enumerate(shape, rank - len(shape))]

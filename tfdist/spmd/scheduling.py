@@ -1,0 +1,138 @@
+"""Works backward from a graph's results to find which values are needed, in which placements.
+
+Nodes that nothing needs are dropped, and their collectives with them. A replicated value of which
+only shards are needed is computed on shards in the first place, such as a dropout mask.
+"""
+
+import tensorflow as tf
+
+from tfdist.spmd.layouts import can_slice, keep_per_replica
+from tfdist.spmd.placement import (
+    is_sum,
+    NotPartitionableError,
+    Partial,
+    PER_REPLICA,
+    Placement,
+    REPLICATED,
+    Sharded,
+    SUMMED,
+)
+from tfdist.spmd.program import Block, Kind, Node, Value
+
+
+def communicates(source: Placement, target: Placement) -> bool:
+    """Returns whether converting between two placements takes a collective."""
+    if source == target or (is_sum(source) and target == SUMMED):
+        return False
+    return isinstance(source, Sharded | Partial)
+
+
+class Scheduler:
+    """Fills in `Value.needed`, and removes unused nodes from blocks.
+
+    Args:
+        global_randomness: Whether random numbers are always drawn for the global batch.
+
+    Attributes:
+        uses: Each use of a value, from the last to the first.
+    """
+
+    def __init__(self, *, global_randomness: bool) -> None:
+        self._global_randomness = global_randomness
+        self.uses: list[tuple[Value, Placement]] = []
+
+    def need(self, value: Value, placement: Placement, op: tf.Operation | None) -> None:
+        """Records that an operation, or else the caller of the graph, uses a value."""
+        if value.is_folded:
+            return
+        if value.is_unused:
+            placement = REPLICATED
+        is_own = placement == PER_REPLICA or isinstance(placement, Sharded)
+        if value.placement == PER_REPLICA and not is_own:
+            raise NotPartitionableError(
+                "it uses the statistics of a per-replica batch normalization outside of that layer"
+            )
+        value.needed[placement] = op
+        self.uses.append((value, placement))
+
+    def schedule(self, block: Block) -> None:
+        """Schedules a block whose outputs were passed to `need`."""
+        kept = []
+        for node in reversed(block.nodes):
+            if not node.has_effect and not any(value.needed for value in node.outputs):
+                continue
+            kept.append(node)
+            if node.blocks:
+                self._schedule_blocks(node)
+            self._compute_on_shards(node)
+            for layout in node.layouts:
+                for value, placement in zip(node.inputs, layout.inputs, strict=True):
+                    self.need(value, placement, node.op)
+        block.nodes = kept[::-1]
+
+    def _compute_on_shards(self, node: Node) -> None:
+        signature = node.signature
+        if signature is None or signature.blocks is not None or len(node.outputs) != 1:
+            return
+        (result,) = node.outputs
+        if result.placement not in (REPLICATED, PER_REPLICA) or node.has_effect:
+            return
+        if signature.is_random:
+            # A constant seed would give all replicas the same numbers.
+            can_vary = node.kind is Kind.ONCE or any(value.seed_source for value in node.inputs)
+            if self._global_randomness or len(result.needed) > 1 or not can_vary:
+                return
+
+        layouts = []
+        for sharding in result.needed:
+            if not isinstance(sharding, Sharded) or not can_slice(result, sharding):
+                return
+            label = signature.outputs[0][sharding.axis]
+            if label is None:
+                return
+            layout = signature.along(label, sharding.batch, sharding.blocks, len(node.inputs))
+            keep_per_replica(layout, node.inputs)
+            layouts.append(layout)
+        node.layouts = layouts
+        node.kind = Kind.COPY
+
+    def _schedule_blocks(self, node: Node) -> None:
+        start = len(self.uses)
+        for block in node.blocks:
+            if node.kind is Kind.LOOP and block is node.blocks[0]:
+                self.need(block.outputs[0], REPLICATED, node.op)
+            else:
+                for value, result in zip(block.outputs, node.outputs, strict=True):
+                    if result.needed or node.kind is Kind.LOOP:
+                        self.need(value, result.placement, node.op)
+            self.schedule(block)
+
+        inner = [inner for block in node.blocks for inner in walk(block)]
+        defined: set[Value] = set()
+        for other in inner:
+            defined.update(other.outputs)
+        for other in (node, *inner):
+            if other.kind is Kind.LOOP:
+                defined.update(other.blocks[0].inputs, other.blocks[1].inputs)
+
+        uses = self.uses[start:]
+        node.captured = [(value, placement) for value, placement in uses if value not in defined]
+        converts = any(v in defined and communicates(v.placement, p) for v, p in uses)
+        node.communicates = converts or any(map(_is_collective, inner))
+        node.is_joint = node.communicates or any(other.kind is Kind.ONCE for other in inner)
+
+
+def _is_collective(node: Node) -> bool:
+    if node.kind is Kind.ONCE:
+        return any(value.needed for value in node.outputs)
+    return node.kind in (Kind.CALLBACK, Kind.ON_TOTAL)
+
+
+def walk(block: Block) -> list[Node]:
+    """Returns the nodes of a block, with those of its loops and branches."""
+    nodes = []
+    for node in block.nodes:
+        nodes.append(node)
+        for inner in node.blocks:
+            nodes += walk(inner)
+    return nodes

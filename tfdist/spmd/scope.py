@@ -1,0 +1,151 @@
+"""The local tensors that stand for the values of a plan, within one graph."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.spmd.placement import (
+    Batch,
+    factor_of,
+    is_sum,
+    Partial,
+    PER_REPLICA,
+    Placement,
+    REPLICATED,
+    Sharded,
+    SUMMED,
+)
+from tfdist.spmd.program import batch_of, Locals, Value
+from tfdist.spmd.resharding import at_least_one, Number, Resharder
+from tfdist.spmd.scheduling import communicates
+
+
+class Scope:
+    """Holds the tensors of values, and converts each to another placement when first asked.
+
+    A sum is all-reduced as late as possible, together with all others that will be needed.
+    """
+
+    def __init__(self, resharder: Resharder) -> None:
+        self._resharder = resharder
+        self._tensors: dict[tuple[Value, Placement], Locals] = {}
+        self._constants: dict[Hashable, tf.Tensor] = {}
+        self._unreduced: list[Value] = []
+
+    def define(self, value: Value, placement: Placement, tensors: Locals) -> None:
+        """Stores the tensors that an operation has produced."""
+        self.store(value, placement, tensors)
+        if is_sum(placement) and any(communicates(placement, other) for other in value.needed):
+            self._unreduced.append(value)
+
+    def store(self, value: Value, placement: Placement, tensors: Locals) -> None:
+        """Stores tensors, and gives them the static shape that the plan knows."""
+        for replica, tensor in zip(self._resharder.replicas, tensors, strict=True):
+            if not tensor.shape.is_fully_defined():
+                tensor.set_shape(self._resharder.static_shape(value, placement, replica))
+        self._tensors[value, placement] = tensors
+
+    def has(self, value: Value, placement: Placement) -> bool:
+        return (value, placement) in self._tensors
+
+    def get(self, value: Value, placement: Placement) -> Locals:
+        """Returns a value in a placement. This is a collective if the conversion is."""
+        if value.is_unused:
+            placement = REPLICATED
+        if not self.has(value, placement):
+            self.store(value, placement, self._convert(value, placement))
+        return self._tensors[value, placement]
+
+    def local_sizes(self, value: Value, positions: Sequence[int], batch: Batch) -> Locals:
+        """Returns a global shape with some elements scaled from a batch to each replica's shard."""
+        assert value.shape is not None
+        contents = value.contents
+        if contents is None:
+            contents = np.full(value.shape, None, object)  # type: ignore[type-var]
+        shards = self._resharder.shards[batch]
+
+        def scaled(replica: int, sizes: tf.Tensor | None = None) -> tf.Tensor:
+            elements = []
+            for position, dim in enumerate(contents.flat):
+                is_scaled = position in positions and dim not in (0, -1)
+                element = factor_of(dim, batch) if is_scaled else None
+                if element is None:
+                    element = self._resharder.global_length(dim)
+                    if element is None:
+                        element = tf.cast(tf.reshape(sizes, [-1])[position], tf.int32)
+                    if is_scaled:
+                        element = at_least_one(element // at_least_one(shards.total))
+                elements.append(element * shards.lengths[replica] if is_scaled else element)
+            return self._pack(elements, (len(elements),), value.dtype, replica)
+
+        if value.is_folded:
+            return self._resharder.map(scaled)
+        return self._resharder.map(scaled, self.get(value, REPLICATED))
+
+    def _pack(
+        self, elements: Sequence[Number], shape: tuple[int, ...], dtype: tf.DType, replica: int
+    ) -> tf.Tensor:
+        key = (replica, dtype, shape, *(e if isinstance(e, int) else e.ref() for e in elements))
+        if key in self._constants:
+            return self._constants[key]
+        if all(isinstance(element, int) for element in elements):
+            packed = tf.constant(np.array(elements, dtype.as_numpy_dtype).reshape(shape))
+        else:
+            scalars = [
+                self._pack([e], (), dtype, replica) if isinstance(e, int) else tf.cast(e, dtype)
+                for e in elements
+            ]
+            packed = tf.stack(scalars) if shape else scalars[0]
+            if len(shape) > 1:
+                packed = tf.reshape(packed, shape)
+        self._constants[key] = packed
+        return packed
+
+    def _convert(self, value: Value, target: Placement) -> Locals:
+        resharder = self._resharder
+        source = value.placement
+        if isinstance(target, Sharded):
+            whole = self.get(value, PER_REPLICA if source == PER_REPLICA else REPLICATED)
+            return resharder.slice(whole, target, value.shape[target.axis] if value.shape else None)
+        if target == SUMMED and is_sum(source):
+            return resharder.mask(self._tensors[value, source], batch_of(source))
+        if isinstance(target, Partial):
+            return resharder.to_partial(self.get(value, REPLICATED), target.batch)
+        if target == PER_REPLICA:
+            return self.get(value, REPLICATED)
+
+        if isinstance(source, Sharded):
+            return resharder.gather(self._tensors[value, source], source)
+        if is_sum(source):
+            self._all_reduce()
+            return self._tensors[value, REPLICATED]
+        if isinstance(source, Partial):
+            return resharder.reduce(self._tensors[value, source], source)
+
+        contents = value.contents
+        assert contents is not None
+        elements = [resharder.global_length(dim) for dim in contents.flat]
+        return resharder.map(lambda own: self._pack(elements, contents.shape, value.dtype, own))
+
+    def _all_reduce(self) -> None:
+        values = self._unreduced
+        self._unreduced = []
+        terms = [self._with_common_shape(value) for value in values]
+        for value, totals in zip(values, self._resharder.mesh.all_reduce(terms), strict=True):
+            self.store(value, REPLICATED, totals)
+
+    def _with_common_shape(self, value: Value) -> Locals:
+        """Returns the terms of a sum with only the static shape that all ranks know.
+
+        Buckets are laid out by static shapes, and a rank may have been traced with more of them.
+        """
+        terms = self.get(value, SUMMED)
+        shape = self._resharder.static_shape(value, SUMMED, 0)
+        if shape.is_fully_defined():
+            return terms
+        return self._resharder.map(
+            lambda _, term: tf.raw_ops.PlaceholderWithDefault(input=term, shape=shape), terms
+        )

@@ -1,0 +1,97 @@
+"""The language of sharding rules: which axes of an operation's inputs and outputs correspond.
+
+A signature labels axes as an einsum does. The operation may be sharded along any one label: inputs
+that have the label are sharded on it, and the others are replicated. An output that has the label
+is sharded too, and one that lacks it is a partial result. An axis labeled None is never sharded.
+
+```
+matrix product   ik, kj -> ij       along i: sharded, replicated -> sharded
+                                    along k: sharded, sharded    -> partial sum
+softmax          i, None -> i, None
+```
+"""
+
+import dataclasses
+from collections.abc import Hashable, Mapping, Sequence
+from typing import TypeAlias
+
+from tfdist.spmd.placement import Batch, Partial, PER_REPLICA, Placement, REPLICATED, Shape, Sharded
+
+Labels: TypeAlias = Sequence[Hashable]
+
+
+@dataclasses.dataclass
+class Layout:
+    """The placements with which an operation runs.
+
+    Attributes:
+        inputs: The placement that each input is converted to.
+        outputs: The resulting placements.
+        batch: The batch along which the operation is sharded, if it is.
+        local_sizes: For inputs that are shapes: the elements to scale from the batch to the shard.
+    """
+
+    inputs: list[Placement]
+    outputs: list[Placement]
+    batch: Batch | None = None
+    local_sizes: Mapping[int, Sequence[int]] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class Signature:
+    """The axis labels of one operation.
+
+    Attributes:
+        inputs: The labels of each input; those left out at the end have none.
+        outputs: The labels of each output.
+        sizes: For inputs that are shapes: the label of each element.
+        shape: The shape of the outputs, where it does not follow from equal labels.
+        reduction: What combines the shards of an output that lacks the label: "Sum", "Mean", "Max",
+            "Min", "Prod", "All" or "Any"; "PerReplica" if nothing does.
+        blocks: Set if the operation changes the length of the sharded axis: the number of blocks of
+            the outputs. Such a signature holds only for the inputs' present placements.
+        is_costly: Whether replicated inputs are worth sharding again for this operation.
+        is_random: Whether a shard gets other numbers than the same part of a global draw.
+        keeps_dims: Whether the operation must run with `keep_dims`.
+        needs_check: Whether only a check at run time shows that samples stay apart.
+    """
+
+    inputs: Sequence[Labels]
+    outputs: Sequence[Labels]
+    sizes: Mapping[int, Labels] = dataclasses.field(default_factory=dict)
+    shape: Shape | None = None
+    reduction: str = "Sum"
+    blocks: int | None = None
+    is_costly: bool = False
+    is_random: bool = False
+    keeps_dims: bool = False
+    needs_check: bool = False
+
+    def label_of(self, index: int, axis: int) -> Hashable:
+        """Returns the label of an input's axis; None if it cannot be sharded."""
+        labels = self.inputs[index] if index < len(self.inputs) else ()
+        return labels[axis] if axis < len(labels) else None
+
+    def along(self, label: Hashable, batch: Batch, blocks: int, num_inputs: int) -> Layout:
+        """Returns the layout that shards the operation along a label."""
+        inputs: list[Placement] = [REPLICATED] * num_inputs
+        for index, labels in enumerate(self.inputs):
+            if label in labels:
+                inputs[index] = Sharded(labels.index(label), batch, blocks)
+
+        outputs: list[Placement] = []
+        for labels in self.outputs:
+            if label in labels:
+                outputs.append(Sharded(labels.index(label), batch, self.blocks or blocks))
+            elif self.reduction == "PerReplica":
+                outputs.append(PER_REPLICA)
+            elif self.reduction == "Mean":
+                outputs.append(Partial(batch))
+            else:
+                outputs.append(Partial(batch, self.reduction))
+
+        local_sizes = {}
+        for index, labels in self.sizes.items():
+            if label in labels:
+                local_sizes[index] = [i for i, other in enumerate(labels) if other == label]
+        return Layout(inputs, outputs, batch, local_sizes)

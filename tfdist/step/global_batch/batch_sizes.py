@@ -1,0 +1,160 @@
+"""Finds the global batch size of a step that needs it as a Python number.
+
+A rank's trace is chosen by the shape of its shard, which batches of 7 and of 8 samples may share.
+Steps are therefore traced with an unknown batch size. One that reads `x.shape[0]`, or has a
+constant for it, is traced for each global size, which the ranks then exchange before every step.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import dataclasses
+from collections.abc import Callable
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.calls import Call, current_call, passes_whole_batch
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.batches import is_batched
+from tfdist.data.datasets.chain import static_batch_size
+from tfdist.step.batch_division import of_replicas
+
+StepFunction = Callable[[object], object]
+_DEFAULT_BATCH_SIZE = 32  # of Keras's methods
+_MAX_OPTIONAL_TRACES = 3
+
+
+class SizesNeededError(Exception):
+    """Asks the caller of a step to trace it again with static batch sizes.
+
+    Attributes:
+        is_optional: Whether the step is right without them, only slower.
+    """
+
+    def __init__(self, *, is_optional: bool) -> None:
+        super().__init__()
+        self.is_optional = is_optional
+
+
+@dataclasses.dataclass
+class SizeOffer:
+    """What `BySize` tells the step that it calls.
+
+    Attributes:
+        sizes: The global size of each batched argument; None until the step has asked for them.
+        is_declined: Set by a step that turns out to have no use for them.
+    """
+
+    sizes: tuple[int, ...] | None = None
+    is_declined: bool = False
+
+
+current_offer: contextvars.ContextVar[SizeOffer | None] = contextvars.ContextVar(
+    "tfdist_size_offer", default=None
+)
+
+
+class BySize:
+    """Calls a step function, or one for each global batch size if the step asks for that.
+
+    Args:
+        step: The step function.
+        retraced: Returns the same function without any traces.
+        group: The process group.
+    """
+
+    def __init__(
+        self, step: StepFunction, retraced: Callable[[], StepFunction], group: ProcessGroup
+    ) -> None:
+        self._step = step
+        self._retraced = retraced
+        self._group = group
+        self._has_run = False
+        self._by_size: dict[tuple[int, ...], StepFunction] | None = None
+        self._is_optional = False
+
+    def __call__(self, batch: object) -> object:
+        # Only the first call is certain to trace on all ranks, so only it may ask.
+        if not self._has_run and self._can_exchange():
+            try:
+                result = _call_with(SizeOffer(), self._step, batch)
+            except SizesNeededError as request:
+                self._by_size = {}
+                self._is_optional = request.is_optional
+                self._step = self._retraced()
+            else:
+                self._has_run = True
+                return result
+        self._has_run = True
+        if self._by_size is None or not tf.executing_eagerly():
+            return self._step(batch)
+
+        sizes = self._exchange(batch)
+        if sizes not in self._by_size:
+            if self._is_optional and len(self._by_size) == _MAX_OPTIONAL_TRACES:
+                return self._step(batch)
+            self._by_size[sizes] = self._retraced()
+        offer = SizeOffer(sizes)
+        result = _call_with(offer, self._by_size[sizes], batch)
+        if offer.is_declined:
+            self._step = self._by_size[sizes]
+            self._by_size = None
+        return result
+
+    def _can_exchange(self) -> bool:
+        # A worker that joins an elastic job would not know that the others exchange sizes.
+        if self._group.global_world.is_elastic or passes_whole_batch(current_call()):
+            return False
+        return bool(tf.executing_eagerly())
+
+    def _exchange(self, batch: object) -> tuple[int, ...]:
+        """Returns the global sizes. This is a collective: every rank must call it."""
+        sizes = np.sum([static_sizes(shard) or () for shard in of_replicas(batch, self._group)], 0)
+        if self._group.global_world.size > 1:
+            sizes = self._group.all_gather_stacked(sizes, "count the samples of a batch").sum(0)
+        return tuple(map(int, sizes))
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_step"), name)
+
+
+def _call_with(offer: SizeOffer, step: StepFunction, batch: object) -> object:
+    token = current_offer.set(offer)
+    try:
+        return step(batch)
+    finally:
+        current_offer.reset(token)
+
+
+def static_sizes(batch: object) -> tuple[int, ...] | None:
+    """Returns the length of each batched component, if all are static."""
+    sizes = tuple(part.shape[0] for part in tf.nest.flatten(batch) if is_batched(part))
+    return None if None in sizes else sizes
+
+
+def declared_sizes(call: Call | None) -> tuple[int | None, ...]:
+    """Returns the leading lengths in the element spec of a Keras method's dataset."""
+    dataset = call and call.arguments.get("x")
+    if not isinstance(dataset, tf.data.Dataset):
+        return ()
+    specs = tf.nest.flatten(dataset.element_spec)  # type: ignore[union-attr]
+    return tuple(spec.shape[0] for spec in specs if hasattr(spec, "shape") and spec.shape.rank != 0)
+
+
+def takes_arrays(call: Call | None) -> bool:
+    """Returns whether Keras cuts batches from arrays, so that all components have one size."""
+    if call is None or call.method.endswith("_on_batch"):
+        return False
+    return all(hasattr(part, "shape") for part in tf.nest.flatten(call.arguments.get("x")))
+
+
+def nominal_size(call: Call | None) -> int | None:
+    """Returns the global size of a full batch, if the arguments of a Keras method show it."""
+    if call is None:
+        return None
+    if takes_arrays(call):
+        return int(call.arguments.get("batch_size") or _DEFAULT_BATCH_SIZE)
+    dataset = call.arguments.get("x")
+    with tf.init_scope():
+        return static_batch_size(dataset) if isinstance(dataset, tf.data.Dataset) else None

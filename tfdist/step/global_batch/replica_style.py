@@ -1,0 +1,77 @@
+"""Recognizes steps that are written for replicas, as `tf.distribute` teaches.
+
+Such a step describes one shard and not the global batch, so it keeps running on each replica, where
+`tfdist.dataflow` scales its losses.
+"""
+
+import math
+
+import tensorflow as tf
+
+from tfdist.dataflow.operations import label_of
+from tfdist.spmd.graphs import interface_of
+from tfdist.spmd.placement import is_sum
+from tfdist.spmd.plan import Plan
+from tfdist.spmd.scheduling import walk
+from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
+from tfdist.step.global_batch.tracing import COLLECTIVES, replica_uses
+
+USES_COUNT = "computes with num_replicas_in_sync"
+HAS_LOCAL_CONSTANT = "has a constant for the per-replica batch size"
+
+
+def why_per_replica(
+    plan: Plan, model: object, reads: ReplicaCountReads, replicas: int, batch_size: int | None
+) -> str:
+    """Returns what makes a traced step one for replicas, as a verb phrase; "" if nothing does."""
+    uses = replica_uses(plan.graphs)
+    if uses:
+        return COLLECTIVES if COLLECTIVES in uses else min(uses)
+
+    if reads.has_any:
+        if reads.num_products and has_local_constant(plan, replicas, batch_size):
+            return HAS_LOCAL_CONSTANT
+        reader = reads.unexplained(model)
+        if reader == "model" or any(map(_has_count, plan.graphs)):
+            return USES_COUNT
+        if reader == "program" and not plan.gathers and _scales_by_inverse(plan, replicas):
+            return USES_COUNT
+
+    # Inlining Keras 2's recurrent layers would keep TensorFlow from replacing them by cuDNN's.
+    on_gpus = "GPU" in tf.distribute.get_strategy().extended.worker_devices[0]
+    if on_gpus and not plan.gathers:
+        for graph in plan.graphs:
+            if any(interface_of(graph, name) for name in graph._functions):
+                return "has a recurrent layer of Keras 2"
+    return ""
+
+
+def has_local_constant(plan: Plan, replicas: int, batch_size: int | None) -> bool:
+    """Returns whether the per-replica batch size, and not the global one, meets the batch axis."""
+    if batch_size is None or batch_size % replicas:
+        return False
+    constants = plan.constants
+    return batch_size // replicas in constants and batch_size not in constants
+
+
+def _has_count(graph: tf.Graph) -> bool:
+    """Returns whether a constant of a graph was made from the number of replicas."""
+    tensors = [op.outputs[0] for op in graph.get_operations() if op.type == "Const"]
+    for tensor in (*tensors, *graph.function_captures.by_val_external.values()):
+        label = label_of(tensor) if isinstance(tensor, tf.Tensor) else None
+        if label is not None and label.factor != 1:
+            return True
+    return False
+
+
+def _scales_by_inverse(plan: Plan, replicas: int) -> bool:
+    """Returns whether a loss is scaled by a constant that may be `1.0 / replicas`."""
+    for node in walk(plan.block):
+        if node.op.type in ("Mul", "RealDiv") and is_sum(node.outputs[0].placement):
+            expected = 1 / replicas if node.op.type == "Mul" else replicas
+            for tensor in node.op.inputs:
+                is_number = tensor.shape.rank == 0 and tensor.dtype.is_floating
+                if tensor.op.type == "Const" and is_number and node.outputs[0].shape == ():
+                    if math.isclose(tf.get_static_value(tensor), expected, rel_tol=1e-3):
+                        return True
+    return False

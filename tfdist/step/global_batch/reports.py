@@ -1,0 +1,95 @@
+"""Records and logs how each step runs."""
+
+import dataclasses
+import logging
+from typing import Literal
+
+from tfdist.cluster.notice import notice
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.spmd.plan import Plan
+
+_log = logging.getLogger(__name__)
+_REMEDY = (
+    "Put the samples on axis 0 of all inputs, and wrap functions that treat each sample alone in "
+    "tfdist.per_sample"
+)
+
+
+@dataclasses.dataclass
+class StepReport:
+    """How one step runs.
+
+    Attributes:
+        name: The step, such as "Net.train_step".
+        mode: Whether it is "partitioned", runs on the "whole batch" everywhere, or runs
+            "per replica" as in `tf.distribute`.
+        reason: Why it is not partitioned.
+        gathers: A line for each tensor that is gathered.
+        sharded_fraction: The part of its products, convolutions and lookups that runs on shards.
+    """
+
+    name: str
+    mode: Literal["partitioned", "whole batch", "per replica"]
+    reason: str = ""
+    gathers: list[str] = dataclasses.field(default_factory=list)
+    sharded_fraction: float = 1.0
+
+
+class Reporter:
+    """Keeps the reports, and logs each message once, on rank 0."""
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+        self._logged: set[object] = set()
+        self.reports: list[StepReport] = []
+
+    def partitioned(self, name: str, plan: Plan, *, warns: bool) -> None:
+        """Reports a planned step; unless it `warns`, a lack of speed-up is no news."""
+        if plan.obstacle:
+            self.whole_batch(name, plan.obstacle, _REMEDY, warns=warns)
+            return
+        fraction = plan.sharded_fraction
+        self._add(StepReport(name, "partitioned", "", list(map(str, plan.gathers)), fraction))
+        for gather in plan.gathers:
+            if self._is_new(name, gather.line, gather.operation):
+                notice(_log, "%s gathers %s.", name, gather)
+        if plan.gathers and fraction < 0.5 and self._is_new(name, "mostly replicated"):
+            _log.warning(
+                "%s gets little speed-up from more devices: after it gathers %s, every replica "
+                "runs most of it on the whole batch. %s.",
+                name,
+                plan.gathers[0],
+                _REMEDY,
+            )
+
+    def whole_batch(self, name: str, reason: str, remedy: str, *, warns: bool = True) -> None:
+        self._add(StepReport(name, "whole batch", reason, sharded_fraction=0.0))
+        if warns and self._is_new(name, reason):
+            _log.warning(
+                "Every replica runs %s on the whole batch, because %s. The result is that of one "
+                "process, with no speed-up. %s.",
+                name,
+                reason,
+                remedy,
+            )
+
+    def per_replica(self, name: str, reason: str, doubt: str = "") -> None:
+        """Reports a step that runs on each shard; `doubt` says why that may change the result."""
+        self._add(StepReport(name, "per replica", reason))
+        if doubt and self._is_new(name, reason):
+            _log.warning(
+                "%s may differ from one process. It runs on each replica's shard, because it %s, "
+                'and %s. If that is intended, pass loss_reduction="mean" or "sum" to the strategy.',
+                name,
+                reason,
+                doubt,
+            )
+
+    def _add(self, report: StepReport) -> None:
+        if report not in self.reports:
+            self.reports.append(report)
+
+    def _is_new(self, *key: str) -> bool:
+        is_new = key not in self._logged
+        self._logged.add(key)
+        return is_new and self._group.global_world.rank == 0

@@ -1,0 +1,177 @@
+"""Traces a step as one process would run it on the global batch."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+from tensorflow.python.framework import func_graph
+
+from tfdist._compat.user_code import is_library_module
+from tfdist._compat.variables import unwrap
+from tfdist.data.batches import is_batched
+from tfdist.step.replicas import as_one_process
+
+_IS_GLOBAL = "tfdist_is_global"
+_REPLICA_USE = "tfdist_replica_use"
+COLLECTIVES = "calls collectives itself"
+
+
+@dataclasses.dataclass
+class Trace:
+    """A traced step.
+
+    Attributes:
+        graph: Its graph. The inputs are the tensors of the arguments, followed by the captures.
+        outputs: What the step has returned; the tensors in it are the outputs of the graph.
+        sizes: The global size of each batched argument, if the step was traced with static sizes.
+    """
+
+    graph: tf.Graph
+    outputs: object
+    sizes: Sequence[int] | None
+
+
+def is_tracing_globally() -> bool:
+    """Returns whether the calling code is being traced on the global batch."""
+    if tf.executing_eagerly():
+        return False
+    return isinstance(tf.distribute.get_replica_context(), _OnlyReplica)
+
+
+def is_at_top_level() -> bool:
+    """Returns whether that code is outside of any loop, branch or nested function."""
+    return hasattr(tf.compat.v1.get_default_graph(), _IS_GLOBAL)
+
+
+def record_replica_use(reason: str) -> None:
+    """Records that the step being traced, if any, is written for replicas and not for one process.
+
+    The record stays on the current graph, since a nested `tf.function` is traced only once.
+    """
+    if is_tracing_globally():
+        vars(tf.compat.v1.get_default_graph()).setdefault(_REPLICA_USE, set()).add(reason)
+
+
+def replica_uses(graphs: Sequence[tf.Graph]) -> set[str]:
+    """Returns the reasons that `record_replica_use` has recorded in some graphs."""
+    reasons: set[str] = set()
+    for graph in graphs:
+        reasons |= vars(graph).get(_REPLICA_USE, set())
+    return reasons
+
+
+def is_data(value: object) -> bool:
+    """Returns whether an argument of a step is a tensor, or is made of tensors."""
+    is_tensor = isinstance(value, tf.Tensor | tf.__internal__.CompositeTensor)
+    return is_tensor and not isinstance(value, tf.Variable)
+
+
+def trace_globally(
+    fn: Callable[..., object], arguments: object, sizes: Sequence[int] | None
+) -> Trace:
+    """Traces `fn` in a graph of its own, which is never run.
+
+    Args:
+        fn: The step.
+        arguments: One replica's positional and keyword arguments.
+        sizes: The global size of each batched argument; None leaves them unknown.
+    """
+    strategy = tf.distribute.get_strategy()
+    graph = func_graph.FuncGraph("tfdist_global_step")
+    setattr(graph, _IS_GLOBAL, True)
+    remaining = iter(sizes or ())
+
+    def placeholder(value: object) -> object:
+        if not is_data(value):
+            return value
+        spec = tf.type_spec_from_value(value)
+        if is_batched(value):
+            size = next(remaining, None)
+            if spec.shape.rank is not None:
+                spec = _with_batch_size(spec, size)
+        parts = tf.nest.flatten(spec, expand_composites=True)
+        tensors = [tf.compat.v1.placeholder(part.dtype, part.shape) for part in parts]
+        graph.inputs.extend(tensors)
+        return tf.nest.pack_sequence_as(spec, tensors, expand_composites=True)
+
+    def create_eagerly(create: Callable[..., tf.Variable], **options: object) -> tf.Variable:
+        # A variable must keep its initial value if this trace is discarded.
+        if tf.is_symbolic_tensor(options.get("initial_value")):
+            return create(**options)
+        with tf.init_scope(), strategy.scope():
+            return create(**options)
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(graph.as_default())
+        # Nested functions are cached by device, and their traces from here must serve nothing else.
+        stack.enter_context(tf.device(None))
+        stack.enter_context(tf.device("/replica:0"))
+        stack.enter_context(_OnlyReplica(strategy))
+        stack.enter_context(as_one_process())
+        stack.enter_context(tf.variable_creator_scope(create_eagerly))
+        args, kwargs = tf.nest.map_structure(placeholder, arguments)
+        outputs = tf.nest.map_structure(_read, fn(*args, **(kwargs or {})))
+        flat = tf.nest.flatten(outputs, expand_composites=True)
+        graph.outputs = [tf.identity(value) for value in flat if isinstance(value, tf.Tensor)]
+
+    deferred = tf.nest.flatten(graph.deferred_internal_captures, expand_composites=True)
+    captured = {id(tensor) for tensor in (*graph.internal_captures, *deferred)}
+    explicit = [tensor for tensor in graph.inputs if id(tensor) not in captured]
+    graph.inputs = [*explicit, *graph.internal_captures, *deferred]
+    return Trace(graph, outputs, sizes)
+
+
+def _with_batch_size(spec: tf.TypeSpec, size: int | None) -> tf.TypeSpec:
+    shape = [size, *spec.shape[1:]]
+    if isinstance(spec, tf.RaggedTensorSpec):
+        return tf.RaggedTensorSpec(shape, spec.dtype, spec.ragged_rank, spec.row_splits_dtype)
+    return type(spec)(shape, spec.dtype)
+
+
+def _read(output: object) -> object:
+    value = unwrap(output)
+    return tf.convert_to_tensor(value) if isinstance(value, tf.Variable) else output
+
+
+class _OnlyReplica(tf.distribute.ReplicaContext):
+    """The replica context of the global trace: variables are their first copies."""
+
+    def __init__(self, strategy: tf.distribute.Strategy) -> None:
+        super().__init__(strategy, strategy.extended._get_replica_id_in_sync_group(0))
+
+    @property
+    def replica_id_in_sync_group(self) -> tf.Tensor:
+        _record_if_user("reads its replica's id")
+        return tf.constant(0)
+
+    @tf.autograph.experimental.do_not_convert
+    def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
+        _record_if_user(COLLECTIVES)
+        return value
+
+    @tf.autograph.experimental.do_not_convert
+    def all_gather(self, value: object, axis: int, options: object = None) -> object:
+        record_replica_use(COLLECTIVES)
+        return value
+
+    @tf.autograph.experimental.do_not_convert
+    def merge_call(
+        self,
+        merge_fn: Callable[..., object],
+        args: Sequence[object] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
+        _record_if_user(COLLECTIVES)
+        return merge_fn(self.strategy, *args, **(kwargs or {}))
+
+
+def _record_if_user(reason: str) -> None:
+    frame = sys._getframe(2)
+    while frame.f_back is not None and ".autograph." in frame.f_globals.get("__name__", ""):
+        frame = frame.f_back
+    if not is_library_module(frame.f_globals.get("__name__", "")):
+        record_replica_use(reason)
