@@ -5,15 +5,16 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Mapping, Sequence
+from typing import cast
 
 import tensorflow as tf
 
 from tfdist.spmd.effects import is_assertion
 from tfdist.spmd.graphs import create_like
 from tfdist.spmd.markers import Deferred, marker_of
-from tfdist.spmd.placement import is_sum, Partial, Placement, REPLICATED, Sharded, SUMMED
+from tfdist.spmd.placement import Batch, is_sum, Partial, Placement, REPLICATED, Sharded, SUMMED
 from tfdist.spmd.plan import Plan
-from tfdist.spmd.program import batch_of, Block, Kind, Locals, Node, Value
+from tfdist.spmd.program import batch_of, Block, Kind, Locals, Node, Value, Variable
 from tfdist.spmd.resharding import check, length_of, Resharder
 from tfdist.spmd.scope import Scope
 from tfdist.spmd.signature import Layout
@@ -205,13 +206,12 @@ class Builder:
         return self._resharder.map(lambda own, term: term / share(batch, own, term.dtype), tensors)
 
     def _new_batch(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        assert layout.batch is not None
-        self._resharder.add_batch(layout.batch, layout.batch.size or length_of(inputs[0][0]))
+        batch = cast(Batch, layout.batch)
+        self._resharder.add_batch(batch, batch.size or length_of(inputs[0][0]))
         return []
 
     def _callback(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        marker = marker_of(node.op)
-        assert isinstance(marker, Deferred)
+        marker = cast(Deferred, marker_of(node.op))
         with tf.device(None):
             return marker.callback.run(inputs, layout.inputs, self._resharder)
 
@@ -237,8 +237,7 @@ class Builder:
         """Runs an operation while all copies of its summed variable hold the total."""
         resharder = self._resharder
         handles = inputs[0]
-        variable = node.inputs[0].variable
-        assert variable is not None
+        variable = cast(Variable, node.inputs[0].variable)
 
         def read(_: int, handle: tf.Tensor) -> tf.Tensor:
             return tf.raw_ops.ReadVariableOp(resource=handle, dtype=variable.dtype)

@@ -65,13 +65,15 @@ def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
     """Passes tensors through an operation that carries a marker."""
     outputs = tf.identity_n(list(tensors))
     op = outputs[0].op
-    vars(op.graph).setdefault("tfdist_markers", {})[op.name] = marker
+    if not hasattr(op.graph, "tfdist_markers"):
+        op.graph.tfdist_markers = {}
+    op.graph.tfdist_markers[op.name] = marker
     return list(outputs)
 
 
 def marker_of(op: tf.Operation) -> Marker | None:
     """Returns what `mark` has attached to an operation."""
-    return vars(op.graph).get("tfdist_markers", {}).get(op.name)
+    return getattr(op.graph, "tfdist_markers", {}).get(op.name)
 
 
 def defer(

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist.spmd.operands import integers
 from tfdist.spmd.placement import (
     Batch,
     factor_of,
@@ -61,10 +62,9 @@ class Scope:
 
     def local_sizes(self, value: Value, positions: Sequence[int], batch: Batch) -> Locals:
         """Returns a global shape with some elements scaled from a batch to each replica's shard."""
-        assert value.shape is not None
         contents = value.contents
         if contents is None:
-            contents = np.full(value.shape, None, object)  # type: ignore[type-var]
+            contents = np.full(integers(value.shape or ()), None, object)
         shards = self._resharder.shards[batch]
 
         def scaled(replica: int, sizes: tf.Tensor | None = None) -> tf.Tensor:
@@ -125,8 +125,7 @@ class Scope:
         if isinstance(source, Partial):
             return resharder.reduce(self._tensors[value, source], source)
 
-        contents = value.contents
-        assert contents is not None
+        contents = np.asarray(value.contents)  # only folded values were never defined
         elements = [resharder.global_length(dim) for dim in contents.flat]
         return resharder.map(lambda own: self._pack(elements, contents.shape, value.dtype, own))
 

@@ -136,7 +136,7 @@ class PartitionedStep:
 
         # The traced graph owns the Python functions that operations call.
         current = tf.compat.v1.get_default_graph()
-        vars(current).setdefault("tfdist_traces", []).append(self.trace.graph)
+        current.tfdist_traces = [*getattr(current, "tfdist_traces", ()), self.trace.graph]
         results = build(self.plan, [*inputs, *self._captures(len(mesh.devices))], resharder)
         self._publish()
         self._step.written = self._published

@@ -4,6 +4,8 @@ import dataclasses
 import logging
 from typing import Literal
 
+import tensorflow as tf
+
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.spmd.plan import Plan
@@ -86,7 +88,8 @@ class Reporter:
             )
 
     def _add(self, report: StepReport) -> None:
-        if report not in self.reports:
+        # An eager step is reported each time it runs.
+        if not tf.executing_eagerly() or report not in self.reports:
             self.reports.append(report)
 
     def _is_new(self, *key: str) -> bool:

@@ -53,14 +53,15 @@ def record_replica_use(reason: str) -> None:
     The record stays on the current graph, since a nested `tf.function` is traced only once.
     """
     if is_tracing_globally():
-        vars(tf.compat.v1.get_default_graph()).setdefault(_REPLICA_USE, set()).add(reason)
+        graph = tf.compat.v1.get_default_graph()
+        setattr(graph, _REPLICA_USE, replica_uses([graph]) | {reason})
 
 
 def replica_uses(graphs: Sequence[tf.Graph]) -> set[str]:
     """Returns the reasons that `record_replica_use` has recorded in some graphs."""
     reasons: set[str] = set()
     for graph in graphs:
-        reasons |= vars(graph).get(_REPLICA_USE, set())
+        reasons |= getattr(graph, _REPLICA_USE, set())
     return reasons
 
 
