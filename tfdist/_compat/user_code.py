@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import tensorflow as tf
 
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
@@ -18,7 +20,7 @@ _WRAPPERS = {
     "TensorFlowOpLayer",
 }
 # Built-in layers that combine samples, or may run code that is not among their layers.
-_MIXING = {"CutMix", "FeatureSpace", "JaxLayer", "FlaxLayer", "MixUp", "TFSMLayer"}
+_MIXING = {"CutMix", "FeatureSpace", "JaxLayer", "FlaxLayer", "MixUp", "Mosaic", "TFSMLayer"}
 _AXES = ("axis", "axes", "_attention_axes")
 _FUNCTIONS = (
     "activation",
@@ -32,6 +34,14 @@ _FUNCTIONS = (
 def is_library_module(name: str) -> bool:
     """Returns whether a module belongs to Keras, TensorFlow or tfdist."""
     return is_keras_module(name) or name.startswith(("tensorflow.", "tfdist."))
+
+
+def calling_module(depth: int = 1) -> str:
+    """Returns the module that has called the function `depth` frames up, through any AutoGraph."""
+    frame = sys._getframe(depth + 1)
+    while frame.f_back is not None and ".autograph." in frame.f_globals.get("__name__", ""):
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__", ""))
 
 
 def user_classes(instance: object) -> list[type]:

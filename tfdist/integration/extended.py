@@ -307,7 +307,13 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _create_variable(
         self, next_creator: Callable[..., tf.Variable], **kwargs: object
     ) -> tf.Variable:
-        variable = super()._create_variable(next_creator, **kwargs)
+        # `tf.function` initializes variables only after tracing. That is too late for metric state,
+        # which is read below, and never happens for a global trace that is discarded.
+        is_metric_state = kwargs.get("aggregation") == tf.VariableAggregation.SUM
+        is_early = is_metric_state or is_tracing_globally()
+        can_be_early = not tf.is_symbolic_tensor(kwargs.get("initial_value"))
+        with tf.init_scope() if is_early and can_be_early else contextlib.nullcontext():
+            variable = super()._create_variable(next_creator, **kwargs)
         cls = OUR_CLASSES.get(type(variable))
         if cls is None:
             return variable

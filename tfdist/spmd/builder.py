@@ -9,13 +9,13 @@ from typing import cast
 
 import tensorflow as tf
 
-from tfdist.spmd.effects import is_assertion
+from tfdist.spmd.effects import is_assertion, STATELESS_DRAWS
 from tfdist.spmd.graphs import create_like
 from tfdist.spmd.markers import Deferred, marker_of
-from tfdist.spmd.placement import Batch, is_sum, Partial, Placement, REPLICATED, Sharded, SUMMED
+from tfdist.spmd.placement import Batch, Partial, REPLICATED, Sharded, SUMMED
 from tfdist.spmd.plan import Plan
 from tfdist.spmd.program import batch_of, Block, Kind, Locals, Node, Value, Variable
-from tfdist.spmd.resharding import check, length_of, Resharder
+from tfdist.spmd.resharding import check, length_of, on_host, Resharder
 from tfdist.spmd.scope import Scope
 from tfdist.spmd.signature import Layout
 from tfdist.xla.placement import short_name
@@ -50,10 +50,13 @@ class Builder:
         self._resharder = resharder
         self._mesh = resharder.mesh
         self._is_nested = is_nested
+        self._shared_seeds: Locals | None = None
+        self._draws: dict[object, int] = {}
         self.scope = Scope(resharder)
         self._handlers = {
             Kind.BRANCH: self._control_flow,
             Kind.CALLBACK: self._callback,
+            Kind.COMPILED_CALL: self._control_flow,
             Kind.CONVERT: lambda node, layout, inputs: inputs,
             Kind.COPY: self._on_each_replica,
             Kind.LOCAL_MEAN: self._local_mean,
@@ -65,6 +68,7 @@ class Builder:
             Kind.READ_SUM: self._read_sum,
             Kind.SEED: lambda node, layout, inputs: inputs,
             Kind.SHAPE: self._global_shape,
+            Kind.SHARED_DRAW: self._shared_draw,
             Kind.WRITE_LOCAL: self._write_local,
         }
 
@@ -82,6 +86,8 @@ class Builder:
             if layout.batch is not None and index in layout.local_sizes:
                 positions = layout.local_sizes[index]
                 inputs.append(self.scope.local_sizes(value, positions, layout.batch))
+            elif node.is_estimate:
+                inputs.append(self.scope.estimate(value, layout.inputs[index]))
             else:
                 inputs.append(self.scope.get(value, layout.inputs[index]))
         return inputs
@@ -156,6 +162,24 @@ class Builder:
         offset = self._mesh.seed_offset(replica) % 2**31
         return seed + tf.constant([offset, 0] if seed.shape == [2] else offset, seed.dtype)
 
+    def _shared_draw(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+        """Draws from one broadcast seed for each step, which is less to send than the numbers."""
+        seeds = {name: node.op.get_attr(name) for name in ("seed", "seed2")}
+        if self._shared_seeds is None:
+            with on_host():
+                limits = {"minval": tf.constant(0, tf.int64), "maxval": 2**62}
+                seed = tf.raw_ops.RandomUniformInt(shape=[2], **limits, **seeds)
+            self._shared_seeds = self._resharder.broadcast(seed, seed.shape)
+        # Operations with equal seeds draw equal numbers, as for flipping an image and its mask.
+        key = tuple(seeds.values()) if any(seeds.values()) else node
+        stream = self._draws.setdefault(key, len(self._draws))
+
+        def draw(_: int, seed: tf.Tensor, shape: tf.Tensor, *limits: tf.Tensor) -> tf.Tensor:
+            function = STATELESS_DRAWS[node.op.type]
+            return function(shape, seed + stream, *limits, dtype=node.outputs[0].dtype)
+
+        return [self._resharder.map(draw, self._shared_seeds, *inputs)]
+
     def _once(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         outputs = self._create(node, [tensors[0] for tensors in inputs])
         results = []
@@ -185,7 +209,12 @@ class Builder:
 
     def _observe(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         if not is_assertion(node.op):
-            return self._copy(node, list(map(self._estimate, inputs, layout.inputs)))
+            inputs = list(map(self._resharder.extrapolate, inputs, layout.inputs))
+            if not node.op.type.endswith("Summary"):
+                return self._copy(node, inputs)
+            if self._resharder.replicas[0] == 0:
+                self._create(node, [tensors[0] for tensors in inputs])
+            return []
         if node.inputs[0].is_folded and all(node.inputs[0].contents.flat):  # type: ignore[union-attr]
             return [inputs[0]] * len(node.outputs)
         batch = batch_of(layout.inputs[0])
@@ -195,15 +224,7 @@ class Builder:
         return self._copy(node, inputs)
 
     def _local_mean(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        return [self._estimate(inputs[0], layout.inputs[0])]
-
-    def _estimate(self, tensors: Locals, placement: Placement) -> Locals:
-        """Extrapolates a partial sum from each replica's samples; other values stay as they are."""
-        batch = batch_of(placement)
-        if batch is None or not is_sum(placement) or not tensors[0].dtype.is_floating:
-            return tensors
-        share = self._resharder.share
-        return self._resharder.map(lambda own, term: term / share(batch, own, term.dtype), tensors)
+        return [self._resharder.extrapolate(inputs[0], layout.inputs[0])]
 
     def _new_batch(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         batch = cast(Batch, layout.batch)
@@ -315,8 +336,14 @@ class Builder:
                 outputs.append(inner.scope.get(value, result.placement) if result.needed else [])
             return tf.zeros([]), outputs  # a branch must return something
 
-        selector = self._agreed(inputs[0]) if node.communicates else inputs[0][0]
         branches = [functools.partial(run, block) for block in node.blocks]
+        if node.kind is Kind.COMPILED_CALL:
+            if node.is_joint:  # XLA cannot compile a collective
+                return branches[0]()[1]
+            compiled = tf.function(branches[0], jit_compile=True, autograph=False)
+            return compiled.get_concrete_function()()[1]
+
+        selector = self._agreed(inputs[0]) if node.communicates else inputs[0][0]
         if node.op.type.endswith("Case"):
             return tf.switch_case(selector, branches)[1]
         return tf.cond(selector, *branches)[1]

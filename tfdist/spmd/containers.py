@@ -40,6 +40,7 @@ def place_container(node: Node, batches: Sequence[Batch]) -> None:
     if kind in _CREATIONS:
         index = _CREATIONS[kind]
         node.inputs[index] = _without_batch_sizes(node.inputs[index], batches)
+        node.outputs[0].declared_shapes = frozenset([node.inputs[index]])
         if kind == "TensorListFromTensor":
             _unstack(node)
     elif kind in ("TensorListSetItem", "TensorListPushBack"):
@@ -59,6 +60,20 @@ def place_container(node: Node, batches: Sequence[Batch]) -> None:
         for output in node.outputs:
             if output.dtype == tf.variant and kind != "OptionalNone":
                 output.element = Value(tf.variant, None)
+    if node.outputs and node.outputs[0].dtype == tf.variant:
+        _relax_declared_shapes(node)
+
+
+def _relax_declared_shapes(node: Node) -> None:
+    """Lets a list accept shards, even if it was created with a constant for the batch size."""
+    result = node.outputs[0]
+    if node.inputs:
+        result.declared_shapes |= node.inputs[0].declared_shapes
+    if result.element is not None and isinstance(result.element.placement, Sharded):
+        axis = result.element.placement.axis
+        for shape in result.declared_shapes:
+            if shape.contents is not None and shape.contents.ndim:
+                shape.contents[axis : axis + 1] = -1
 
 
 def _holds_local_tensors(value: Value) -> bool:

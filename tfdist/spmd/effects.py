@@ -15,6 +15,13 @@ _READ_ONLY = frozenset(
 # TensorFlow marks these as stateless, but they choose a seed if they are given none.
 _SEEDLESS = ("FractionalAvgPool", "FractionalMaxPool")
 _OF_ASSERTIONS = frozenset(("Assert", "Const", "Identity", "NoOp", "Placeholder"))
+STATELESS_DRAWS = {
+    "RandomStandardNormal": tf.random.stateless_normal,
+    "RandomUniform": tf.random.stateless_uniform,
+    "RandomUniformInt": tf.random.stateless_uniform,
+    "TruncatedNormal": tf.random.stateless_truncated_normal,
+}
+"""The functions that draw from the same distributions as stateful operations, given a seed."""
 ASSIGNMENTS = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
@@ -46,3 +53,28 @@ def is_logging(op: tf.Operation) -> bool:
     if op.type == "StringFormat":
         return all(consumer.type == "PrintV2" for consumer in op.outputs[0].consumers())
     return op.type == "PrintV2" or (op.type.startswith("Write") and op.type.endswith("Summary"))
+
+
+def logged_only(graph: tf.Graph, operations: list[tf.Operation]) -> set[tf.Operation]:
+    """Returns the operations of a graph, given in order, whose results are only ever logged."""
+    if not any(map(is_logging, operations)):
+        return set()
+    needed = {tensor.op for tensor in graph.outputs}
+    for op in reversed(operations):
+        if op in needed or op.type == "IdentityN" or (is_stateful(op) and not is_logging(op)):
+            needed.add(op)
+            needed.update(tensor.op for tensor in op.inputs)
+    return set(operations) - needed
+
+
+def only_orders(op: tf.Operation) -> bool:
+    """Returns whether an operation's value is ignored, in the way of `tf.recompute_grad`.
+
+    That delays a recomputation by comparing one element of the gradient with itself.
+    """
+    for expected in ("Max", "Cast", "Equal"):
+        consumers = {other for other in op.outputs[0].consumers() if other.type != "Rank"}
+        if [other.type for other in consumers] != [expected]:
+            return False
+        (op,) = consumers
+    return op.inputs[0] is op.inputs[1] and bool(op.inputs[0].dtype == tf.bool)

@@ -31,6 +31,8 @@ def join(values: Sequence[Value]) -> Value:
     first = values[0]
     joined = Value(first.dtype, None, variable=first.variable)
     joined.is_data = any(value.is_data for value in values)
+    for value in values:
+        joined.declared_shapes |= value.declared_shapes
 
     shapes = [value.shape for value in values if value.shape is not None]
     if len(shapes) == len(values) and len(set(map(len, shapes))) == 1:

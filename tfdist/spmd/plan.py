@@ -18,7 +18,7 @@ from tfdist.spmd.placement import (
     Sharded,
     static_length,
 )
-from tfdist.spmd.program import Block, Value
+from tfdist.spmd.program import Block, Kind, Value
 from tfdist.spmd.propagation import Propagation
 from tfdist.spmd.scheduling import communicates, Scheduler, walk
 
@@ -103,6 +103,8 @@ class Plan:
                     dims += value.contents.flat
                 elif gathers and value.shape:
                     dims.append(value.shape[0])
+            if node.kind is Kind.NEW_BATCH and node.layouts[0].batch is not None:
+                dims.append(node.layouts[0].batch.size)
             if node.signature and node.signature.is_random and node.outputs[0].shape:
                 dims.append(node.outputs[0].shape[0])
         lengths = [static_length(dim) for dim in dims]

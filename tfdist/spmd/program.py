@@ -57,6 +57,7 @@ class Value:
         broadcast_axes: For the axes that undo a broadcast in a gradient: whether each axis is among
             them, or None where that is dynamic.
         element: For a tensor list or an optional: what it holds; None while it holds nothing.
+        declared_shapes: For a tensor list: the element shapes that it may have been created with.
         variable: For a handle: its variable, if each replica has a copy.
         is_data: Whether it derives from samples or random numbers, and not from weights alone.
         seed_source: The node that computes it from a seed generator's state, if one does.
@@ -72,6 +73,7 @@ class Value:
     contents: np.ndarray | None = None
     broadcast_axes: tuple[bool | None, ...] | None = None
     element: Value | None = None
+    declared_shapes: frozenset[Value] = frozenset()
     variable: Variable | None = None
     is_data: bool = False
     seed_source: Node | None = None
@@ -112,6 +114,7 @@ class Kind(enum.Enum):
 
     COPY = "each replica runs the operation"
     ONCE = "each rank runs it once, and all replicas take the results of the last rank"
+    SHARED_DRAW = "all replicas draw the same random numbers, from a seed that they share"
     SHAPE = "the global shape or size of a tensor that is not gathered"
     OBSERVE = "prints, logs or checks the replica's own tensors"
     SEED = "a seed of which each replica may derive its own"
@@ -122,6 +125,7 @@ class Kind(enum.Enum):
     ON_TOTAL = "needs a summed variable to hold its total"
     NEW_BATCH = "divides the first axis of a replicated tensor among the replicas"
     CALLBACK = "calls Python code that is written for replicas"
+    COMPILED_CALL = "calls a function with `jit_compile`, which is its block"
     LOOP = "a loop; its blocks are the condition and the body"
     BRANCH = "a conditional; its blocks are the branches"
 
@@ -133,6 +137,8 @@ class Node:
     Attributes:
         layouts: The ways in which it runs; several if its result is needed in several shardings.
         has_effect: Whether it runs even if nothing uses its outputs.
+        is_estimate: Whether its results are only logged. It then never communicates, and estimates
+            global inputs from the replica's own.
         attributes: Overrides of the operation's attributes.
         captured: The values that its blocks use, with their placements.
         is_joint: Whether its blocks need all local replicas at once.
@@ -146,6 +152,7 @@ class Node:
     kind: Kind = Kind.COPY
     signature: Signature | None = None
     has_effect: bool = False
+    is_estimate: bool = False
     attributes: Mapping[str, tf.compat.v1.AttrValue] = dataclasses.field(default_factory=dict)
     blocks: Sequence[Block] = ()
     captured: Sequence[tuple[Value, Placement]] = ()

@@ -54,6 +54,7 @@ class Propagation:
         self.graphs: dict[tf.Graph, list[tf.Operation]] = {}
         self._nodes: list[Node] = []
         self._depth = 0
+        self._logged_only: set[tf.Operation] = set()
         self._local_means: set[LocalMean] = set()
         self._shardings: dict[SameSharding, Value] = {}
         self._per_replica_variables: set[Variable] = set()
@@ -71,6 +72,7 @@ class Propagation:
     def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[Value]:
         if graph not in self.graphs:
             self.graphs[graph] = in_order(graph)
+            self._logged_only |= effects.logged_only(graph, self.graphs[graph])
         values = {id(tensor): value for tensor, value in zip(graph.inputs, inputs, strict=True)}
         for op in self.graphs[graph]:
             outputs = self._visit(op, [values[id(tensor)] for tensor in op.inputs])
@@ -87,15 +89,18 @@ class Propagation:
                 for value, tensor in zip(inputs, op.outputs, strict=True):
                     value.refine(static_shape(tensor))
             return inputs
+        if kind in _CALLS and op.node_def.attr["_XlaMustCompile"].b:
+            return self._with_blocks(op, [], inputs, Kind.COMPILED_CALL)
         if kind in _CALLS:
             return self._inline(called_graphs(op)[0], inputs)
         if kind in _LOOPS:
             return self._loop(op, inputs)
         if kind in _BRANCHES and not effects.is_assertion(op):
-            return self._branch(op, inputs)
+            return self._with_blocks(op, inputs[:1], inputs[1:], Kind.BRANCH)
 
         outputs = [Value.of(tensor) for tensor in op.outputs]
         node = Node(op, inputs, outputs, [layouts.replicated_layout(inputs, outputs)])
+        node.is_estimate = op in self._logged_only
         self._place(node)
         self._add(node)
         if all(value.placement == REPLICATED for value in outputs):
@@ -106,7 +111,7 @@ class Propagation:
         (layout,) = node.layouts
         for value, placement in zip(node.inputs, layout.inputs, strict=True):
             if isinstance(value.placement, Partial) and not isinstance(placement, Partial):
-                value.is_reduced = True
+                value.is_reduced = value.is_reduced or not node.is_estimate
 
         is_random = effects.is_random(node.op.type)
         is_data = is_random or any(value.is_data for value in node.inputs)
@@ -132,6 +137,8 @@ class Propagation:
         elif kind in ("OnesLike", "ZerosLike") and isinstance(as_they_are[0], Partial):
             layout.inputs = as_they_are
             node.outputs[0].refine(node.inputs[0].shape)
+        elif kind == "StridedSlice" and effects.only_orders(op):
+            layout.inputs[0] = as_they_are[0]
         elif kind in _SHAPE_CHECKS:
             node.outputs[0].refine(node.inputs[0].shape)
         elif kind == "FakeParam":
@@ -168,7 +175,7 @@ class Propagation:
                 layout = layouts.linear_layout(
                     rule.linear, node.inputs, node.outputs, may_grow=may_grow
                 )
-            if layout is None and signature is not None and is_costly:
+            if layout is None and signature is not None and is_costly and not node.is_estimate:
                 layout = self._shard_again(node, signature)
 
         if layout is not None:
@@ -206,7 +213,9 @@ class Propagation:
             self.batches.append(batch)
             inputs = [] if size else [value]
             layout = Layout([REPLICATED] * len(inputs), [], batch)
-            self._nodes.append(Node(op, inputs, [], [layout], Kind.NEW_BATCH, has_effect=True))
+            node = Node(op, inputs, [], [layout], Kind.NEW_BATCH, has_effect=True)
+            # With a static size, the operations before it may come to run on shards too.
+            self._nodes.insert(0 if size else len(self._nodes), node)
         value.shape = (Multiple(batch), *value.shape[1:])
 
     def _place_observer(self, node: Node) -> None:
@@ -297,15 +306,17 @@ class Propagation:
         self._add(Node(op, inputs, outputs, [layout], Kind.LOCAL_MEAN))
         return outputs
 
-    def _branch(self, op: tf.Operation, inputs: list[Value]) -> list[Value]:
-        """Places a conditional. Its predicate is replicated, so all replicas take one branch."""
-        blocks = [self.block(graph, inputs[1:]) for graph in called_graphs(op)]
+    def _with_blocks(
+        self, op: tf.Operation, predicate: list[Value], arguments: list[Value], kind: Kind
+    ) -> list[Value]:
+        """Places a conditional or a call. A predicate is replicated, so all take one branch."""
+        blocks = [self.block(graph, arguments) for graph in called_graphs(op)]
         columns = zip(*(block.outputs for block in blocks), strict=True)
         outputs = [join(values) for values in columns]
         for value, tensor in zip(outputs, op.outputs, strict=True):
             value.refine(static_shape(tensor))
-        layout = Layout([REPLICATED], [value.placement for value in outputs])
-        node = Node(op, inputs[:1], outputs, [layout], Kind.BRANCH, blocks=blocks)
+        layout = Layout([REPLICATED] * len(predicate), [value.placement for value in outputs])
+        node = Node(op, predicate, outputs, [layout], kind, blocks=blocks)
         node.has_effect = _have_effect(blocks)
         self._add(node)
         return outputs

@@ -13,8 +13,8 @@ from typing import Protocol, TypeAlias
 
 import tensorflow as tf
 
-from tfdist.spmd.placement import Batch, Dim, Multiple, Partial, Placement, Sharded
-from tfdist.spmd.program import Locals, Value
+from tfdist.spmd.placement import Batch, Dim, is_sum, Multiple, Partial, Placement, Sharded
+from tfdist.spmd.program import batch_of, Locals, Value
 from tfdist.xla.scopes import outside_xla
 
 Number: TypeAlias = int | tf.Tensor
@@ -185,6 +185,24 @@ class Resharder:
             return tensors
         counts = self.shards[batch].counts
         return self.map(lambda replica, tensor: _zero_unless(counts[replica] > 0, tensor), tensors)
+
+    def extrapolate(self, tensors: Locals, placement: Placement) -> Locals:
+        """Estimates a sum from each replica's own samples; other values stay as they are."""
+        batch = batch_of(placement)
+        if batch is None or not is_sum(placement) or not tensors[0].dtype.is_floating:
+            return tensors
+        return self.map(lambda own, term: term / self.share(batch, own, term.dtype), tensors)
+
+    def repeat(self, tensors: Locals, sharding: Sharded) -> Locals:
+        """Gives each shard the global shape, by repeating its own samples."""
+        shards = self.shards[sharding.batch]
+
+        def repeated(replica: int, tensor: tf.Tensor) -> tf.Tensor:
+            length = length_of(tensor, sharding.axis)
+            indices = tf.range(length // shards.lengths[replica] * shards.total) % length
+            return tf.gather(tensor, indices, axis=sharding.axis)
+
+        return self.map(repeated, tensors)
 
     def to_partial(self, tensors: Locals, batch: Batch | None) -> Locals:
         """Splits a replicated tensor into terms: by the shares of a batch, or all on replica 0."""

@@ -6,6 +6,7 @@ only shards are needed is computed on shards in the first place, such as a dropo
 
 import tensorflow as tf
 
+from tfdist.spmd.effects import STATELESS_DRAWS
 from tfdist.spmd.layouts import can_slice, keep_per_replica
 from tfdist.spmd.placement import (
     is_sum,
@@ -55,7 +56,7 @@ class Scheduler:
         value.needed[placement] = op
         self.uses.append((value, placement))
 
-    def schedule(self, block: Block) -> None:
+    def schedule(self, block: Block, *, is_nested: bool = False) -> None:
         """Schedules a block whose outputs were passed to `need`."""
         kept = []
         for node in reversed(block.nodes):
@@ -65,8 +66,13 @@ class Scheduler:
             if node.blocks:
                 self._schedule_blocks(node)
             self._compute_on_shards(node)
+            is_draw = node.kind is Kind.ONCE and node.op.type in STATELESS_DRAWS
+            if is_draw and not is_nested and not self._global_randomness:
+                node.kind = Kind.SHARED_DRAW
             for layout in node.layouts:
                 for value, placement in zip(node.inputs, layout.inputs, strict=True):
+                    if node.is_estimate and value.placement != REPLICATED:
+                        placement = value.placement
                     self.need(value, placement, node.op)
         block.nodes = kept[::-1]
 
@@ -105,7 +111,7 @@ class Scheduler:
                 for value, result in zip(block.outputs, node.outputs, strict=True):
                     if result.needed or node.kind is Kind.LOOP:
                         self.need(value, result.placement, node.op)
-            self.schedule(block)
+            self.schedule(block, is_nested=True)
 
         inner = [inner for block in node.blocks for inner in walk(block)]
         defined: set[Value] = set()

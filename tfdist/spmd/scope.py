@@ -60,6 +60,18 @@ class Scope:
             self.store(value, placement, self._convert(value, placement))
         return self._tensors[value, placement]
 
+    def estimate(self, value: Value, placement: Placement) -> Locals:
+        """Returns a value in a placement without communicating, as far as each replica knows it."""
+        source = value.placement
+        if source != PER_REPLICA and not communicates(source, placement):
+            return self.get(value, placement)
+        tensors = self._resharder.extrapolate(self.get(value, source), source)
+        if isinstance(source, Sharded):
+            tensors = self._resharder.repeat(tensors, source)
+        stand_in = Value(value.dtype, value.shape)
+        self.store(stand_in, REPLICATED, tensors)
+        return self.get(stand_in, placement)
+
     def local_sizes(self, value: Value, positions: Sequence[int], batch: Batch) -> Locals:
         """Returns a global shape with some elements scaled from a batch to each replica's shard."""
         contents = value.contents

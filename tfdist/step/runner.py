@@ -20,6 +20,7 @@ from tfdist.data.batches import is_batched, is_nonempty, static_count
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
+from tfdist.errors import TfdistError
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.placement import placement_of
@@ -34,7 +35,7 @@ from tfdist.step.context import StepContext
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
 from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.partitioning import Partitioning
-from tfdist.step.global_batch.whole_batch import gather_batch
+from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
 from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import (
@@ -103,6 +104,8 @@ class StepRunner:
         replica_count_reads: Tracks where the user's code has read the number of replicas.
         partitioning: Traces steps on the global batch, and decides how they run.
         has_global_outputs: Whether the last step has returned the values of one process.
+        is_called_by_keras: Whether Keras is calling `Strategy.run`. Whoever else does, such as a
+            callback, has written the function for replicas.
         dummies: Supplies a sample to replicas that have none.
         compression_state: The residuals of gradient compression.
         noise_scale_meter: Measures the gradients during the exchange, while a callback sets it.
@@ -124,6 +127,7 @@ class StepRunner:
         self.replica_count_reads = ReplicaCountReads()
         self.partitioning = Partitioning(self.context, self.replica_count_reads, self.all_reduce)
         self.has_global_outputs = False
+        self.is_called_by_keras = False
         self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
@@ -213,7 +217,10 @@ class StepRunner:
             )
 
             # Up to three transformations enclose the step: partitioning, weight sharding and XLA.
-            if is_analyzed and tf.executing_eagerly():
+            per_replica = functools.partial(self._run_analyzed, step, phases, fn, shards)
+            if is_analyzed and not self.is_called_by_keras:
+                run_step = per_replica
+            elif is_analyzed and tf.executing_eagerly():
                 run_step = functools.partial(self._run_eagerly, step, phases, fn, shards)
             elif is_analyzed or is_global:
                 was_global = shards is not batch and not isinstance(batch[0], LocalShards)
@@ -224,7 +231,7 @@ class StepRunner:
                     (shards, kwargs),
                     sizes=static_sizes(batch) if was_global else None,
                     needs_dummies=needs_dummies,
-                    per_replica=functools.partial(self._run_analyzed, step, phases, fn, shards),
+                    per_replica=per_replica,
                 )
             else:
                 run_step = functools.partial(phases, fn, shards)
@@ -315,13 +322,15 @@ class StepRunner:
     ) -> StepResults:
         """Runs an eager step on the whole batch, unless it is written for replicas."""
         if self.partitioning.runs_on_whole_batch(step):
+            restore = None if self.partitioning.has_run(step) else snapshot_state(step.model)
             try:
                 with step.having(is_whole_batch=True):
                     return phases(fn, shards)
-            except (ValueError, tf.errors.InvalidArgumentError):
+            except Exception as error:
                 # A constant for the per-replica batch size fails in the first forward pass.
-                if step.num_reductions or self.partitioning.has_run(step):
+                if restore is None or step.reduced or isinstance(error, TfdistError):
                     raise
+                restore()
             step.restart()
             self.partitioning.fall_back(step)
         return self._run_analyzed(step, phases, fn, shards)

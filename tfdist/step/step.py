@@ -125,4 +125,6 @@ class Step:
     def enter_barrier(self) -> str:
         """Returns the purpose that each step's barrier compares between ranks."""
         self.before_barrier()
-        return self._description
+        return (
+            f"{self._description}, on the whole batch" if self.is_whole_batch else self._description
+        )

@@ -10,8 +10,9 @@ from typing import Literal, TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import choice, keras
+from tfdist._compat.keras_version import choice, is_keras_module, keras
 from tfdist._compat.unsupported import check_backend, check_keras_package
+from tfdist._compat.user_code import calling_module
 from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -283,12 +284,16 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         # A user's `if` and `for` over tensors are converted, as TensorFlow does it; our own code is
         # not.
         status = tf.__internal__.autograph.control_status_ctx()
-        return self._run(
-            tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False),
-            args,
-            kwargs,
-            options,
-        )
+        converted = tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False)
+        runner = self.extended.runner
+        runner.is_called_by_keras = is_keras_module(calling_module())
+        try:
+            return self._run(converted, args, kwargs, options)
+        finally:
+            runner.is_called_by_keras = False
+
+    # AutoGraph leaves it alone, yet stays enabled for `fn`.
+    run.autograph_info__ = None  # type: ignore[attr-defined]
 
     @tf.autograph.experimental.do_not_convert
     def _run(

@@ -17,6 +17,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
+from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.preemption.handler import current_handler, PreemptionHandler
@@ -92,7 +93,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                 strategy.preflight.before_fit(bound.arguments)
             with within(call), contextlib.ExitStack() as files:
                 try:
-                    with _explaining_errors(strategy):
+                    with _explaining_errors(strategy), step_function_for(call):
                         files.enter_context(file_callbacks_once(call))
                         result = method(*bound.args, **bound.kwargs)
                         files.close()

@@ -11,7 +11,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import has_user_code
+from tfdist._compat.user_code import has_user_code, is_library_module
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
 from tfdist.dataflow.lookups import note_lookups_in_graph
@@ -198,6 +198,11 @@ def patch_optimizers() -> None:
             patch_gradients.set(cls, name, wrapped)
 
 
+def _is_built_in(method: Callable[..., object]) -> bool:
+    """Returns False for a user's override, which is written for the global gradients."""
+    return is_library_module(method.__module__) or method.__module__.startswith("tensorflow_addons")
+
+
 @tf.autograph.experimental.do_not_convert
 def _defer(
     optimizer: keras.optimizers.Optimizer,
@@ -214,7 +219,7 @@ def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
     def apply(
         self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object
     ) -> object:
-        if is_tracing_globally():
+        if is_tracing_globally() and _is_built_in(original):
             _defer(self, lambda local: original(self, local, *args, **kwargs), list(grads))
             return None
         current = corrector()
@@ -236,7 +241,7 @@ def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[...
     ) -> object:
         aggregates = kwargs.get("experimental_aggregate_gradients", True)
         is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
-        if is_tracing_globally():
+        if is_tracing_globally() and _is_built_in(original):
             if is_reduced:
                 record_replica_use(COLLECTIVES)
             gradients, variables = zip(*grads_and_vars, strict=True)

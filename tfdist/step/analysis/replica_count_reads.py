@@ -1,7 +1,9 @@
 """Tracks where user code reads `num_replicas_in_sync`."""
 
+import enum
 import sys
 import weakref
+from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Literal
 
@@ -23,16 +25,24 @@ def user_frame() -> FrameType | None:
     return frame
 
 
+class Use(enum.IntFlag):
+    """What a program has done with the replica count outside of its steps."""
+
+    READ = 1
+    MULTIPLIED = 2
+    UNEXPLAINED = 4
+
+
 class ReplicaCountReads:
     """The reads of the replica count by user code, which may end up hidden in a constant.
 
     Attributes:
-        has_any: Whether there has been a read.
         num_products: How often Python code has multiplied or divided by the count.
     """
 
     def __init__(self) -> None:
-        self.has_any = False
+        self._has_any = False
+        self._agreed: Use | None = None
         self.num_products = 0
         self._of_program: list[Reading] = []
         self._of_models: weakref.WeakKeyDictionary[object, list[Reading]] = (
@@ -52,8 +62,29 @@ class ReplicaCountReads:
 
         unexplained = [reading for reading in readings if not reading.is_explained]
         readings[:] = [*unexplained[:_LIMIT], Reading(replicas, self._count_product)]
-        self.has_any = True
+        self._has_any = True
         return replica_count(readings[-1])
+
+    def agree(self, gather: Callable[[int], Sequence[int]]) -> None:
+        """Fixes `uses` for a Keras method, as the union over ranks: often only one prints.
+
+        This is a collective if `gather` is.
+        """
+        self._agreed = Use(0)
+        for uses in gather(self._own_uses()):
+            self._agreed |= Use(uses)
+
+    @property
+    def uses(self) -> Use:
+        return self._own_uses() if self._agreed is None else self._agreed
+
+    def _own_uses(self) -> Use:
+        uses = Use.READ if self._has_any else Use(0)
+        if self.num_products:
+            uses |= Use.MULTIPLIED
+        if self.unexplained(None):
+            uses |= Use.UNEXPLAINED
+        return uses
 
     def _count_product(self) -> None:
         self.num_products += 1

@@ -27,6 +27,7 @@ from tfdist.step.outputs import AllReduce
 from tfdist.step.step import Step
 
 _log = logging.getLogger(__name__)
+_StepsByModel = weakref.WeakKeyDictionary[object, set[str]]
 _UNVERIFIED = "tfdist cannot verify that it keeps samples apart"
 
 
@@ -65,9 +66,8 @@ class Partitioning:
         self._reporter = Reporter(context.group)
         self.reports = self._reporter.reports
         # By model: the steps whose code is written for replicas, which need no further trace.
-        self._for_replicas: weakref.WeakKeyDictionary[object, set[str]] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._for_replicas: _StepsByModel = weakref.WeakKeyDictionary()
+        self._on_whole_batch: _StepsByModel = weakref.WeakKeyDictionary()
 
     def plan(
         self,
@@ -118,8 +118,8 @@ class Partitioning:
         return None
 
     def has_run(self, step: Step) -> bool:
-        """Returns whether a step of this name has run on the whole batch before."""
-        return any((r.name, r.mode) == (step.name, "whole batch") for r in self.reports)
+        """Returns whether a model's eager step has run on the whole batch before."""
+        return step.name in self._on_whole_batch.get(step.model, ())
 
     def fall_back(self, step: Step) -> None:
         """Makes an eager step that has failed on the whole batch run per replica from now on."""
@@ -134,8 +134,10 @@ class Partitioning:
         if step.name in self._for_replicas.get(step.model, ()) or self._group.in_local_step:
             return False
         call = current_call()
+        if self.has_run(step) and not self._circumstance(call):
+            return True
         reason = self._circumstance(call)
-        if self._reads.has_any or mentions_replicas(call) or mentions(call, "get_replica_context"):
+        if self._reads.uses or mentions_replicas(call) or mentions(call, "get_replica_context"):
             reason = "may be written for replicas"
         if reason:
             self._reporter.per_replica(step.name, reason, f"with run_eagerly {_UNVERIFIED}")
@@ -146,6 +148,9 @@ class Partitioning:
         )
         step.on_success.append(
             lambda: self._reporter.whole_batch(step.name, "it runs eagerly", remedy)
+        )
+        step.on_success.append(
+            lambda: self._on_whole_batch.setdefault(step.model, set()).add(step.name)
         )
         return True
 

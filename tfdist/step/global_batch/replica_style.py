@@ -13,7 +13,7 @@ from tfdist.spmd.graphs import interface_of
 from tfdist.spmd.placement import is_sum
 from tfdist.spmd.plan import Plan
 from tfdist.spmd.scheduling import walk
-from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
+from tfdist.step.analysis.replica_count_reads import ReplicaCountReads, Use
 from tfdist.step.global_batch.tracing import COLLECTIVES, replica_uses
 
 USES_COUNT = "computes with num_replicas_in_sync"
@@ -28,14 +28,14 @@ def why_per_replica(
     if uses:
         return COLLECTIVES if COLLECTIVES in uses else min(uses)
 
-    if reads.has_any:
-        if reads.num_products and has_local_constant(plan, replicas, batch_size):
-            return HAS_LOCAL_CONSTANT
-        reader = reads.unexplained(model)
-        if reader == "model" or any(map(_has_count, plan.graphs)):
-            return USES_COUNT
-        if reader == "program" and not plan.gathers and _scales_by_inverse(plan, replicas):
-            return USES_COUNT
+    has_scaled_batch = Use.MULTIPLIED in reads.uses and model is not None
+    if has_scaled_batch and has_local_constant(plan, replicas, batch_size):
+        return HAS_LOCAL_CONSTANT
+    if reads.unexplained(model) == "model" or any(map(_has_count, plan.graphs)):
+        return USES_COUNT
+    may_hide_count = Use.UNEXPLAINED in reads.uses and model is not None and not plan.gathers
+    if may_hide_count and _scales_by_inverse(plan, replicas):
+        return USES_COUNT
 
     # Inlining Keras 2's recurrent layers would keep TensorFlow from replacing them by cuDNN's.
     on_gpus = "GPU" in tf.distribute.get_strategy().extended.worker_devices[0]

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import sys
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.framework import func_graph
 
-from tfdist._compat.user_code import is_library_module
+from tfdist._compat.user_code import calling_module, is_library_module
 from tfdist._compat.variables import unwrap
 from tfdist.data.batches import is_batched
 from tfdist.step.replicas import as_one_process
@@ -99,13 +98,6 @@ def trace_globally(
         graph.inputs.extend(tensors)
         return tf.nest.pack_sequence_as(spec, tensors, expand_composites=True)
 
-    def create_eagerly(create: Callable[..., tf.Variable], **options: object) -> tf.Variable:
-        # A variable must keep its initial value if this trace is discarded.
-        if tf.is_symbolic_tensor(options.get("initial_value")):
-            return create(**options)
-        with tf.init_scope(), strategy.scope():
-            return create(**options)
-
     with contextlib.ExitStack() as stack:
         stack.enter_context(graph.as_default())
         # Nested functions are cached by device, and their traces from here must serve nothing else.
@@ -113,7 +105,6 @@ def trace_globally(
         stack.enter_context(tf.device("/replica:0"))
         stack.enter_context(_OnlyReplica(strategy))
         stack.enter_context(as_one_process())
-        stack.enter_context(tf.variable_creator_scope(create_eagerly))
         args, kwargs = tf.nest.map_structure(placeholder, arguments)
         outputs = tf.nest.map_structure(_read, fn(*args, **(kwargs or {})))
         flat = tf.nest.flatten(outputs, expand_composites=True)
@@ -147,7 +138,8 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     @property
     def replica_id_in_sync_group(self) -> tf.Tensor:
         _record_if_user("reads its replica's id")
-        return tf.constant(0)
+        # TensorFlow asks too, to write summaries on replica 0 only.
+        return tf.constant(self._replica_id_in_sync_group)
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
@@ -171,8 +163,5 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
 
 
 def _record_if_user(reason: str) -> None:
-    frame = sys._getframe(2)
-    while frame.f_back is not None and ".autograph." in frame.f_globals.get("__name__", ""):
-        frame = frame.f_back
-    if not is_library_module(frame.f_globals.get("__name__", "")):
+    if not is_library_module(calling_module(2)):
         record_replica_use(reason)

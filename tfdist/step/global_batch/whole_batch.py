@@ -4,9 +4,15 @@ Every replica gets all samples. Replica 0 has the full share, and the others are
 had computed on a dummy, so that gradients, metrics and predictions count once.
 """
 
+from __future__ import annotations
+
+from collections.abc import Callable
+
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import all_copies, model_variables, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
 from tfdist.step.analysis.tracing import Batch
@@ -35,3 +41,20 @@ def gather_batch(step: Step, shards: Batch, group: ProcessGroup) -> Batch:
         step.counts.append(count)
         step.shards.append(shard)
     return distribute_utils.regroup((batch,) * world.num_local)
+
+
+def snapshot_state(model: keras.Model) -> Callable[[], None]:
+    """Returns a function that undoes what a forward pass changes: statistics, seeds and metrics."""
+    variables = [*model_variables(model), *vars(model).values()]
+    for metric in model.metrics:
+        variables += metric.variables
+    values = []
+    for variable in map(unwrap, variables):
+        if isinstance(variable, tf.Variable) and not (variable.trainable and variable.shape.rank):
+            values += [(copy, copy.read_value()) for copy in all_copies(variable)]
+
+    def restore() -> None:
+        for copy, value in values:
+            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
+
+    return restore

@@ -1,0 +1,52 @@
+"""Keeps a model's step functions apart for inputs that are partitioned differently.
+
+A trace is reused for any shard of the same shape. If one rank did so after the kind of input had
+changed, while another traced again, they would run different collectives.
+"""
+
+import contextlib
+import dataclasses
+from collections.abc import Hashable, Iterator
+
+from tfdist._compat.calls import Call
+from tfdist.comm.process_group import is_ours
+from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size, takes_arrays
+from tfdist.step.runner import runner_of
+
+_FUNCTIONS = {"fit": "train_function", "evaluate": "test_function", "predict": "predict_function"}
+
+
+@dataclasses.dataclass
+class _Functions:
+    """The functions of one step, by kind of input."""
+
+    last_kind: Hashable
+    by_kind: dict[Hashable, object] = dataclasses.field(default_factory=dict)
+
+    def __reduce__(self) -> tuple[type, tuple[Hashable]]:
+        return _Functions, (self.last_kind,)
+
+
+@contextlib.contextmanager
+def step_function_for(call: Call) -> Iterator[None]:
+    """Gives a Keras method the step function that was traced for its kind of input, or none."""
+    model = call.model
+    strategy = model.distribute_strategy
+    name = _FUNCTIONS.get(call.method)
+    if name is None or not is_ours(strategy) or not runner_of(strategy).analyzes(model):
+        yield
+        return
+
+    is_own = is_per_rank(call.arguments.get("x"))
+    kind = is_own or (nominal_size(call) == 1, takes_arrays(call), declared_sizes(call))
+    functions = vars(model).setdefault(f"tfdist_{name}s", _Functions(kind))
+    # `compile`, callbacks and recovery discard only the function in use.
+    was_replaced = functions.by_kind.get(functions.last_kind) is not getattr(model, name)
+    if was_replaced or call.method == "fit" or runner_of(strategy).inputs.shards_may_change:
+        functions.by_kind.clear()
+    if kind != functions.last_kind:
+        setattr(model, name, functions.by_kind.get(kind))
+    functions.last_kind = kind
+    yield
+    functions.by_kind[kind] = getattr(model, name)
