@@ -11,6 +11,7 @@ from tfdist.integration.fit.single_batches import patch_single_batches
 from tfdist.integration.keras_hub import patch_keras_hub
 from tfdist.integration.layers.batch_normalization import patch_batch_normalization
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
+from tfdist.integration.layers.batched_gather import patch_batched_gather
 from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
@@ -41,6 +42,7 @@ def patch_keras() -> None:
     patch_metrics()
 
     patch_batch_shapes()
+    patch_batched_gather()
     patch_batch_normalization()
     patch_layer_statistics()
     patch_layer_build()

@@ -209,7 +209,6 @@ class Builder:
 
     def _observe(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         if not is_assertion(node.op):
-            inputs = list(map(self._resharder.extrapolate, inputs, layout.inputs))
             if not node.op.type.endswith("Summary"):
                 return self._copy(node, inputs)
             if self._resharder.replicas[0] == 0:
@@ -233,8 +232,7 @@ class Builder:
 
     def _callback(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         marker = cast(Deferred, marker_of(node.op))
-        with tf.device(None):
-            return marker.callback.run(inputs, layout.inputs, self._resharder)
+        return marker.callback.run(inputs, layout.inputs, self._resharder)
 
     def _write_local(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         for value in node.inputs:

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.spmd.joins import join
-from tfdist.spmd.layouts import set_placement
+from tfdist.spmd.layouts import can_hold_replicated, set_placement
 from tfdist.spmd.placement import (
     as_multiple,
     Batch,
@@ -21,6 +21,7 @@ from tfdist.spmd.placement import (
     Placement,
     REPLICATED,
     Sharded,
+    SUMMED,
 )
 from tfdist.spmd.program import Node, Value
 
@@ -101,6 +102,8 @@ def _stored_placement(value: Value, first_axis: int) -> Placement:
         return placement if placement.axis >= first_axis and value.shape else REPLICATED
     if isinstance(placement, Partial) and (value.is_reduced or not is_sum(placement)):
         return REPLICATED
+    if is_sum(placement) and not can_hold_replicated(placement):
+        return SUMMED
     if placement == REPLICATED:
         for axis, dim in enumerate(value.shape or ()):
             if axis >= first_axis and isinstance(dim, Multiple):

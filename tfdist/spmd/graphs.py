@@ -46,9 +46,19 @@ def create_like(
         functions = [value.func] if value.HasField("func") else value.list.func
         for function in functions:
             for name in [function.name, *_implementations(op.graph, function.name)]:
-                graph._add_function_recursive(op.graph._get_function(name))
+                _add_function(op.graph, name, graph)
+    if op.graph._is_function(op.type):
+        _add_function(op.graph, op.type, graph)
     dtypes = [output.dtype for output in op.outputs]
     return graph._create_op_internal(op.type, list(inputs), dtypes, name=op.name, attrs=attributes)
+
+
+def _add_function(source: tf.Graph, name: str, target: tf.Graph) -> None:
+    function = source._get_function(name)
+    if hasattr(function, "add_to_graph"):  # a function of TensorFlow 1, as in the CTC loss
+        function.add_to_graph(target)
+    else:
+        target._add_function_recursive(function)
 
 
 def interface_of(graph: tf.Graph, function: str) -> bytes:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from tfdist.spmd.layouts import can_slice, set_placement
+from tfdist.spmd.layouts import can_hold_replicated, can_slice, set_placement
 from tfdist.spmd.placement import (
     are_equal,
     Dim,
@@ -88,6 +88,5 @@ def _common_placement(values: Sequence[Value]) -> Placement:
     if isinstance(first, Sharded) and is_unique:
         return first if all(can_slice(value, first) for value in values) else REPLICATED
     if all(map(is_sum, others)):
-        may_round = values[0].dtype.is_floating and values[0].shape != ()
-        return first if is_unique and may_round else SUMMED
+        return first if is_unique and can_hold_replicated(first) else SUMMED
     return REPLICATED

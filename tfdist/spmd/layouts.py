@@ -16,7 +16,7 @@ from tfdist.spmd.placement import (
     Sharded,
     SUMMED,
 )
-from tfdist.spmd.program import Value
+from tfdist.spmd.program import batch_of, Value
 from tfdist.spmd.signature import Layout, Signature
 
 
@@ -29,13 +29,19 @@ def infer_shapes(signature: Signature, inputs: Sequence[Value], outputs: Sequenc
                 if label is not None:
                     lengths[label] = most_specific([lengths.get(label), dim])
     for labels, output in zip(signature.outputs, outputs, strict=True):
-        output.refine(signature.shape)
+        if signature.shape is not None and len(signature.shape) == len(labels):
+            output.refine(signature.shape)
         if labels or len(outputs) == 1:
             output.refine(tuple(lengths.get(label) for label in labels))
 
 
-def sharded_layout(signature: Signature, inputs: Sequence[Value]) -> Layout | None:
-    """Returns the layout that follows the first input whose sharding the operation can keep."""
+def sharded_layout(
+    signature: Signature, inputs: Sequence[Value], *, always_runs: bool
+) -> Layout | None:
+    """Returns the layout that follows the first input whose sharding the operation can keep.
+
+    Only an operation that `always_runs` shows that the batches which it combines have one size.
+    """
     for index, value in enumerate(inputs):
         sharding = value.placement
         if not isinstance(sharding, Sharded) or value.shape is None:
@@ -46,7 +52,8 @@ def sharded_layout(signature: Signature, inputs: Sequence[Value]) -> Layout | No
 
         if signature.blocks is None:
             layout = signature.along(label, sharding.batch, sharding.blocks, len(inputs))
-            merge_batches(value.shape[sharding.axis], inputs, layout)
+            if always_runs:
+                merge_batches(value.shape[sharding.axis], inputs, layout)
             return layout
         layout = signature.along(label, sharding.batch, 1, len(inputs))
         for position, other in enumerate(inputs):
@@ -85,14 +92,18 @@ def linear_layout(
 
         placement = first.placement
         is_mixed = any(value.placement != placement for value in terms)
-        # A replicated term is spread by the replicas' shares, which would round a count.
-        must_be_exact = not result.dtype.is_floating or result.shape == ()
-        if is_mixed or (must_be_exact and len(terms) < len(inputs[group])):
+        if is_mixed or (len(terms) < len(inputs[group]) and not can_hold_replicated(placement)):
             placement = SUMMED
         required: list[Placement] = [REPLICATED] * len(inputs)
         required[group] = [placement] * len(inputs[group])
         return Layout(required, [placement] * len(outputs))
     return None
+
+
+def can_hold_replicated(partial: Placement) -> bool:
+    """Returns whether replica 0 counts in a sum, so that it can hold a replicated term."""
+    batch = batch_of(partial)
+    return batch is None or batch.root.is_input
 
 
 def _is_unreduced(value: Value) -> bool:

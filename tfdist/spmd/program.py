@@ -61,6 +61,7 @@ class Value:
         variable: For a handle: its variable, if each replica has a copy.
         is_data: Whether it derives from samples or random numbers, and not from weights alone.
         seed_source: The node that computes it from a seed generator's state, if one does.
+        linear_source: The node that computes it from other partial sums, if one does.
         is_reduced: Whether an earlier operation needs its all-reduce anyway.
         is_unused: Whether it only pads the outputs of a branch.
         needed: The placements in which it is used, each with the first operation that does.
@@ -77,6 +78,7 @@ class Value:
     variable: Variable | None = None
     is_data: bool = False
     seed_source: Node | None = None
+    linear_source: Node | None = None
     is_reduced: bool = False
     is_unused: bool = False
     needed: dict[Placement, tf.Operation | None] = dataclasses.field(default_factory=dict)
@@ -88,7 +90,9 @@ class Value:
 
     def copy(self) -> Value:
         """Returns another value of which the same is known."""
-        return dataclasses.replace(self, needed={}, is_reduced=False, seed_source=None)
+        return dataclasses.replace(
+            self, needed={}, is_reduced=False, seed_source=None, linear_source=None
+        )
 
     def refine(self, shape: Shape | None) -> None:
         """Adds what another description of the shape knows."""

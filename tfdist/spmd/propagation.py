@@ -32,6 +32,7 @@ _SHAPE_CHECKS = ("EnsureShape", "PlaceholderWithDefault")
 _CALLS = ("PartitionedCall", "StatefulPartitionedCall")
 _BRANCHES = ("Case", "If", "StatelessCase", "StatelessIf")
 _LOOPS = ("StatelessWhile", "While")
+_CONTROL_FLOW = frozenset(_CALLS + _BRANCHES + _LOOPS)
 _MAY_GROW = frozenset(("ConcatV2", "Pack", "Pad", "Reshape", "StridedSliceGrad", "Sum"))
 _MAX_ROUNDS = 12
 
@@ -54,6 +55,7 @@ class Propagation:
         self.graphs: dict[tf.Graph, list[tf.Operation]] = {}
         self._nodes: list[Node] = []
         self._depth = 0
+        self._in_branch = False
         self._logged_only: set[tf.Operation] = set()
         self._local_means: set[LocalMean] = set()
         self._shardings: dict[SameSharding, Value] = {}
@@ -89,14 +91,9 @@ class Propagation:
                 for value, tensor in zip(inputs, op.outputs, strict=True):
                     value.refine(static_shape(tensor))
             return inputs
-        if kind in _CALLS and op.node_def.attr["_XlaMustCompile"].b:
-            return self._with_blocks(op, [], inputs, Kind.COMPILED_CALL)
-        if kind in _CALLS:
-            return self._inline(called_graphs(op)[0], inputs)
-        if kind in _LOOPS:
-            return self._loop(op, inputs)
-        if kind in _BRANCHES and not effects.is_assertion(op):
-            return self._with_blocks(op, inputs[:1], inputs[1:], Kind.BRANCH)
+        # Functions of TensorFlow 1 have no graph to look into.
+        if kind in _CONTROL_FLOW and all(called_graphs(op)) and not effects.is_assertion(op):
+            return self._control_flow(op, inputs)
 
         outputs = [Value.of(tensor) for tensor in op.outputs]
         node = Node(op, inputs, outputs, [layouts.replicated_layout(inputs, outputs)])
@@ -164,17 +161,21 @@ class Propagation:
             signature = node.signature
             if signature is not None:
                 layouts.infer_shapes(signature, node.inputs, node.outputs)
-                layout = layouts.sharded_layout(signature, node.inputs)
+                layout = layouts.sharded_layout(
+                    signature, node.inputs, always_runs=not self._in_branch
+                )
                 if signature.keeps_dims:
                     node.attributes = {"keep_dims": tf.compat.v1.AttrValue(b=True)}
 
             is_costly = signature is not None and signature.is_costly
             is_rounded = kind == "Mean" and not node.outputs[0].dtype.is_floating
-            if layout is None and not is_rounded:
+            if layout is None and not is_rounded and not node.is_estimate:
                 may_grow = is_costly or kind in _MAY_GROW or kind == "UnsortedSegmentSum"
                 layout = layouts.linear_layout(
                     rule.linear, node.inputs, node.outputs, may_grow=may_grow
                 )
+                if layout is not None and len(node.outputs) == 1:
+                    node.outputs[0].linear_source = node
             if layout is None and signature is not None and is_costly and not node.is_estimate:
                 layout = self._shard_again(node, signature)
 
@@ -223,7 +224,9 @@ class Propagation:
         node.has_effect = True
         layout = node.layouts[0]
         layout.inputs = [value.placement for value in node.inputs]
-        if effects.is_assertion(node.op):
+        if effects.is_logging(node.op):
+            layout.inputs = [p if isinstance(p, Sharded) else REPLICATED for p in layout.inputs]
+        else:
             # What holds for all samples holds for those of each replica.
             condition = layout.inputs[0]
             if not (isinstance(condition, Partial) and condition.reduction == "All"):
@@ -306,11 +309,29 @@ class Propagation:
         self._add(Node(op, inputs, outputs, [layout], Kind.LOCAL_MEAN))
         return outputs
 
+    def _control_flow(self, op: tf.Operation, inputs: list[Value]) -> list[Value]:
+        if op.type in _LOOPS:
+            return self._loop(op, inputs)
+        if op.type in _BRANCHES:
+            return self._with_blocks(op, inputs[:1], inputs[1:], Kind.BRANCH)
+        if op.node_def.attr["_XlaMustCompile"].b:
+            return self._with_blocks(op, [], inputs, Kind.COMPILED_CALL)
+        return self._inline(called_graphs(op)[0], inputs)
+
     def _with_blocks(
         self, op: tf.Operation, predicate: list[Value], arguments: list[Value], kind: Kind
     ) -> list[Value]:
         """Places a conditional or a call. A predicate is replicated, so all take one branch."""
-        blocks = [self.block(graph, arguments) for graph in called_graphs(op)]
+        graphs = called_graphs(op)
+        choice = predicate[0].contents if op.type.endswith("If") else None
+        if choice is not None and choice.ndim == 0 and isinstance(choice.item(), int):
+            # The other branch may be invalid for these shapes, as after a test of the rank.
+            return self._inline(graphs[0 if choice.item() else 1], arguments)
+
+        was_in_branch = self._in_branch
+        self._in_branch = was_in_branch or bool(predicate)
+        blocks = [self.block(graph, arguments) for graph in graphs]
+        self._in_branch = was_in_branch
         columns = zip(*(block.outputs for block in blocks), strict=True)
         outputs = [join(values) for values in columns]
         for value, tensor in zip(outputs, op.outputs, strict=True):

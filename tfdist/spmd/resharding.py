@@ -208,7 +208,7 @@ class Resharder:
         """Splits a replicated tensor into terms: by the shares of a batch, or all on replica 0."""
 
         def term(replica: int, tensor: tf.Tensor) -> tf.Tensor:
-            if batch is None or not tensor.dtype.is_floating:
+            if batch is None:
                 return _zero_unless(self.mesh.indices[replica] == 0, tensor)
             return tensor * self.share(batch, replica, tensor.dtype)
 

@@ -122,10 +122,20 @@ class Scheduler:
                 defined.update(other.blocks[0].inputs, other.blocks[1].inputs)
 
         uses = self.uses[start:]
-        node.captured = [(value, placement) for value, placement in uses if value not in defined]
+        node.captured = [
+            (v, _as_captured(v, placement)) for v, placement in uses if v not in defined
+        ]
         converts = any(v in defined and communicates(v.placement, p) for v, p in uses)
         node.communicates = converts or any(map(_is_collective, inner))
         node.is_joint = node.communicates or any(other.kind is Kind.ONCE for other in inner)
+
+
+def _as_captured(value: Value, placement: Placement) -> Placement:
+    """Leaves a slice that may fail to the branch, whose condition may guard against that."""
+    is_converted = value.placement not in (placement, PER_REPLICA)
+    if is_converted and isinstance(placement, Sharded) and not can_slice(value, placement):
+        return REPLICATED
+    return placement
 
 
 def _is_collective(node: Node) -> bool:

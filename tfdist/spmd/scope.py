@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist.spmd.graphs import create_like
 from tfdist.spmd.operands import integers
 from tfdist.spmd.placement import (
     Batch,
@@ -63,11 +64,21 @@ class Scope:
     def estimate(self, value: Value, placement: Placement) -> Locals:
         """Returns a value in a placement without communicating, as far as each replica knows it."""
         source = value.placement
-        if source != PER_REPLICA and not communicates(source, placement):
+        if source == REPLICATED or (isinstance(source, Sharded) and source == placement):
             return self.get(value, placement)
-        tensors = self._resharder.extrapolate(self.get(value, source), source)
-        if isinstance(source, Sharded):
-            tensors = self._resharder.repeat(tensors, source)
+        node = value.linear_source
+        if self.has(value, REPLICATED):
+            tensors = self.get(value, REPLICATED)
+        elif node and all(v.is_folded or self.has(v, v.placement) for v in node.inputs):
+            # Of a loss with a regularizer, only the part from the samples is extrapolated.
+            operands = [self.estimate(operand, REPLICATED) for operand in node.inputs]
+            tensors = self._resharder.map(
+                lambda _, *own: create_like(node.op, own, node.attributes).outputs[0], *operands
+            )
+        elif isinstance(source, Sharded):
+            tensors = self._resharder.repeat(self.get(value, source), source)
+        else:
+            tensors = self._resharder.extrapolate(self.get(value, source), source)
         stand_in = Value(value.dtype, value.shape)
         self.store(stand_in, REPLICATED, tensors)
         return self.get(stand_in, placement)
@@ -125,7 +136,12 @@ class Scope:
         if target == SUMMED and is_sum(source):
             return resharder.mask(self._tensors[value, source], batch_of(source))
         if isinstance(target, Partial):
-            return resharder.to_partial(self.get(value, REPLICATED), target.batch)
+            # A regularizer's gradient is spread by shares, so that each replica's gradient stays an
+            # estimate of the whole, as local clipping needs. That would round a count.
+            consumer = value.needed.get(target)
+            is_spread = getattr(consumer, "type", "") == "AddN" and value.dtype == tf.float32
+            batch = target.batch if is_spread and value.shape != () else None
+            return resharder.to_partial(self.get(value, REPLICATED), batch)
         if target == PER_REPLICA:
             return self.get(value, REPLICATED)
 

@@ -144,6 +144,13 @@ def _slice(op: Operands) -> list[object]:
     return [op.contents(0)[index]]
 
 
+def _split(op: Operands) -> list[object]:
+    sizes = op.constants(1)[:-1]
+    if -1 in sizes:
+        raise UnknownError
+    return list(np.split(op.contents(0), np.cumsum(sizes, dtype=int), op.constants(2)[0]))
+
+
 def _gather(op: Operands) -> list[object]:
     indices = np.array(op.constants(1), int).reshape(op.contents(1).shape)
     if op.attr("batch_dims") or np.any(indices < 0):
@@ -254,10 +261,13 @@ _EVALUATORS: dict[str, Evaluator] = {
     "Less": _of_integers(operator.lt),
     "LessEqual": _of_integers(operator.le),
     "ListDiff": _list_diff,
+    "LogicalAnd": _of_integers(operator.and_),
+    "LogicalOr": _of_integers(operator.or_),
     "Maximum": _elementwise(_maximum),
     "Minimum": _of_integers(min),
     "Mul": _elementwise(multiply),
     "Neg": _of_integers(operator.neg),
+    "OnesLike": _elementwise(lambda dim: 1),
     "Pack": lambda op: [np.stack(_all_contents(op), op.attr("axis"))],
     "Prod": _reduce(product),
     "Range": _range,
@@ -268,9 +278,11 @@ _EVALUATORS: dict[str, Evaluator] = {
     "ShapeN": lambda op: [op.shape(index) for index in range(len(op))],
     "Size": lambda op: [product(op.shape())],
     "Slice": _slice,
+    "SplitV": _split,
     "Squeeze": lambda op: [np.squeeze(op.contents(0), tuple(op.attr("squeeze_dims")) or None)],
     "StridedSlice": _strided_slice,
     "Sub": _elementwise(lambda first, second: add(first, multiply(second, -1))),
     "Transpose": lambda op: [op.contents(0).transpose(op.constants(1))],
     "Unpack": lambda op: list(np.moveaxis(op.contents(0), op.attr("axis"), 0)),
+    "ZerosLike": _elementwise(lambda dim: 0),
 }

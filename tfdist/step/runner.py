@@ -230,7 +230,6 @@ class StepRunner:
                     fn,
                     (shards, kwargs),
                     sizes=static_sizes(batch) if was_global else None,
-                    needs_dummies=needs_dummies,
                     per_replica=per_replica,
                 )
             else:
@@ -297,7 +296,6 @@ class StepRunner:
         arguments: tuple[Batch, Keywords],
         *,
         sizes: Sequence[int] | None,
-        needs_dummies: bool,
         per_replica: Callable[[], StepResults],
     ) -> StepResults:
         """Runs a step with the meaning that it has on the global batch, unless it has none."""
@@ -305,13 +303,10 @@ class StepRunner:
         if planned is None:
             return per_replica()
 
-        def fill(shards: Batch) -> Batch:
-            return fill_empty_shards(step, shards, self.group, self.dummies)
-
         step.averages = False  # the replicas' gradients are terms of a sum
         self.has_global_outputs = True
         count_shards(step, arguments, self.group, self.sync)  # the step's barrier
-        return planned.run(fill if needs_dummies else None)
+        return planned.run()
 
     def _run_eagerly(
         self,
@@ -526,6 +521,8 @@ class StepRunner:
     def _reducer_state(self, step: Step) -> ReducerState:
         """Returns the compression residuals of the step's next reduction."""
         of_optimizer = self.compression_state.current(step.first_reduced)
+        if self.has_global_outputs:
+            of_optimizer.renumber_saved(step.num_reductions)
         step.reducer_state = of_optimizer.within(str(step.num_reductions))
         return step.reducer_state
 

@@ -72,6 +72,21 @@ class ReducerState:
             self.variables[name] = _Variable(variable, is_residual)
         return self.variables[name].value
 
+    def renumber_saved(self, number: int) -> None:
+        """Gives the earliest saved scope that is still unused the number of the next exchange.
+
+        Scopes are numbered by a step's all-reduces, of which earlier releases ran other ones.
+        """
+        parts = [name.partition("/") for name in self._saved]
+        numbered = [(int(scope), rest) for scope, _, rest in parts if scope.isdigit()]
+        if not numbered or any(name.startswith(f"{number}/") for name in self.variables):
+            return
+        shift = number - min(numbered)[0]
+        moved = {
+            f"{old + shift}/{rest}": self._saved.pop(f"{old}/{rest}") for old, rest in numbered
+        }
+        self._saved.update(moved)
+
     def rescale(self, factor: float | tf.Tensor) -> None:
         """Multiplies the residuals, which are in the units of the gradients.
 

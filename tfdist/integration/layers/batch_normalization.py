@@ -87,7 +87,8 @@ def _local_moments(
             return local_mean(tf.reduce_mean(values, axes, keepdims=True))
         is_valid = tf.broadcast_to(tf.cast(mask, tf.bool)[..., None], tf.shape(values))
         total = tf.reduce_mean(tf.where(is_valid, values, 0), axes, keepdims=True)
-        count = tf.reduce_mean(tf.cast(is_valid, values.dtype), axes, keepdims=True)
+        ones = tf.raw_ops.OnesLike(x=values)  # sharded, even if the mask is not
+        count = tf.reduce_mean(tf.where(is_valid, ones, 0), axes, keepdims=True)
         return tf.math.divide_no_nan(local_mean(total), local_mean(count))
 
     mean = mean_of(inputs)

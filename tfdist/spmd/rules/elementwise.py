@@ -1,6 +1,6 @@
 """Rules for operations that combine the elements at one position, after broadcasting."""
 
-from tfdist.spmd.operands import Operands
+from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import most_specific
 from tfdist.spmd.rules.registry import ALL, broadcast, EITHER, FIRST, labels, rule, SECOND
 from tfdist.spmd.signature import Signature
@@ -9,7 +9,7 @@ from tfdist.spmd.signature import Signature
 @rule("Add AddN AddV2 Sub", ALL)
 @rule("Mul", EITHER)
 @rule("Cast CheckNumerics DivNoNan MulNoNan Neg RealDiv ZerosLike", FIRST)
-@rule("EluGrad LeakyReluGrad Relu6Grad ReluGrad SeluGrad SoftsignGrad", FIRST)
+@rule("EluGrad LeakyReluGrad Relu6Grad ReluGrad SeluGrad SoftplusGrad SoftsignGrad", FIRST)
 @rule("ReciprocalGrad RsqrtGrad SigmoidGrad SqrtGrad TanhGrad", SECOND)
 @rule("SelectV2", [slice(1, 3)])
 @rule(
@@ -24,6 +24,7 @@ from tfdist.spmd.signature import Signature
     "StringStrip StringToHashBucket StringToHashBucketFast StringToHashBucketStrong StringToNumber "
     "StringUpper Substr Tan Tanh TruncateDiv TruncateMod UnicodeTranscode Xdivy Xlog1py Xlogy"
 )
+@rule("Igamma IgammaGradA NextAfter")
 def _elementwise(op: Operands) -> Signature:
     shapes = [op.shape(index) for index in range(len(op))]
     rank = max(map(len, shapes))
@@ -33,6 +34,13 @@ def _elementwise(op: Operands) -> Signature:
         result.append(most_specific([dim for dim in dims if dim != 1] or [1]))
     inputs = [broadcast(shape, rank) for shape in shapes]
     return Signature(inputs, [labels(rank)], shape=tuple(result))
+
+
+@rule("Bitcast")
+def _bitcast(op: Operands) -> Signature:
+    if op.values[0].dtype.size != op.op.outputs[0].dtype.size:
+        raise UnknownError
+    return _elementwise(op)
 
 
 @rule("Select", [slice(1, 3)])

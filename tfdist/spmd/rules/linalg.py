@@ -44,6 +44,23 @@ def _matrix_function(op: Operands) -> Signature:
     return Signature([axes], [axes])
 
 
+@rule("Qr SelfAdjointEigV2 Svd")
+def _decomposition(op: Operands) -> Signature:
+    count = op.rank() - 2
+    ranks = [tensor.shape.rank for tensor in op.op.outputs]
+    if None in ranks:
+        raise UnknownError
+    # Factors that were not asked for are empty vectors.
+    outputs = [leading(count, rank) if rank > count else [] for rank in ranks]
+    return Signature([labels(count)], outputs)
+
+
+@rule("Cross")
+def _cross_product(op: Operands) -> Signature:
+    axes = leading(op.rank() - 1, op.rank())
+    return Signature([axes, axes], [axes])
+
+
 @rule("LogMatrixDeterminant MatrixDeterminant")
 def _determinant(op: Operands) -> Signature:
     count = op.rank() - 2

@@ -67,7 +67,7 @@ def _cross_entropy(op: Operands) -> Signature:
     may_broadcast = op.type == "SoftmaxCrossEntropyWithLogits"
     if may_broadcast and any(op.rank(index) != 2 or op.shape(index)[0] == 1 for index in (0, 1)):
         raise UnknownError
-    return Signature([[0], [0]], [[0], [0, None]])
+    return Signature([[0], [0]], [[0], [0, None]], shape=(None, op.shape()[1]))
 
 
 @rule("FusedBatchNormV3")

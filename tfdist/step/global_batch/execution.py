@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Mapping, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist.data.batches import first_rows, is_batched
+from tfdist.data.dummy_samples import can_copy, DummySamples, is_numeric
 from tfdist.spmd.builder import build
 from tfdist.spmd.placement import Batch, Multiple, Placement, REPLICATED, Sharded
 from tfdist.spmd.plan import plan_graph
@@ -20,9 +20,6 @@ from tfdist.step.global_batch.tracing import is_data, Trace
 from tfdist.step.outputs import AllReduce, publish_variables, StepResults
 from tfdist.step.step import Step
 from tfdist.xla.scopes import outside_xla
-
-FillShards: TypeAlias = Callable[[tuple[object, ...]], tuple[object, ...]]
-"""Replaces the empty shards of a batch by a dummy sample."""
 
 
 class PartitionedStep:
@@ -117,14 +114,14 @@ class PartitionedStep:
         """How many batch sizes of the arguments are not known to be equal."""
         return len(set(self._batches.values()))
 
-    def run(self, fill: FillShards | None) -> StepResults:
+    def run(self) -> StepResults:
         """Builds the step, after its barrier. This is a collective: every rank must call it."""
         mesh = GroupMesh(self._context, self._step, self._all_reduce)
         resharder = Resharder(mesh, range(len(mesh.devices)), {})
         arguments = dict(enumerate(self._arguments))
         for batch in dict.fromkeys(self._batches.values()):
             indices = [index for index, other in self._batches.items() if other == batch]
-            columns = self._divide(batch, [arguments[index] for index in indices], resharder, fill)
+            columns = self._divide(batch, [arguments[index] for index in indices], resharder)
             arguments.update(zip(indices, columns, strict=True))
 
         inputs: list[Locals] = []
@@ -142,9 +139,7 @@ class PartitionedStep:
         self._step.written = self._published
         return self._outputs(results, resharder)
 
-    def _divide(
-        self, batch: Batch, columns: list[Locals], resharder: Resharder, fill: FillShards | None
-    ) -> list[Locals]:
+    def _divide(self, batch: Batch, columns: list[Locals], resharder: Resharder) -> list[Locals]:
         """Records how a batch is divided, and returns its tensors with dummy samples."""
         counts, *others = (resharder.map(lambda _, x: length_of(x), copies) for copies in columns)
         for lengths in others:
@@ -154,22 +149,39 @@ class PartitionedStep:
                     check(count == length, message, count, length)
         total = self._total(batch, counts, resharder)
 
-        is_first = batch.root.number == 0
-        if is_first and fill is not None:
-            filled = fill(tuple(distribute_utils.regroup(tuple(copies)) for copies in columns))
-            columns = [self._context.copies(value) for value in filled]
-
-        def ensure_sample(replica: int, tensor: tf.Tensor) -> tf.Tensor:
-            shards = self._step.shards
-            if is_first and shards is not None and shards[replica].is_filled:
-                return tensor
-            with outside_xla():
-                return with_dummy(tensor)
-
-        columns = [resharder.map(ensure_sample, copies) for copies in columns]
+        columns = self._fill(columns, counts, total, resharder)
         lengths = resharder.map(lambda _, tensor: length_of(tensor), columns[0])
         resharder.shards[batch] = Shards(total, counts, lengths)
         return columns
+
+    def _fill(
+        self, columns: list[Locals], counts: Sequence[Number], total: Number, resharder: Resharder
+    ) -> list[Locals]:
+        """Gives empty shards a copy of another replica's sample, which all kernels accept."""
+        mesh = resharder.mesh
+        group = self._context.group
+        # Shards differ by at most one sample, so none is empty if one has two.
+        if any(isinstance(count, int) and count > 1 for count in counts):
+            return columns
+        shards = [list(tensors) for tensors in zip(*columns, strict=True)]
+        if not can_copy(shards[0]):
+            return [resharder.map(lambda _, x: with_dummy(x), copies) for copies in columns]
+
+        dummies = DummySamples(group)
+        with on_host():
+            is_short = tf.less(total, mesh.size)
+            are_empty = [tf.equal(count, 0) for count in counts]
+            to_ranks = is_short if group.active_world.has_peers else False
+            offered = dummies.offer(
+                shards[0], mesh.devices[0], to_ranks=to_ranks, to_devices=is_short
+            )
+        for replica, shard in enumerate(shards):
+            if not shard[0].shape[0]:
+                device = mesh.devices[replica]
+                shards[replica] = dummies.fill(
+                    shard, device, are_empty[replica], offered, may_invent=is_numeric(shard)
+                )
+        return [list(tensors) for tensors in zip(*shards, strict=True)]
 
     def _total(self, batch: Batch, counts: Sequence[Number], resharder: Resharder) -> Number:
         """Returns the global size of a batch. For any but the first, this may be a collective."""

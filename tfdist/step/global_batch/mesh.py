@@ -32,7 +32,8 @@ class GroupMesh:
         return shard_bounds(total, self.indices[replica], self.size)
 
     def all_reduce(self, values: list[Locals]) -> list[Locals]:
-        with tf.device(None):
+        # Compression residuals are found by this count, which must not depend on the plan.
+        with tf.device(None), self._step.having(num_reductions=self._step.num_reductions):
             totals = self._all_reduce([[_as_real(term) for term in terms] for terms in values])
             if len(self.devices) == 1:
                 copies = [[total] for total in totals]

@@ -111,7 +111,7 @@ class _OptimizerCall:
             shards = [copy.copy(shard) for shard in shards]
             for shard in shards:
                 shard.has_samples = True
-        with step.having(shards=shards):
+        with step.having(shards=shards), tf.device(None):
             tf.distribute.get_strategy().extended._call_for_each_replica(
                 self._on_replica, (gradients,), {}
             )
