@@ -22,6 +22,10 @@ def replicas():
     return tf.distribute.get_strategy().num_replicas_in_sync
 
 
+def reports_of(strategy):
+    return strategy.extended.runner.partitioning.reports
+
+
 def errors(y, p):
     return tf.reduce_sum((y - p) ** 2, 1)
 
@@ -200,11 +204,11 @@ def assert_as_one_process(strategy, key, compute):
 
 
 @contextlib.contextmanager
-def logged(level=logging.WARNING):
+def logged(level=logging.WARNING, name="tfdist"):
     """The lines that tfdist logs in here at exactly this level."""
     lines = []
     handler = logging.Handler()
-    logger = logging.getLogger("tfdist")
+    logger = logging.getLogger(name)
     handler.emit = lambda record: record.levelno == level and lines.append(record.getMessage())
     before = logger.level
     logger.setLevel(logging.INFO)

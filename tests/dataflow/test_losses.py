@@ -1,4 +1,4 @@
-"""A custom step gives the weights and logs of one process, however its loss reduces the batch."""
+"""A step for replicas gives the result of one process, however its loss reduces the batch."""
 
 import logging
 
@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.dataflow.per_replica import logged, train_heads
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.steps import (
@@ -16,10 +17,8 @@ from tests.steps import (
     CHANGES,
     errors,
     GRAPH_LOSSES,
-    logged,
     LOSSES,
     replicas,
-    train_heads,
     X,
     Y,
 )
@@ -192,5 +191,4 @@ def test_layers_that_look_across_the_batch():
         for compiled in ({}, {"run_eagerly": True}):
             assert_as_one_process(strategy, "penalized", lambda: train(Penalized, **compiled))
     assert not warnings
-    with strategy.scope(), pytest.raises(UnsupportedStepError, match="operation='(Batch)?MatMul"):
-        train(Towers)
+    assert_as_one_process(strategy, "towers", lambda: train(Towers))

@@ -3,8 +3,9 @@
 import tensorflow as tf
 
 import tfdist
+from tests.dataflow.per_replica import logged, train_heads
 from tests.harness import Layout, on_ranks
-from tests.steps import assert_as_one_process, BATCH, count, errors, logged, LOSSES, train_heads
+from tests.steps import assert_as_one_process, BATCH, count, errors, LOSSES
 
 
 def mean(y, p):

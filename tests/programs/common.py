@@ -113,6 +113,14 @@ def training_result(history, weights, optimizers):
     for index, weight in enumerate(weights):
         result[f"weight {index} {weight.name}"] = weight.numpy()
     for number, optimizer in enumerate(optimizers):
-        for index, variable in enumerate(optimizer.variables):
-            result[f"optimizer {number} variable {index}"] = variable.numpy()
+        result[f"optimizer {number} iterations"] = optimizer.iterations.numpy()
+        # Under any strategy Keras builds the compiled optimizer for all weights, and in one process
+        # only for those that it updates. State that does not exist counts as zero.
+        for index, weight in enumerate(weights):
+            position = optimizer._trainable_variables_indices.get(optimizer._var_key(weight))
+            for name in ("_momentums", "_velocities"):
+                state = np.zeros(weight.shape)
+                if position is not None:
+                    state = getattr(optimizer, name)[position].numpy()
+                result[f"optimizer {number} {name} of weight {index}"] = state
     return result

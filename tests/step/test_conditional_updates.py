@@ -77,9 +77,10 @@ def test_with_one_device_in_each_process():
 
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
-def test_with_several_the_error_names_the_remedy():
-    with (
-        tfdist.HierarchicalStrategy().scope(),
-        pytest.raises(UnsupportedStepError, match="GradientAccumulation"),
-    ):
-        train(every_other)
+def test_with_several_devices():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(strategy, "every other step", lambda: train(every_other))
+
+    # A step that is written for replicas cannot, and the error names the remedy.
+    with strategy.scope(), pytest.raises(UnsupportedStepError, match="GradientAccumulation"):
+        train(lambda step, **_: step % 2 == strategy.rank)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
 import tensorflow as tf
+from tensorflow.python.eager import record
 
 from tfdist.spmd.placement import Placement
 from tfdist.spmd.program import Locals, Value
@@ -97,11 +98,13 @@ def with_sharded_gradient(tensor: tf.Tensor) -> tf.Tensor:
 
 
 def _mark_both_passes(tensor: tf.Tensor, forward: Marker, backward: Marker) -> tf.Tensor:
-    @tf.custom_gradient
-    def marked(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
-        def gradient(upstream: tf.Tensor) -> tf.Tensor:
-            return _mark_both_passes(tf.convert_to_tensor(upstream), backward, backward)
+    """Marks a tensor and its gradient, in a fraction of the time of `tf.custom_gradient`."""
 
-        return mark([value], forward)[0], gradient
+    def gradient(upstream: tf.Tensor) -> list[tf.Tensor]:
+        return [_mark_both_passes(tf.convert_to_tensor(upstream), backward, backward)]
 
-    return marked(tensor)
+    with record.stop_recording():
+        (marked,) = mark([tensor], forward)
+    record.record_operation("TfdistMarker", [marked], [tensor], gradient)  # for tapes
+    marked.op._gradient_function = lambda op, upstream: gradient(upstream)  # for `tf.gradients`
+    return marked

@@ -67,7 +67,7 @@ def data_parallel(step: _Step) -> _Step:
             return function(*args, **kwargs)
 
         _check_global(args, kwargs)
-        owner = getattr(function, "__wrapped__", function) if is_method else strategy
+        owner = function if is_method else strategy
         if owner not in by_owner:
             by_owner[owner] = _traced(function, name)
         traced = by_owner[owner]

@@ -22,7 +22,7 @@ from tfdist.step.context import StepContext
 from tfdist.step.global_batch import batch_sizes, replica_style
 from tfdist.step.global_batch.execution import PartitionedStep
 from tfdist.step.global_batch.reports import Reporter
-from tfdist.step.global_batch.tracing import COLLECTIVES, trace_globally
+from tfdist.step.global_batch.tracing import trace_globally
 from tfdist.step.outputs import AllReduce
 from tfdist.step.step import Step
 
@@ -263,7 +263,7 @@ class Partitioning:
         doubt = ""
         if attempt.step is None:
             doubt = _UNVERIFIED
-        elif attempt.per_replica not in (COLLECTIVES, replica_style.HAS_LOCAL_CONSTANT):
+        elif attempt.per_replica != replica_style.HAS_LOCAL_CONSTANT:
             gathers = attempt.step.plan.gathers
             if gathers:
                 doubt = f"{gathers[0].operation} at {gathers[0].line} may need other samples"

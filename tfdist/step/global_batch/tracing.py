@@ -149,7 +149,7 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
         record_replica_use(COLLECTIVES)
-        return value
+        return tf.nest.map_structure(lambda part: _gathered(part, axis), value)
 
     @tf.autograph.experimental.do_not_convert
     def merge_call(
@@ -160,6 +160,15 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     ) -> object:
         _record_if_user(COLLECTIVES)
         return merge_fn(self.strategy, *args, **(kwargs or {}))
+
+
+def _gathered(value: object, axis: int) -> tf.Tensor:
+    """Returns a replicated stand-in, so that the plan lists only gathers that the user lacks."""
+    tensor = tf.convert_to_tensor(value)
+    shape = list(tensor.shape)
+    shape[axis] = None
+    stand_in = tf.raw_ops.FakeParam(dtype=tensor.dtype, shape=shape)
+    return stand_in + tf.reduce_sum(tensor) if tensor.dtype.is_floating else stand_in
 
 
 def _record_if_user(reason: str) -> None:

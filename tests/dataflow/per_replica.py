@@ -1,0 +1,21 @@
+"""Makes the steps of these tests run per replica, where `tfdist.dataflow` analyzes them."""
+
+import functools
+
+import tensorflow as tf
+
+from tests import steps
+
+logged = functools.partial(steps.logged, name="tfdist.step.analysis")
+
+
+def train_heads(losses, *args, **kwargs):
+    """Trains as `steps.train_heads` does, with a step that asks about its replica."""
+
+    def for_replicas(loss, *arguments):
+        assert tf.distribute.get_replica_context().replica_id_in_sync_group is not None
+        return loss(*arguments)
+
+    assert steps.replicas() > 0  # an eager step is recognized by this
+    wrapped = {name: functools.partial(for_replicas, loss) for name, loss in losses.items()}
+    return steps.train_heads(wrapped, *args, **kwargs)

@@ -1,0 +1,244 @@
+"""Steps that are written for one process give its result, whatever they do with the batch."""
+
+import logging
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.dataflow.test_losses import contrastive, mixed_in_a_branch, Towers
+from tests.dataflow.test_operations import ASSUMED, DIFFERENT, EXACT
+from tests.harness import Layout, on_ranks
+from tests.steps import (
+    assert_as_one_process,
+    BATCH,
+    CHANGES,
+    errors,
+    GRAPH_LOSSES,
+    KERAS_3,
+    logged,
+    LOSSES,
+    reports_of,
+    train_heads,
+    X,
+    Y,
+)
+from tests.training import dense
+from tfdist.errors import UsageError
+
+FOR_REPLICAS = ("mean_over_replicas", "mean_times_inverse", "sum_over_global_count")
+ACROSS_SAMPLES = {
+    "contrastive": contrastive,
+    "neighbors": DIFFERENT["neighbors"],
+    "first": lambda y, p, layer: tf.reduce_sum(tf.slice(p, [0, 0], [1, -1]) ** 2),
+    "cox": lambda y, p, layer: tf.reduce_mean(tf.math.cumulative_logsumexp(p, axis=0) - p),
+    "hardest": lambda y, p, layer: tf.reduce_mean(tf.sort(errors(y, p))[-3:]),
+    "by_position": lambda y, p, layer: tf.reduce_mean(
+        errors(y, p) * tf.cast(tf.range(tf.shape(p)[0]), tf.float32) / BATCH
+    ),
+    "branch": lambda y, p, layer: tf.cond(
+        tf.reduce_max(y) > 1.9, lambda: contrastive(y, p, layer), lambda: tf.reduce_mean(p**2)
+    ),
+    "mixed_in_a_branch": mixed_in_a_branch,
+    "python": lambda y, p, layer: tf.ensure_shape(
+        tf.py_function(tf.reduce_max, [errors(y, p)], tf.float32), []
+    ),
+}
+
+
+def modes(strategy):
+    return {report.mode for report in reports_of(strategy)}
+
+
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_a_contrastive_loss_logs_each_gather_once():
+    strategy = tfdist.HierarchicalStrategy()
+    with logged(logging.INFO) as lines, logged() as warnings:
+        assert_as_one_process(strategy, "gathers", lambda: train_heads({"cost": contrastive}))
+    assert not warnings
+    assert len(lines) == strategy.is_chief
+    line = contrastive.__code__.co_firstlineno + 1
+    assert all("8 bytes per sample" in text and f"test_losses.py:{line}" in text for text in lines)
+    assert reports_of(strategy)[0].sharded_fraction == 1
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 2, "mpi"))
+def test_losses_that_look_across_samples():
+    strategy = tfdist.HierarchicalStrategy()
+    losses = ACROSS_SAMPLES | ASSUMED | EXACT
+    del losses["filtered_in_a_function"]  # NaN for the last batch
+    assert_as_one_process(strategy, "across samples", lambda: train_heads(losses))
+    assert modes(strategy) == {"partitioned"}
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 3))
+def test_losses_of_all_conventions():
+    strategy = tfdist.HierarchicalStrategy()
+    changes = {name: CHANGES[name] for name in ("clipped", "normalized", "over_count")}
+    losses = LOSSES | GRAPH_LOSSES | dict.fromkeys(changes, LOSSES["mean"])
+    for name in FOR_REPLICAS:
+        del losses[name]
+    with logged() as warnings:
+        assert_as_one_process(strategy, "global conventions", lambda: train_heads(losses, changes))
+    assert not warnings
+    assert modes(strategy) == {"partitioned"}
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_eager_step_runs_on_the_whole_batch_and_warns_once():
+    strategy = tfdist.HierarchicalStrategy()
+    losses = ACROSS_SAMPLES | {name: LOSSES[name] for name in ("guide", "keras_and_sum")}
+    losses["numpy"] = lambda y, p, layer: tf.reduce_mean((p - np.median(y.numpy())) ** 2)
+    with logged() as warnings:
+        assert_as_one_process(strategy, "eager", lambda: train_heads(losses, run_eagerly=True))
+    assert len(warnings) == strategy.is_chief
+    assert all("no speed-up" in warning and "run_eagerly" in warning for warning in warnings)
+
+
+class Queue(keras.layers.Layer):
+    """Compares each sample with the last twelve."""
+
+    def build(self, shape):
+        self.queue = self.add_weight(name="q", shape=(12, 2), initializer="ones", trainable=False)
+
+    def call(self, x, training=False):
+        nearest = tf.reduce_max(tf.matmul(x, self.queue, transpose_b=True), 1, keepdims=True)
+        if training:
+            self.queue.assign(tf.concat([x, self.queue], 0)[:12])
+        return x + 0.1 * nearest
+
+
+def train_layers(*layers, data=None, **compiled):
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((4,)), dense(2, 1), *layers])
+    model.compile(keras.optimizers.Adam(0.01), "mse", metrics=["mae"], **compiled)
+    if data is None:
+        data = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH)
+    results = model.fit(data, validation_data=data, shuffle=False, verbose=0).history
+    results["predictions"] = model.predict(data, verbose=0)
+    return results | dict(enumerate(model.get_weights()))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "mpi"))
+def test_layers_that_store_or_compare_samples():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(
+        strategy, "queue", lambda: train_layers(Queue(), Towers(), steps_per_execution=2)
+    )
+    assert_as_one_process(
+        strategy,
+        "axis 0",
+        lambda: train_layers(keras.layers.Activation("tanh"), keras.layers.Softmax(0)),
+    )
+    assert modes(strategy) == {"partitioned"}
+
+
+class Reshaped(keras.layers.Layer):
+    def __init__(self, batch_size=None):
+        super().__init__()
+        self.batch_size = batch_size
+
+    def compute_output_shape(self, shape):
+        return shape
+
+    def call(self, x):
+        size = self.batch_size or x.shape[0] or 1
+        return tf.reshape(x, [size, 2]) / (1 if self.batch_size else size)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_static_batch_sizes():
+    def train(size):
+        data = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH, drop_remainder=True)
+        return train_layers(Reshaped(size), data=data)
+
+    strategy = tfdist.HierarchicalStrategy()
+    for size in (None, BATCH):
+        assert_as_one_process(strategy, ("static", size), lambda size=size: train(size))
+    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
+
+    # A constant for the per-replica size keeps its meaning.
+    assert_as_one_process(strategy, ("static", BATCH), lambda: train(BATCH // 2))
+    assert reports_of(strategy)[-1].mode == "per replica"
+
+    if KERAS_3:  # rank 0 has four samples of both batches
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((2,)), Reshaped()])
+        expected = np.concatenate([Y[:8] / 8, Y[8:15] / 7])
+        np.testing.assert_allclose(model.predict(Y[:15], batch_size=8, verbose=0), expected, 1e-6)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_ranks_stay_on_one_plan():
+    strategy = tfdist.HierarchicalStrategy()
+    is_chief = strategy.is_chief
+
+    def logging_on_rank_0(y, p, layer):
+        loss = tf.reduce_mean(errors(y, p)) + tf.reduce_sum(layer.kernel**2)
+        if is_chief:
+            tf.print(loss, tf.sqrt(loss), p[0], tf.reduce_max(p))
+        return loss
+
+    assert_as_one_process(strategy, "logging", lambda: train_heads({"cost": logging_on_rank_0}))
+
+    def predict():
+        model = keras.Sequential([keras.Input((4,)), dense(2, 1), Towers()])
+        return {size: model.predict(X[:4], batch_size=size, verbose=0) for size in (1, 2)}
+
+    assert_as_one_process(strategy, "sizes 1 and 2", predict)
+
+
+def scaled_rows(rows, scale):
+    return tf.py_function(lambda x, factor: factor * tf.sin(x), [rows, scale], tf.float32)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 3))
+def test_a_function_that_is_declared_per_sample_is_not_gathered():
+    def train():
+        is_distributed = tf.distribute.has_strategy()
+        function = tfdist.per_sample(scaled_rows) if is_distributed else scaled_rows
+
+        def declared(y, p, layer):
+            rows = tf.ensure_shape(function(p, 1 + layer.bias[0]), [None, 2])
+            return tf.reduce_mean(errors(y, rows))
+
+        def taken(y, p, layer):
+            return tf.reduce_mean(tf.gather(p, tf.argmax(y, 1), batch_dims=1) ** 2)
+
+        return train_heads({"declared": declared, "taken": taken})
+
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(strategy, "per sample", train)
+    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
+
+    misuses = {
+        "one row for each sample": lambda y, p, layer: tfdist.per_sample(tf.reduce_mean)(p),
+        "as dense arguments": lambda y, p, layer: tfdist.per_sample(lambda x: x - y)(p),
+    }
+    for message, loss in misuses.items():
+        with strategy.scope(), pytest.raises(UsageError, match=message):
+            train_heads({"cost": loss})
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_step_for_replicas_warns_where_it_may_need_other_samples():
+    def cox(y, p, layer):
+        replicas = tf.distribute.get_strategy().num_replicas_in_sync
+        return ACROSS_SAMPLES["cox"](y, p, layer) / replicas
+
+    with tfdist.HierarchicalStrategy().scope(), logged() as warnings:
+        train_heads({"cost": cox}, samples=BATCH)
+    assert len(warnings) == 1
+    assert "num_replicas_in_sync" in warnings[0]
+    assert "CumulativeLogsumexp" in warnings[0]
