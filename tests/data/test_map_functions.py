@@ -2,7 +2,7 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tfdist.data.map_analysis.functions import trace, why_not_pure
+from tfdist.data.map_analysis import trace, why_not_pure
 
 VARIABLE = tf.Variable([1.0, 2.0])
 TABLE = tf.lookup.StaticHashTable(tf.lookup.KeyValueTensorInitializer(["a", "b"], [1, 2]), -1)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.map_analysis.functions import trace, why_not_per_sample
+from tfdist.data.map_analysis import trace, why_not_per_sample
 
 SAMPLES = 7
 RANDOM = np.random.default_rng(0)
@@ -320,6 +320,30 @@ def test_per_sample_functions_give_the_same_on_a_shard(name):
 @pytest.mark.parametrize("name", NOT)
 def test_not_per_sample(name):
     assert why_not_per_sample(traced(*NOT[name])[0].graph)
+
+
+@pytest.mark.parametrize(
+    ("function", "shape", "is_per_sample"),
+    [
+        (lambda x, y: (x / 255, y), None, True),
+        (lambda x, y: tf.ensure_shape(x, [None, 4])[:, 0], None, True),
+        (lambda x, y: x + y, None, False),
+        (lambda x, y: tf.nn.softmax(x), None, False),
+        (lambda x, y: x / tf.cast(tf.shape(x)[1], x.dtype), [None, None], True),
+        (
+            lambda x, y: (tf.debugging.assert_equal(tf.shape(x), tf.shape(y)), x)[1],
+            [None, None],
+            True,
+        ),
+        (lambda x, y: x / tf.cast(tf.shape(x)[0] + 1, x.dtype), [None, None], False),
+        (lambda x, y: x / tf.cast(tf.size(x), x.dtype), [None, None], False),
+        (lambda x, y: tf.broadcast_to(x, [SAMPLES, 4]), [None, 1], False),
+        (lambda x, y: tf.cond(batch_size(x) > 2, lambda: x, lambda: y), [None], False),
+    ],
+)
+def test_dynamic_shapes(function, shape, is_per_sample):
+    graph = trace(function, (tf.TensorSpec(shape), tf.TensorSpec(shape))).graph
+    assert (why_not_per_sample(graph) == "") == is_per_sample
 
 
 def test_reasons():

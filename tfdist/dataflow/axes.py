@@ -6,23 +6,32 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.map_analysis import rules
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.flow import Batched, Effect, Flow, static_axes
 from tfdist.dataflow.operations import Operation
 
 Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
 ELEMENTWISE = frozenset(
-    [
-        *rules.ELEMENTWISE.split(),
-        "BiasAdd",
-        "EnsureShape",
-        "Equal",
-        "NotEqual",
-        "IdentityN",
-        "Lgamma",
-        "Xlog1py",
-    ]
+    (
+        "Abs Acos Acosh Add AddN AddV2 AsString Asin Asinh Atan Atan2 Atanh BitwiseAnd BitwiseOr "
+        "BitwiseXor Bucketize Cast Ceil CheckNumerics CheckNumericsV2 ClipByValue Cos Cosh "
+        "DecodeBase64 Div DivNoNan Elu EncodeBase64 Erf Erfc Exp Expm1 Floor FloorDiv FloorMod "
+        "Greater GreaterEqual Identity Inv Invert IsFinite IsInf IsNan LeakyRelu LeftShift Less "
+        "LessEqual Log Log1p LogicalAnd LogicalNot LogicalOr Maximum Minimum Mod Mul MulNoNan "
+        "Neg OnesLike Pow PreventGradient RealDiv Reciprocal RegexFullMatch RegexReplace Relu "
+        "Relu6 RightShift Rint Round Rsqrt SelectV2 Selu Sigmoid Sign Sin Sinh Snapshot Softplus "
+        "Softsign Sqrt Square SquaredDifference StaticRegexFullMatch StaticRegexReplace "
+        "StopGradient StringJoin StringLength StringLower StringStrip StringToHashBucket "
+        "StringToHashBucketFast StringToHashBucketStrong StringToNumber StringUpper Sub Substr "
+        "Tan Tanh TruncateDiv TruncateMod UnicodeTranscode Xdivy Xlogy ZerosLike BiasAdd "
+        "EnsureShape Equal IdentityN Lgamma NotEqual Xlog1py"
+    ).split()
+)
+# The first axis of their first input is the batch axis by definition.
+_OF_BATCHES = (
+    "AvgPool AvgPool3D Conv2D Conv3D DecodeCSV DecodePaddedRaw DepthToSpace "
+    "DepthwiseConv2dNative MaxPool MaxPool3D ResizeArea ResizeBicubic ResizeBilinear "
+    "ResizeNearestNeighbor SpaceToDepth"
 )
 _REDUCTIONS = {
     "Sum": Effect.SUMMED,
@@ -415,7 +424,7 @@ RULES: dict[str, Rule] = {
     name: rule
     for names, rule in {
         " ".join(ELEMENTWISE): _broadcast,
-        rules.OF_BATCHES: _first,
+        _OF_BATCHES: _first,
         "ConcatV2 LookupTableFindV2 MirrorPad Pad PadV2 Select Slice Tile": _first,
         "SoftmaxCrossEntropyWithLogits SparseSoftmaxCrossEntropyWithLogits InTopKV2": _first,
         "All Any ArgMax ArgMin EuclideanNorm Max Mean Min Prod Sum": _reduce,

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import tensorflow as tf
 from tensorflow.python.eager import context, execute, record
-from tensorflow.python.framework import op_def_registry, ops
+from tensorflow.python.framework import op_def_registry
 
 from tfdist.dataflow.dependence import Dependence
 
@@ -162,14 +162,3 @@ def as_recorded(rebuilt: tf.Tensor, original: tf.Tensor) -> tf.Tensor:
     if not record.should_record_backprop([rebuilt]):  # it was given to `tape.watch`
         return rebuilt + (original - tf.stop_gradient(original))
     return rebuilt
-
-
-def for_any_batch_size(
-    function: Callable[..., object], samples: Sequence[tf.Tensor]
-) -> tf.types.experimental.PolymorphicFunction:
-    """Returns a `tf.function` of tensors like `samples`, with a first axis of unknown length."""
-    signature = [tf.TensorSpec([None, *tensor.shape[1:]], tensor.dtype) for tensor in samples]
-    # TensorFlow counts how often the functions of one code object are traced, and would warn of
-    # retracing.
-    function.__code__ = function.__code__.replace(co_name=f"{function.__name__}_{ops.uid()}")
-    return tf.function(function, input_signature=signature, autograph=False)

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.map_analysis.rules import static_slice
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import Operation
 
@@ -103,7 +102,9 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
         return [first.sum()]
     if kind in ("GatherV2", "Slice", "StridedSlice"):
         positions = (
-            static_slice(operation) if kind == "StridedSlice" else _positions(operation, len(first))
+            _static_slice(operation)
+            if kind == "StridedSlice"
+            else _positions(operation, len(first))
         )
         return [math.nan] if positions is None else list(np.ravel(first[positions]))
     if kind == "SelectV2" or len({len(each) for each in inputs} - {1}) > 1:
@@ -124,3 +125,16 @@ def _positions(operation: Operation, length: int) -> np.ndarray | slice | None:
     if operation.type == "GatherV2":
         return values[0] if np.all(values[0] < length) else None
     return slice(values[0][0], None if values[1][0] < 0 else values[0][0] + values[1][0])
+
+
+def _static_slice(op: Operation) -> int | slice | None:
+    """Returns which elements of a vector a `StridedSlice` takes; None if that is not known."""
+    begin, end, stride = map(tf.get_static_value, op.inputs[1:])
+    is_plain = not op.get_attr("ellipsis_mask") and not op.get_attr("new_axis_mask")
+    if begin is None or end is None or stride is None or begin.size != 1 or not is_plain:
+        return None
+    if op.get_attr("shrink_axis_mask"):
+        return int(begin[0])
+    first = None if op.get_attr("begin_mask") else begin[0]
+    last = None if op.get_attr("end_mask") else end[0]
+    return slice(first, last, stride[0])

@@ -6,9 +6,9 @@ from collections.abc import Callable
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.map_analysis.functions import called_graphs
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label, label_of, Operation, Recorder
+from tfdist.spmd.graphs import called_graphs
 
 _BACKWARD = re.compile(r"(^|/)(gradient_tape|gradients(_\d+)?)/")
 _STATE = Dependence(is_state=True)

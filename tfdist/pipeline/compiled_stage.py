@@ -7,13 +7,12 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap, variable_path
-from tfdist.data.map_analysis.rules import CONSTANT, SAMPLES
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.empty_microbatches import with_dummy_sample
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights, LayerLoss
-from tfdist.pipeline.loss_reductions import classify_tensors, MEAN, SUM
+from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, MEAN, SAMPLES, SUM
 from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
 

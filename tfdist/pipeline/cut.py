@@ -10,13 +10,12 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
-from tfdist.data.map_analysis.rules import CONSTANT, SAMPLES
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of, LayerCall, mask_of
 from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.layers.keras_versions import call_with_weights
 from tfdist.pipeline.layers.tracing import spec_of, trace
-from tfdist.pipeline.loss_reductions import classify_tensors, TensorKind
+from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, SAMPLES, TensorKind
 
 
 class Part(NamedTuple):

@@ -8,8 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code
-from tfdist.data.map_analysis.rules import SAMPLES
-from tfdist.pipeline.loss_reductions import classify_tensors, SUM
+from tfdist.pipeline.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context
 
 

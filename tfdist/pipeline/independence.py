@@ -11,12 +11,9 @@ from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_user_code, is_library_module
-from tfdist.dataflow.analysis import Analysis
-from tfdist.dataflow.conversions import CannotConvertError
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import for_any_batch_size, label
-from tfdist.dataflow.sources import Sources
-from tfdist.errors import UnsupportedStepError
+from tfdist.spmd.effects import is_random
+from tfdist.spmd.independence import batch_dependencies, for_any_batch_size
+from tfdist.spmd.rules import RULES
 
 _log = logging.getLogger(__name__)
 
@@ -77,29 +74,33 @@ def _without_strategy() -> Iterator[None]:
 
 def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
     """Traces inference, in which batch normalization does not look across the batch."""
-    reasons: list[str] = []
     if len(model.inputs) == 1 and isinstance(model, keras.Sequential):
         structure = model.inputs[0]
     else:
         structure = model.input
 
-    def forward(*inputs: tf.Tensor) -> None:
-        for tensor in inputs:
-            label(tensor, Dependence(Form.SAMPLES))
+    def forward(*inputs: tf.Tensor) -> object:
         with _without_strategy() if leaves_scope else contextlib.nullcontext():
-            outputs = tf.nest.flatten(
-                model(tf.nest.pack_sequence_as(structure, inputs), training=False)
-            )
-        analysis = Analysis(Sources(), reasons.append)
-        for output in outputs:
-            analysis.resolve(output)
+            return model(tf.nest.pack_sequence_as(structure, inputs), training=False)
 
     try:
-        for_any_batch_size(forward, model.inputs).get_concrete_function()
-    except (CannotConvertError, UnsupportedStepError):
-        return "a layer combines different samples of a batch"
+        graph = for_any_batch_size(forward, model.inputs).get_concrete_function().graph
     except Exception:  # the user's layers may need a known batch size, or inputs that are not dense
         _log.debug("The model cannot be traced with a dynamic batch size.", exc_info=True)
         if leaves_scope:  # an inlined function lacks AutoGraph
             return _traced(model, leaves_scope=False)
-    return reasons[0] if reasons else ""
+        return ""
+
+    op_types = [op.type for op in batch_dependencies(graph) if not _is_harmless(op)]
+    if any(op_type in RULES for op_type in op_types):
+        return "a layer combines different samples of a batch"
+    if op_types:
+        return f"a layer uses {op_types[0]}, which may combine samples"
+    return ""
+
+
+def _is_harmless(op: tf.Operation) -> bool:
+    """Returns whether an operation draws noise, or splits text, whose padding is checked apart."""
+    if is_random(op.type):
+        return op.type != "RandomShuffle"
+    return any(tensor.dtype == tf.string for tensor in op.inputs)

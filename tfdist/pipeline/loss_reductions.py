@@ -5,23 +5,29 @@ recovers other losses, such as the square of a mean.
 
 The analysis reads a traced training pass. It assumes, as a pipeline does, that activations are
 computed per sample. From there to the loss every operation needs a rule, or the result is unknown.
+The sharding rules follow the samples up to their reduction, and this module takes over from there.
 """
 
 import enum
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.variables import upstream_ops
-from tfdist.data.map_analysis.functions import called_graphs
-from tfdist.data.map_analysis.rules import CONSTANT, COUNT, Kind, RULES, SAMPLES, SHAPE
+from tfdist.spmd.graphs import called_graphs
+from tfdist.spmd.independence import apply_to_shard, counts_samples, samples_like
+from tfdist.spmd.placement import Batch, is_sum, REPLICATED, Sharded
+from tfdist.spmd.program import Value
 
 
-class Combined(enum.Enum):
-    """How a tensor combines the samples of a batch."""
+class TensorKind(enum.Enum):
+    """How a tensor depends on the samples of a batch."""
 
+    CONSTANT = "the same for all micro-batches, as weights are"
+    SAMPLES = "each entry of axis 0 depends on one sample"
+    COUNT = "a multiple of the batch size"
+    SHAPE = "integers of which some are multiples of the batch size"
     SUM = "a sum over the samples"
     MEAN = "a mean over the samples, plus a constant"
     INVERSE_COUNT = "a constant divided by the batch size"
@@ -29,22 +35,24 @@ class Combined(enum.Enum):
     UNKNOWN = "anything else"
 
 
-SUM, MEAN, INVERSE_COUNT, REARRANGED, UNKNOWN = Combined
-# Here weights are `CONSTANT`, and `COUNT` includes multiples of the batch size.
-TensorKind: TypeAlias = Kind | Combined
+CONSTANT, SAMPLES, COUNT, SHAPE, SUM, MEAN, INVERSE_COUNT, REARRANGED, UNKNOWN = TensorKind
 
+_IDENTITIES = (
+    "EnsureShape",
+    "Identity",
+    "IdentityN",
+    "PreventGradient",
+    "Snapshot",
+    "StopGradient",
+)
 _DIVISIONS = ("DivNoNan", "RealDiv")
 _PRODUCTS = ("Mul", "MulNoNan", "MatMul")
 _ADDITIONS = ("Add", "AddN", "AddV2", "Pack", "Sub")
 _LINEAR_IN_FIRST_INPUT = (
     *_DIVISIONS,
-    *"Cast CheckNumerics EnsureShape ExpandDims GatherV2 Identity Mean Neg Reshape Squeeze".split(),
-    *"StopGradient StridedSlice Sum Transpose".split(),
+    *"Cast CheckNumerics ExpandDims GatherV2 Mean Neg Reshape Squeeze".split(),
+    *"StridedSlice Sum Transpose".split(),
 )
-_RANDOM = (
-    "RandomStandardNormal RandomUniform StatelessRandomNormalV2 StatelessRandomUniformV2 "
-    "StatelessTruncatedNormalV2 TruncatedNormal"
-).split()
 _REARRANGING = ("DynamicPartition", "Transpose", "Unique", "UniqueV2", "Where")
 # Recurrent layers and mixtures of experts return to one entry per sample with these.
 _RESTORING = (
@@ -64,6 +72,8 @@ def classify_tensors(
         outputs: The layers' outputs. The tensors that lead to them are activations.
     """
     kinds = dict(input_kinds)
+    values: dict[str, Value] = {}
+    batch = Batch(0)
     activation_ops = upstream_ops(list(outputs))
     for op in graph.get_operations():
         inputs = [kinds.get(tensor.name, UNKNOWN) for tensor in op.inputs]
@@ -71,49 +81,83 @@ def classify_tensors(
         if op.type.startswith(("Assign", "ResourceScatter")) and set(inputs) != {CONSTANT}:
             kinds[op.inputs[0].name] = UNKNOWN
 
-        for tensor, kind in zip(op.outputs, _output_kinds(op, inputs), strict=True):
+        results = _propagate(op, [values.get(tensor.name) for tensor in op.inputs])
+        for tensor, kind in zip(op.outputs, _output_kinds(op, inputs, results), strict=True):
+            if results and kind in (CONSTANT, SAMPLES, COUNT, SHAPE) and tensor.name not in kinds:
+                values[tensor.name] = results[tensor.value_index]
             has_batch_axis = tensor.shape.rank and tensor.shape[0] is None
             if kind is UNKNOWN and op in activation_ops and has_batch_axis:
                 kinds.setdefault(tensor.name, SAMPLES)
             else:
                 kinds.setdefault(tensor.name, kind)
+
+            if kinds[tensor.name] is SAMPLES:
+                values.setdefault(tensor.name, samples_like(tensor, batch))
+            elif kinds[tensor.name] is CONSTANT:
+                values.setdefault(tensor.name, Value.of(tensor))
     return kinds
 
 
-def _output_kinds(op: tf.Operation, inputs: list[TensorKind]) -> list[TensorKind]:
+def _propagate(op: tf.Operation, inputs: list[Value | None]) -> list[Value] | None:
+    """Returns what the sharding rules know of an operation's outputs, if they apply."""
+    known = [value for value in inputs if value is not None]
+    if len(known) < len(inputs):
+        return None
+    if op.type == "Cast" and op.outputs[0].dtype.is_floating and counts_samples(known[0]):
+        return known
+    if op.type not in _IDENTITIES:
+        return apply_to_shard(op, known)
+    for value, tensor in zip(known, op.outputs, strict=True):
+        value.refine(Value.of(tensor).shape)
+    return known
+
+
+def _output_kinds(
+    op: tf.Operation, inputs: list[TensorKind], results: list[Value] | None
+) -> list[TensorKind]:
     if set(inputs) <= {CONSTANT}:
         return [CONSTANT] * len(op.outputs)
-    if op.type == "IdentityN":
+    if op.type in _IDENTITIES:
         return inputs
+    if results is not None and UNKNOWN not in inputs:
+        return [_kind_of(op, value) for value in results]
     if op.type in ("PartitionedCall", "StatefulPartitionedCall"):
         (graph,) = called_graphs(op)
         if graph is not None and len(graph.outputs) == len(op.outputs):
             names = [tensor.name for tensor in graph.inputs]
             kinds = classify_tensors(graph, dict(zip(names, inputs, strict=True)))
             return [kinds[tensor.name] for tensor in graph.outputs]
-    return [_apply_rules(op, inputs)] * len(op.outputs)
+    return [_without_sharding_rule(op, inputs)] * len(op.outputs)
 
 
-def _apply_rules(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
+def _kind_of(op: tf.Operation, value: Value) -> TensorKind:
+    placement = value.placement
+    if isinstance(placement, Sharded) and placement.axis == 0:
+        return SAMPLES
+    if is_sum(placement):
+        return MEAN if op.type == "Mean" else SUM
+    if counts_samples(value):
+        return COUNT if value.shape == () else SHAPE
+    if placement == REPLICATED:
+        return CONSTANT
+    return REARRANGED if op.type in _REARRANGING else UNKNOWN
+
+
+def _without_sharding_rule(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
     if REARRANGED in inputs:
         return UNKNOWN if op.type in _RESTORING else REARRANGED
     if SUM in inputs or MEAN in inputs:
         return _after_reduction(op, inputs)
 
-    known = [kind for kind in inputs if isinstance(kind, Kind)]
-    if len(known) < len(inputs):
+    if UNKNOWN in inputs or INVERSE_COUNT in inputs:
         return UNKNOWN
-    if op.type in RULES:
-        kind = RULES[op.type](op, known)
-        if kind is not None:
-            return kind
-    if SAMPLES in known:
-        return _from_samples(op, known)
-    return _from_batch_size(op, known)
+    if SAMPLES in inputs:
+        return _from_samples(op, inputs)
+    return _from_batch_size(op, inputs)
 
 
-def _from_samples(op: tf.Operation, inputs: list[Kind]) -> TensorKind:
-    """Classifies an operation on samples that no per-sample rule has accepted."""
+def _from_samples(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
+    """Classifies an operation that filters samples, or takes samples of unknown rank."""
     if op.type in _REARRANGING:
         return REARRANGED
     if op.type == "Size":
@@ -122,46 +166,19 @@ def _from_samples(op: tf.Operation, inputs: list[Kind]) -> TensorKind:
         return CONSTANT
     if op.type == "L2Loss":
         return SUM
-    if op.type.endswith("SoftmaxCrossEntropyWithLogits") and inputs == [SAMPLES, SAMPLES]:
-        return SAMPLES
-    if op.type in ("Sum", "Mean") and inputs == [SAMPLES, CONSTANT] and _reduces_batch_axis(op):
+    if op.type in ("Sum", "Mean") and inputs[1] is CONSTANT and op.outputs[0].shape.rank == 0:
         return SUM if op.type == "Sum" else MEAN
-    if op.type == "Reshape" and inputs == [SAMPLES, CONSTANT] and _splits_samples(op):
-        return SAMPLES
     return UNKNOWN
 
 
-def _reduces_batch_axis(op: tf.Operation) -> bool:
-    if op.outputs[0].shape.rank == 0:
-        return True
-    axes = tf.get_static_value(op.inputs[1])
-    rank = op.inputs[0].shape.rank
-    return axes is not None and bool(rank) and 0 in np.ravel(axes) % rank
-
-
-def _splits_samples(reshape: tf.Operation) -> bool:
-    """Returns whether a reshape turns each sample into whole entries, such as one per token."""
-    before = reshape.inputs[0].shape
-    after = reshape.outputs[0].shape
-    if not before.rank or not after.rank or after[0] is not None:
-        return False
-    entry_size = after[1:].num_elements()
-    known_sample_size = np.prod([size or 1 for size in before[1:]])
-    return bool(entry_size and known_sample_size % entry_size == 0)
-
-
-def _from_batch_size(op: tf.Operation, inputs: list[Kind]) -> TensorKind:
+def _from_batch_size(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
     """Classifies an operation on shapes and constants."""
     if op.type == "Cast" and op.outputs[0].dtype.is_floating:
         return inputs[0]
-    if op.type == "Prod" and inputs == [SHAPE, CONSTANT]:
-        return COUNT
     if op.type == "Mul" and set(inputs) == {COUNT, CONSTANT} and op.outputs[0].shape.rank == 0:
         return COUNT
     if op.type in _DIVISIONS and inputs == [CONSTANT, COUNT]:
         return INVERSE_COUNT
-    if op.type in _RANDOM and inputs[0] is SHAPE and set(inputs[1:]) <= {CONSTANT}:
-        return SAMPLES
     return UNKNOWN
 
 

@@ -14,7 +14,7 @@ from tensorflow.python.distribute import distribute_utils
 from tfdist._compat.keras_version import is_keras_module, keras
 from tfdist._compat.user_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.data.map_analysis.functions import trace, why_not_per_sample
+from tfdist.data.map_analysis import trace, why_not_per_sample
 from tfdist.dataflow.corrector import Corrector, current_corrector
 from tfdist.errors import UsageError
 from tfdist.step.context import StepContext

@@ -17,8 +17,9 @@ from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.datasets.resources import graph_of, original_of, resource_of
 from tfdist.data.fingerprint import fingerprint_of
-from tfdist.data.map_analysis.functions import called_graphs, why_not_per_sample, why_not_pure
+from tfdist.data.map_analysis import why_not_per_sample, why_not_pure
 from tfdist.data.sharding_plan import BATCHES, Node
+from tfdist.spmd.graphs import called_graphs
 
 _KINDS = {"parallel_map": "map", "parallel_batch": "batch"}
 _MAX_FACTS = 8

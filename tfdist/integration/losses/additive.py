@@ -5,15 +5,12 @@ Each replica may then update the metric with its own samples.
 
 from collections.abc import Callable, Sequence
 
+import numpy as np
 import tensorflow as tf
 
-from tfdist.dataflow import sizes
-from tfdist.dataflow.analysis import Analysis
-from tfdist.dataflow.conversions import CannotConvertError
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import for_any_batch_size, label
+from tfdist._compat.variables import upstream_ops
 from tfdist.dataflow.sources import is_metric_state, Sources
-from tfdist.errors import UnsupportedStepError
+from tfdist.spmd.independence import for_any_batch_size, returns_sums
 
 _WRITES = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
@@ -24,49 +21,59 @@ def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> 
     It traces the update for batches of any size, without running it.
     """
 
-    def traced(*tensors: tf.Tensor) -> None:
-        for tensor in tensors:
-            label(tensor, Dependence(Form.SAMPLES))
+    def traced(*tensors: tf.Tensor) -> list[tf.Tensor]:
         update(*tensors)
+        return _added_terms(tf.compat.v1.get_default_graph())
 
     try:
         graph = for_any_batch_size(traced, samples).get_concrete_function().graph
     except Exception:  # user code may need values, or a static batch size
         return False
-    sources = Sources()
-    doubts = list[str]()
-    analysis = Analysis(sources, doubts.append)
-    uses = [op for op in graph.get_operations() if op.type != "ReadVariableOp" and _has_effect(op)]
-    try:
-        adds_sums = all(_adds_a_sum(op, analysis, sources) for op in uses)
-    except (CannotConvertError, UnsupportedStepError):
-        return False
-    return bool(uses) and adds_sums and not doubts and not analysis.has_guessed
+    return bool(graph.outputs) and returns_sums(graph)
+
+
+def _added_terms(graph: tf.Graph) -> list[tf.Tensor]:
+    """Returns the nonzero terms that a graph adds to metric state, if it does nothing else."""
+    terms = []
+    for op in graph.get_operations():
+        if op.type == "ReadVariableOp" or not _has_effect(op):
+            continue
+        term = _added_term(op)
+        if term is None:
+            return []
+        constant = tf.get_static_value(term)
+        if constant is None or np.any(constant):
+            terms.append(term)
+
+    # A replica would read only its own part of the state.
+    if any(op.type == "ReadVariableOp" and _is_on_state(op) for op in upstream_ops(terms)):
+        return []
+    return terms
+
+
+def _is_on_state(op: tf.Operation) -> bool:
+    return is_metric_state(Sources().handle(op.inputs[0]))
 
 
 def _has_effect(op: tf.Operation) -> bool:
     return "PyFunc" in op.type or any(tensor.dtype == tf.resource for tensor in op.inputs)
 
 
-def _adds_a_sum(op: tf.Operation, analysis: Analysis, sources: Sources) -> bool:
-    if op.type not in _WRITES or not is_metric_state(sources.handle(op.inputs[0])):
-        return False
+def _added_term(op: tf.Operation) -> tf.Tensor | None:
+    if op.type not in _WRITES or not _is_on_state(op):
+        return None
     added = op.inputs[1]
     if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`
         total = _origin(added)
         others = [operand for operand in total.inputs if not _reads(_origin(operand), op.inputs[0])]
         if total.type not in ("Add", "AddV2") or len(others) != 1:
-            return False
+            return None
         (added,) = others
-    dependence = analysis.resolve(added).dependence
-    if dependence.form is Form.SIZE:
-        dependence = sizes.as_number(dependence)
-    is_sum = (
-        dependence.form in (Form.PARTIAL, Form.SHARED)
-        and dependence.scale == (1, 1)
-        and not dependence.doubt
-    )
-    return dependence.is_zero or is_sum
+
+    # The batch size is recognized only as an integer.
+    while added.op.type in ("Cast", "Identity") and added.dtype.is_floating:
+        added = added.op.inputs[0]
+    return added
 
 
 def _origin(tensor: tf.Tensor) -> tf.Operation:

@@ -5,7 +5,16 @@ Each module registers the rules of one family in `RULES`. To add a rule, registe
 and give it a case in tests/spmd/rule_cases.py; a test fails for a rule that no case uses.
 """
 
-from tfdist.spmd.rules import creation, elementwise, indexing, linalg, nn, reductions, reshaping
+from tfdist.spmd.rules import (
+    creation,
+    elementwise,
+    indexing,
+    linalg,
+    nn,
+    parsing,
+    reductions,
+    reshaping,
+)
 from tfdist.spmd.rules.registry import RULES
 
 __all__ = [
@@ -15,6 +24,7 @@ __all__ = [
     "indexing",
     "linalg",
     "nn",
+    "parsing",
     "reductions",
     "reshaping",
 ]

@@ -8,7 +8,7 @@ from tfdist.spmd.signature import Signature
 
 @rule("Add AddN AddV2 Sub", ALL)
 @rule("Mul", EITHER)
-@rule("Cast CheckNumerics DivNoNan MulNoNan Neg RealDiv ZerosLike", FIRST)
+@rule("Cast CheckNumerics DivNoNan MulNoNan Neg RealDiv", FIRST)
 @rule("EluGrad LeakyReluGrad Relu6Grad ReluGrad SeluGrad SoftplusGrad SoftsignGrad", FIRST)
 @rule("ReciprocalGrad RsqrtGrad SigmoidGrad SqrtGrad TanhGrad", SECOND)
 @rule("SelectV2", [slice(1, 3)])
@@ -24,13 +24,16 @@ from tfdist.spmd.signature import Signature
     "StringStrip StringToHashBucket StringToHashBucketFast StringToHashBucketStrong StringToNumber "
     "StringUpper Substr Tan Tanh TruncateDiv TruncateMod UnicodeTranscode Xdivy Xlog1py Xlogy"
 )
-@rule("Igamma IgammaGradA NextAfter")
+@rule("CheckNumericsV2 Igamma IgammaGradA NextAfter ZerosLike")
 def _elementwise(op: Operands) -> Signature:
     shapes = [op.shape(index) for index in range(len(op))]
     rank = max(map(len, shapes))
     aligned = [(1,) * (rank - len(shape)) + shape for shape in shapes]
     result = []
     for dims in zip(*aligned, strict=True):
+        # `==` of incompatible shapes is a scalar False.
+        if len({dim for dim in dims if isinstance(dim, int) and dim != 1}) > 1:
+            raise UnknownError
         result.append(most_specific([dim for dim in dims if dim != 1] or [1]))
     inputs = [broadcast(shape, rank) for shape in shapes]
     return Signature(inputs, [labels(rank)], shape=tuple(result))

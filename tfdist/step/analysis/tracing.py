@@ -13,8 +13,9 @@ from tfdist.comm.graph_state import graph_state
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import for_any_batch_size, label
+from tfdist.dataflow.operations import label
 from tfdist.errors import UnsupportedStepError
+from tfdist.spmd.independence import for_any_batch_size
 from tfdist.step.analysis.python_reads import recording_batch_size_reads, recording_eager_reads
 from tfdist.step.step import Step
 
