@@ -52,10 +52,14 @@ class Comparison:
         self.expected = {name: tensor.numpy() for name, tensor in results.items()}
         self.expected.update(self._reset_variables())
 
-    def check(self):
+    def check(self, dynamic_axes=()):
         """Runs the function on shards, asserts that the result is equal, and returns the plan."""
         results, plan = run_partitioned(
-            self.step, self.inputs, num_replicas=NUM_REPLICAS, static=self.static
+            self.step,
+            self.inputs,
+            num_replicas=NUM_REPLICAS,
+            static=self.static,
+            dynamic_axes=dynamic_axes,
         )
         actual = {**results, **self._reset_variables()}
 

@@ -31,7 +31,7 @@ class LocalMesh:
         return tf.concat(tensors, 0)
 
 
-def plan_of(fn, inputs, *, static=False, dynamic_axes=()):
+def plan_of(fn, inputs, *, static=False, dynamic_axes=(), global_randomness=True):
     """Traces `fn` on the global batch; returns its graph, its plan and the batch."""
     batch = Batch(0, len(inputs[0]) if static else None)
     specs = []
@@ -46,15 +46,19 @@ def plan_of(fn, inputs, *, static=False, dynamic_axes=()):
         value.placement = Sharded(0, batch)
         value.shape = (Multiple(batch), *value.shape[1:])
         value.is_data = True
-    return graph, plan_graph(graph, values, global_randomness=True), batch
+    return graph, plan_graph(graph, values, global_randomness=global_randomness), batch
 
 
-def run_partitioned(fn, inputs, num_replicas=3, static=False, dynamic_axes=()):
+def run_partitioned(
+    fn, inputs, num_replicas=3, static=False, dynamic_axes=(), global_randomness=True
+):
     """Returns the global outputs of `fn(*inputs)` as arrays, and the plan that computed them.
 
     The size of the last replica's shard is dynamic, as after a short batch; the others are static.
     """
-    graph, plan, batch = plan_of(fn, inputs, static=static, dynamic_axes=dynamic_axes)
+    graph, plan, batch = plan_of(
+        fn, inputs, static=static, dynamic_axes=dynamic_axes, global_randomness=global_randomness
+    )
     total = len(inputs[0])
     bounds = [shard_bounds(total, replica, num_replicas) for replica in range(num_replicas)]
 
