@@ -37,3 +37,8 @@ def test_the_guide():
 
 def test_files_are_replaced_whole():
     run_case("saving.save_over_files", ranks=1)
+
+
+@pytest.mark.parametrize("case", ["vit", "gpt2", "bert", "lstm", "resnet50"])
+def test_standard_architectures_need_no_gather(case):
+    run_case("gathers.none", case)

@@ -1,9 +1,12 @@
 """Reads and copies the operations of traced graphs."""
 
+import functools
 import os
 from collections.abc import Mapping, Sequence
 
 import tensorflow as tf
+from tensorflow.python.client import pywrap_tf_session
+from tensorflow.python.framework import op_def_registry, ops
 
 from tfdist.xla.placement import needed_operations
 
@@ -21,13 +24,21 @@ def in_order(graph: tf.Graph) -> list[tf.Operation]:
 
 def called_graphs(op: tf.Operation) -> list[tf.Graph]:
     """Returns the graphs that an op calls, in attribute order, with None for an unknown one."""
-    functions = []
-    for attribute in op.op_def.attr:
-        if attribute.type == "func":
-            functions.append(op.get_attr(attribute.name))
-        elif attribute.type == "list(func)":
-            functions += op.get_attr(attribute.name)
-    return [getattr(op.graph._get_function(function.name), "graph", None) for function in functions]
+    return [getattr(op.graph._get_function(name), "graph", None) for name in _function_names(op)]
+
+
+def _function_names(op: tf.Operation) -> list[str]:
+    names = []
+    for attribute in _function_attributes(op.type):
+        value = op.get_attr(attribute)
+        names += [function.name for function in (value if isinstance(value, list) else [value])]
+    return names
+
+
+@functools.cache
+def _function_attributes(op_type: str) -> list[str]:
+    definition = op_def_registry.get(op_type)
+    return [attr.name for attr in getattr(definition, "attr", ()) if "func" in attr.type]
 
 
 def create_like(
@@ -35,22 +46,35 @@ def create_like(
     inputs: Sequence[tf.Tensor],
     overrides: Mapping[str, tf.compat.v1.AttrValue] | None = None,
 ) -> tf.Operation:
-    """Copies an operation into the current graph and device scope, with other inputs."""
-    graph = tf.compat.v1.get_default_graph()
-    attributes = dict(op.node_def.attr)
-    attributes.update(overrides or {})
-    for name in ("_class", "_output_shapes", "_gradient_op_type"):
-        attributes.pop(name, None)
+    """Copies an operation into the current graph and device scope, with other inputs.
 
-    for value in attributes.values():
-        functions = [value.func] if value.HasField("func") else value.list.func
-        for function in functions:
-            for name in [function.name, *_implementations(op.graph, function.name)]:
-                _add_function(op.graph, name, graph)
+    The copy keeps the original's stack trace, so that a failure at run time names the user's line.
+    """
+    graph = tf.compat.v1.get_default_graph()
+    definition = op.node_def
+    definition.name = graph.unique_name(definition.name)
+    definition.device = ""
+    for name, value in (overrides or {}).items():
+        definition.attr[name].CopyFrom(value)
+    for name in ("_class", "_output_shapes", "_gradient_op_type"):
+        if name in definition.attr:
+            del definition.attr[name]
+
+    for function in _function_names(op):
+        for name in [function, *_implementations(op.graph, function)]:
+            _add_function(op.graph, name, graph)
     if op.graph._is_function(op.type):
         _add_function(op.graph, op.type, graph)
-    dtypes = [output.dtype for output in op.outputs]
-    return graph._create_op_internal(op.type, list(inputs), dtypes, name=op.name, attrs=attributes)
+
+    # This is `Graph.create_op` without its copies and checks, which would double the time.
+    captured = [graph.capture(tensor) for tensor in inputs]
+    after = graph._control_dependencies_for_inputs({tensor.op for tensor in captured})
+    with graph._mutation_lock():
+        created = ops._create_c_op(graph, definition, captured, after, extract_traceback=False)
+        stack = op.traceback
+        if stack is not None:
+            pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames())
+        return graph._create_op_from_tf_operation(created)
 
 
 def _add_function(source: tf.Graph, name: str, target: tf.Graph) -> None:

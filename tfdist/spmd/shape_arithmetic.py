@@ -55,7 +55,7 @@ def _constant(op: Operands) -> list[object]:
     (tensor,) = op.op.outputs
     if tensor.shape.num_elements() > MAX_CONTENTS:
         raise UnknownError
-    return [np.asarray(tf.get_static_value(tensor)).astype(object)]
+    return [tf.make_ndarray(op.attr("value")).astype(object)]
 
 
 def _cast(op: Operands) -> list[object]:

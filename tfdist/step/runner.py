@@ -35,6 +35,7 @@ from tfdist.step.context import StepContext
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
 from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.partitioning import Partitioning
+from tfdist.step.global_batch.tracing import without_garbage_collection
 from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
 from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
@@ -289,6 +290,7 @@ class StepRunner:
             return outputs, {}
         return outputs, mean_outputs(outputs, self.context, self.all_reduce)
 
+    @without_garbage_collection()
     def _run_partitioned(
         self,
         step: Step,

@@ -12,7 +12,7 @@ from tfdist.errors import UnsupportedStepError, UsageError
 
 
 def decorate(step):
-    return tfdist.data_parallel(step) if tf.distribute.has_strategy() else tf.function(step)
+    return tfdist.data_parallel(step) if tf.distribute.has_strategy() else step
 
 
 def train(jit=False):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Sequence
+import gc
+from collections.abc import Callable, Iterator, Sequence
 
 import tensorflow as tf
 from tensorflow.python.framework import func_graph
@@ -62,6 +63,18 @@ def replica_uses(graphs: Sequence[tf.Graph]) -> set[str]:
     for graph in graphs:
         reasons |= getattr(graph, _REPLICA_USE, set())
     return reasons
+
+
+@contextlib.contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Pauses the cycle collector, which would scan a growing graph again and again in vain."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def is_data(value: object) -> bool:
