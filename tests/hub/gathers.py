@@ -31,6 +31,7 @@ def gpt2():
 
 def bert():
     model = keras_hub.models.BertMaskedLM(keras_hub.models.BertBackbone(10, 1, 2, 8, 16))
+    model.backbone.pooled_dense.trainable = False  # unused by this task
     return model, TEXT | {"segment_ids": IDS, "mask_positions": IDS[:, :2]}, IDS[:, :2]
 
 

@@ -20,7 +20,18 @@ _WRAPPERS = {
     "TensorFlowOpLayer",
 }
 # Built-in layers that combine samples, or may run code that is not among their layers.
-_MIXING = {"CutMix", "FeatureSpace", "JaxLayer", "FlaxLayer", "MixUp", "Mosaic", "TFSMLayer"}
+_MIXING = {
+    "AugMix",
+    "Equalization",
+    "RandAugment",
+    "CutMix",
+    "FeatureSpace",
+    "JaxLayer",
+    "FlaxLayer",
+    "MixUp",
+    "Mosaic",
+    "TFSMLayer",
+}
 _AXES = ("axis", "axes", "_attention_axes")
 _FUNCTIONS = (
     "activation",
@@ -120,10 +131,20 @@ def _may_mix(layer: keras.layers.Layer) -> bool:
             # Depending on the rank, a negative axis may be the first.
             if any(axis == 0 or axis < -1 for axis in tf.nest.flatten(axes) if axis is not None):
                 return True
-    # In a vector, the last axis is the batch axis too.
-    shapes = (getattr(layer, "_build_shapes_dict", None) or {}).values()
-    takes_vector = any(isinstance(shape, tuple) and len(shape) == 1 for shape in shapes)
-    return takes_vector and (hasattr(layer, "axis") or hasattr(layer, "activation"))
+    return _takes_batch_as_one_sample(layer)
+
+
+def _takes_batch_as_one_sample(layer: keras.layers.Layer) -> bool:
+    """Returns whether the input's rank is so low that the layer works along the batch axis."""
+    ranks = set()
+    for node in getattr(layer, "_inbound_nodes", ()):
+        shapes = [getattr(tensor, "shape", ()) for tensor in tf.nest.flatten(node.input_tensors)]
+        ranks.update(tf.TensorShape(shape).rank for shape in shapes)
+    if "image_preprocessing" in type(layer).__module__ and type(layer).__name__ != "Rescaling":
+        return 3 in ranks
+    counts = getattr(layer, "output_mode", None) in ("count", "multi_hot", "tf_idf")
+    counts_tokens = counts and type(layer).__name__ != "TextVectorization"
+    return 1 in ranks and (counts_tokens or hasattr(layer, "axis") or hasattr(layer, "activation"))
 
 
 def _is_per_sample_function(function: object) -> bool:

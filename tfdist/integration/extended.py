@@ -32,6 +32,7 @@ from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
+from tfdist.step.global_batch.mesh import register_copies
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
@@ -319,6 +320,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return variable
         # TensorFlow takes the classes from a table of its module; ours add behaviour, not state.
         variable.__class__ = cls
+        register_copies(variable)
         # Optimizer state is colocated with its variable and updated from reduced gradients, so its
         # copies stay equal.
         variable.tfdist_slot_of = kwargs.get("colocate_with")

@@ -1,6 +1,7 @@
 """The replicas and variables of a strategy, as `tfdist.spmd` sees them."""
 
 import dataclasses
+import weakref
 from collections.abc import Callable
 
 import tensorflow as tf
@@ -108,7 +109,16 @@ class DistributedVariable:
             return self.variable._get_cross_replica()
 
 
+def register_copies(variable: tf.Variable) -> None:
+    """Lets `variable_of` find a distributed variable.
+
+    TensorFlow's own reference is missing for variables that a `tf.function` has created.
+    """
+    for copy in variable.values:
+        copy.handle.tfdist_copy_of = weakref.ref(variable)
+
+
 def variable_of(handle: tf.Tensor) -> tf.Variable | None:
     """Returns the distributed variable of which a captured tensor is a copy's handle, if any."""
-    container = getattr(handle, "_distributed_container", None)
-    return None if container is None else container()
+    reference = getattr(handle, "tfdist_copy_of", None)
+    return None if reference is None else reference()
