@@ -21,6 +21,8 @@ from tfdist.step.outputs import AllReduce, publish_variables, StepResults
 from tfdist.step.step import Step
 from tfdist.xla.scopes import outside_xla
 
+ONE_SAMPLE = "its batch has only one sample"
+
 
 class PartitionedStep:
     """A traced step with its plan.
@@ -56,7 +58,7 @@ class PartitionedStep:
         self._arguments = [list(copies) for copies in columns if is_data(copies[0])]
         self._batches = self._find_batches(has_one_size)
         if trace.sizes and max(trace.sizes) == 1:
-            obstacle = "its batch has only one sample"
+            obstacle = ONE_SAMPLE
         self.plan = plan_graph(
             trace.graph,
             self._input_values(),

@@ -20,7 +20,7 @@ from tfdist.step.analysis.python_reads import recording_batch_size_reads
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.context import StepContext
 from tfdist.step.global_batch import batch_sizes, replica_style
-from tfdist.step.global_batch.execution import PartitionedStep
+from tfdist.step.global_batch.execution import ONE_SAMPLE, PartitionedStep
 from tfdist.step.global_batch.reports import Reporter
 from tfdist.step.global_batch.tracing import trace_globally
 from tfdist.step.outputs import AllReduce
@@ -198,7 +198,7 @@ class Partitioning:
             self._context,
             self._all_reduce,
             has_one_size=batch_sizes.takes_arrays(call),
-            obstacle="its batch has only one sample" if nominal == 1 and not sizes else "",
+            obstacle=ONE_SAMPLE if nominal == 1 and not sizes else "",
         )
         replicas = self._group.global_world.num_replicas
         reason = replica_style.why_per_replica(
@@ -264,9 +264,7 @@ class Partitioning:
         if attempt.step is None:
             doubt = _UNVERIFIED
         elif attempt.per_replica != replica_style.HAS_LOCAL_CONSTANT:
-            gathers = attempt.step.plan.gathers
-            if gathers:
-                doubt = f"{gathers[0].operation} at {gathers[0].line} may need other samples"
+            doubt = replica_style.doubt_about(attempt.step.plan)
         step.on_success.append(lambda: self._reporter.per_replica(step.name, reason, doubt))
 
 

@@ -9,11 +9,12 @@ import math
 import tensorflow as tf
 
 from tfdist.dataflow.operations import label_of
-from tfdist.spmd.graphs import interface_of
+from tfdist.spmd.graphs import interface_of, user_line
 from tfdist.spmd.placement import is_sum
 from tfdist.spmd.plan import Plan
 from tfdist.spmd.scheduling import walk
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads, Use
+from tfdist.step.global_batch.execution import ONE_SAMPLE
 from tfdist.step.global_batch.tracing import COLLECTIVES, replica_uses
 
 USES_COUNT = "computes with num_replicas_in_sync"
@@ -43,6 +44,19 @@ def why_per_replica(
         for graph in plan.graphs:
             if any(interface_of(graph, name) for name in graph._functions):
                 return "has a recurrent layer of Keras 2"
+    return ""
+
+
+def doubt_about(plan: Plan) -> str:
+    """Returns why a step may give another result on shards than its plan would; "" if it cannot."""
+    if plan.obstacle and plan.obstacle != ONE_SAMPLE:
+        return plan.obstacle
+    if plan.gathers:
+        return f"{plan.gathers[0].operation} at {plan.gathers[0].line} may need other samples"
+    if COLLECTIVES not in replica_uses(plan.graphs):
+        for node in walk(plan.block):
+            if node.op.type == "Range" and node.outputs[0].has_batch_axis:
+                return f"{user_line(node.op)} numbers the samples of the batch"
     return ""
 
 
