@@ -1,12 +1,18 @@
 """Makes the steps of these tests run per replica, where `tfdist.dataflow` analyzes them."""
 
 import functools
+from unittest import mock
 
 import tensorflow as tf
 
 from tests import steps
 
 logged = functools.partial(steps.logged, name="tfdist.step.analysis")
+
+
+def without_partitioning():
+    """Returns a context in which all traced steps run per replica."""
+    return mock.patch("tfdist.step.global_batch.partitioning.Partitioning.plan", return_value=None)
 
 
 def train_heads(losses, *args, **kwargs):

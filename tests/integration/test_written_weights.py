@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.dataflow.per_replica import without_partitioning
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks
@@ -99,7 +100,7 @@ def test_weights_that_an_optimizer_updates_are_not_reduced_again():
             )
         )
 
-    with mock.patch.object(runner, "publish_variables", noting):
+    with mock.patch.object(runner, "publish_variables", noting), without_partitioning():
         train(HierarchicalStrategy(), Perturbed)
     assert max(sent) == (2, 0)
 

@@ -52,6 +52,8 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
 def test_only_what_may_be_empty_is_padded():
     class Probe(layers.Layer):
         def call(self, x):
+            # Asking for its replica makes the step run per replica, where shards may be empty.
+            getattr(tf.distribute.get_replica_context(), "replica_id_in_sync_group", None)
             if tensorflow_settings.in_replica():
                 note(
                     *map(

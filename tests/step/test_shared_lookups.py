@@ -6,6 +6,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.dataflow.per_replica import without_partitioning
 from tests.harness import Layout, on_ranks
 from tests.step import lookup_programs
 from tests.step.plain_keras import assert_matches_plain_keras
@@ -48,7 +49,7 @@ def test_a_table_whose_optimizer_state_is_split_by_rows():
 def test_lookups_that_cannot_be_seen_are_warned_of():
     tfdist.distribute()
     lookup_programs.USES["nested"] = tf.function(lookup_programs.USES["both"])
-    with logged() as warnings:
+    with logged() as warnings, without_partitioning():
         lookup_programs.nested()
     assert any("several times within a nested tf.function" in line for line in warnings), warnings
 

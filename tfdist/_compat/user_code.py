@@ -136,7 +136,7 @@ def _may_mix(layer: keras.layers.Layer) -> bool:
 
 def _takes_batch_as_one_sample(layer: keras.layers.Layer) -> bool:
     """Returns whether the input's rank is so low that the layer works along the batch axis."""
-    ranks = set()
+    ranks: set[int | None] = set()
     for node in getattr(layer, "_inbound_nodes", ()):
         shapes = [getattr(tensor, "shape", ()) for tensor in tf.nest.flatten(node.input_tensors)]
         ranks.update(tf.TensorShape(shape).rank for shape in shapes)

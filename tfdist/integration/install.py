@@ -12,6 +12,7 @@ from tfdist.integration.keras_hub import patch_keras_hub
 from tfdist.integration.layers.batch_normalization import patch_batch_normalization
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.batched_gather import patch_batched_gather
+from tfdist.integration.layers.per_sample_functions import patch_per_sample_functions
 from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
@@ -43,6 +44,7 @@ def patch_keras() -> None:
 
     patch_batch_shapes()
     patch_batched_gather()
+    patch_per_sample_functions()
     patch_batch_normalization()
     patch_layer_statistics()
     patch_layer_build()

@@ -39,7 +39,7 @@ def is_assertion(op: tf.Operation) -> bool:
     """Returns whether an operation is an assertion, or the branch that `tf.Assert` wraps one in."""
     if op.type != "If" or "AssertGuard" not in op.name:
         return bool(op.type == "Assert")
-    types = set()
+    types: set[str] = set()
     for graph in called_graphs(op):
         types.update(inner.type for inner in graph.get_operations())
     return types <= _OF_ASSERTIONS

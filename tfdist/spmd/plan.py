@@ -7,7 +7,6 @@ import tensorflow as tf
 
 from tfdist.spmd.graphs import user_line
 from tfdist.spmd.placement import (
-    Batch,
     Dim,
     Multiple,
     NotPartitionableError,
@@ -30,12 +29,14 @@ class Gather:
     Attributes:
         operation: The type of the first operation that needs it.
         line: The user's line that created that operation.
+        scope: Its name scope, which names its layer.
     """
 
     operation: str
     line: str
     dtype: tf.DType
     shape: Shape | None
+    scope: str = ""
 
     def __str__(self) -> str:
         dims = "..." if self.shape is None else ", ".join(map(_describe, self.shape))
@@ -43,7 +44,8 @@ class Gather:
         size = ""
         if isinstance(elements, Multiple) and elements.factor is not None:
             size = f", {elements.factor * self.dtype.size:,} bytes per sample,"
-        return f"{self.dtype.name}[{dims}]{size} for {self.operation} at {self.line}"
+        scope = f" in {self.scope}" if self.scope else ""
+        return f"{self.dtype.name}[{dims}]{size} for {self.operation}{scope} at {self.line}"
 
 
 def _describe(dim: Dim) -> str:
@@ -87,7 +89,9 @@ class Plan:
             is_costly = node.signature is not None and node.signature.is_costly
             if is_costly and any(value.is_data for value in node.inputs):
                 are_sharded.append(node.layouts[0].outputs[0] != REPLICATED)
-        return sum(are_sharded) / len(are_sharded) if are_sharded else 1.0
+        if not are_sharded:
+            return 1.0 if any(value.is_data for value in self.inputs) else 0.0
+        return sum(are_sharded) / len(are_sharded)
 
     @property
     def constants(self) -> set[int]:
@@ -135,7 +139,7 @@ def plan_graph(
         if obstacle:
             for value in values:
                 value.placement = REPLICATED
-        propagation = Propagation([] if obstacle else _in_order(batches))
+        propagation = Propagation(batches, uses_rules=not obstacle)
         block = propagation.block(graph, values)
 
         scheduler = Scheduler(global_randomness=global_randomness)
@@ -158,10 +162,6 @@ def plan_graph(
     return plan
 
 
-def _in_order(batches: Sequence[Batch]) -> list[Batch]:
-    return sorted(batches, key=lambda batch: batch.number)
-
-
 def _gathers(uses: Sequence[tuple[Value, Placement]]) -> list[Gather]:
     gathers: dict[Value, Gather] = {}
     for value, placement in uses:
@@ -171,5 +171,8 @@ def _gathers(uses: Sequence[tuple[Value, Placement]]) -> list[Gather]:
         if isinstance(value.placement, Sharded) or value.has_batch_axis:
             op = value.needed[placement]
             if op is not None:
-                gathers[value] = Gather(op.type, user_line(op), value.dtype, value.shape)
+                # An identity that needs anything is the marker of a callback.
+                operation = "a call" if op.type == "IdentityN" else op.type
+                scope = op.name.rpartition("/")[0]
+                gathers[value] = Gather(operation, user_line(op), value.dtype, value.shape, scope)
     return list(gathers.values())

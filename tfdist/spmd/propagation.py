@@ -41,7 +41,8 @@ class Propagation:
     """Turns graphs into blocks of nodes, each with a layout.
 
     Args:
-        batches: The batches of the inputs; empty to run everything replicated.
+        batches: The batches of the inputs.
+        uses_rules: False to run everything replicated.
 
     Attributes:
         batches: Those, and the batches into which replicated tensors were divided again.
@@ -49,7 +50,8 @@ class Propagation:
         graphs: All graphs that were visited.
     """
 
-    def __init__(self, batches: Sequence[Batch]) -> None:
+    def __init__(self, batches: Sequence[Batch], *, uses_rules: bool = True) -> None:
+        self._uses_rules = uses_rules
         self.batches = list(batches)
         self.rules: set[str] = set()
         self.graphs: dict[tf.Graph, list[tf.Operation]] = {}
@@ -111,7 +113,7 @@ class Propagation:
                 value.is_reduced = value.is_reduced or not node.is_estimate
 
         is_random = effects.is_random(node.op.type)
-        is_data = is_random or any(value.is_data for value in node.inputs)
+        is_data = is_random or node.kind is Kind.ONCE or any(value.is_data for value in node.inputs)
         has_seed = node.kind is Kind.COPY and any(value.seed_source for value in node.inputs)
         is_seed = has_seed and (not is_random or "KeyCounter" in node.op.type)
         for value, placement in zip(node.outputs, layout.outputs, strict=True):
@@ -147,13 +149,13 @@ class Propagation:
         else:
             if all(value.dtype != tf.variant for value in (*node.inputs, *node.outputs)):
                 self._apply_rule(node)
-            elif self.batches:
+            elif self._uses_rules:
                 place_container(node, self.batches)
             self._place_state(node)
 
     def _apply_rule(self, node: Node) -> None:
         kind = node.op.type
-        rule = RULES.get(kind) if self.batches else None
+        rule = RULES.get(kind) if self._uses_rules else None
         layout = None
         if rule is not None:
             with contextlib.suppress(UnknownError):
@@ -210,7 +212,8 @@ class Propagation:
         size = value.shape[0] if isinstance(value.shape[0], int) else None
         batch = next((batch for batch in self.batches if size and batch.size == size), None)
         if batch is None:
-            batch = Batch(self.batches[-1].number + 1, size, is_input=False)
+            number = max((batch.number for batch in self.batches), default=0) + 1
+            batch = Batch(number, size, is_input=False)
             self.batches.append(batch)
             inputs = [] if size else [value]
             layout = Layout([REPLICATED] * len(inputs), [], batch)

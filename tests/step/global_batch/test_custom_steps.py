@@ -29,7 +29,18 @@ from tests.training import dense
 from tfdist.errors import UsageError
 
 FOR_REPLICAS = ("mean_over_replicas", "mean_times_inverse", "sum_over_global_count")
+
+
+def penalty_through_a_map(y, p, layer):
+    with tf.GradientTape() as tape:
+        tape.watch(p)
+        scores = tf.vectorized_map(tf.sin, p) * p
+    return tf.reduce_mean(tape.gradient(scores, p) ** 2)
+
+
 ACROSS_SAMPLES = {
+    "penalty_through_a_map": penalty_through_a_map,
+    "map_with_weights": lambda y, p, layer: tf.reduce_mean(tf.map_fn(lambda x: x + layer.bias, p)),
     "contrastive": contrastive,
     "neighbors": DIFFERENT["neighbors"],
     "first": lambda y, p, layer: tf.reduce_sum(tf.slice(p, [0, 0], [1, -1]) ** 2),
@@ -209,19 +220,28 @@ def test_a_function_that_is_declared_per_sample_is_not_gathered():
         function = tfdist.per_sample(scaled_rows) if is_distributed else scaled_rows
 
         def declared(y, p, layer):
-            rows = tf.ensure_shape(function(p, 1 + layer.bias[0]), [None, 2])
+            rows = tf.ensure_shape(function(p, 1 + layer.bias), [None, 2])
             return tf.reduce_mean(errors(y, rows))
 
         def taken(y, p, layer):
             return tf.reduce_mean(tf.gather(p, tf.argmax(y, 1), batch_dims=1) ** 2)
 
-        return train_heads({"declared": declared, "taken": taken})
+        def mapped(y, p, layer):
+            return tf.reduce_mean(errors(tf.vectorized_map(tf.sin, y), tf.map_fn(tf.cumsum, p)))
+
+        def aligned(y, p, layer):
+            ones = tf.ones(tf.shape(y)[:1], tf.int32)
+            logits = tf.stack([p, y], 1)
+            return tf.reduce_mean(tf.nn.ctc_loss(ones[:, None], logits, ones, 2 * ones, False))
+
+        return train_heads({loss.__name__: loss for loss in (declared, taken, mapped, aligned)})
 
     strategy = tfdist.HierarchicalStrategy()
     assert_as_one_process(strategy, "per sample", train)
     assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
 
     misuses = {
+        "weights as": lambda y, p, layer: tfdist.per_sample(lambda x: x + layer.bias)(p),
         "one row for each sample": lambda y, p, layer: tfdist.per_sample(tf.reduce_mean)(p),
         "as dense arguments": lambda y, p, layer: tfdist.per_sample(lambda x: x - y)(p),
     }

@@ -1,6 +1,7 @@
 """The decorator for hand-written steps."""
 
 import keras
+import numpy as np
 import pytest
 import tensorflow as tf
 
@@ -63,3 +64,15 @@ def test_a_method_with_other_arguments_than_samples():
 @on_ranks(Layout(1, 1), Layout(3, 1, "mpi"))
 def test_with_xla():
     assert_as_one_process(tfdist.HierarchicalStrategy(), "compiled", lambda: train(jit=True))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_result_of_unknown_rank_and_a_step_without_a_batch():
+    tfdist.distribute()
+    sort_rows = tfdist.per_sample(lambda x: tf.numpy_function(np.sort, [x], x.dtype))
+    np.testing.assert_array_equal(tfdist.data_parallel(sort_rows)(X), np.sort(X))
+
+    batches = iter(tf.data.Dataset.from_tensors(X))
+    result = tfdist.data_parallel(lambda: next(batches) @ tf.ones((4, 1)))()
+    np.testing.assert_allclose(result, X.sum(1, keepdims=True), atol=1e-6)

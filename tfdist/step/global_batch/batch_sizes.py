@@ -138,7 +138,7 @@ def declared_sizes(call: Call | None) -> tuple[int | None, ...]:
     dataset = call and call.arguments.get("x")
     if not isinstance(dataset, tf.data.Dataset):
         return ()
-    specs = tf.nest.flatten(dataset.element_spec)  # type: ignore[union-attr]
+    specs = tf.nest.flatten(dataset.element_spec)
     return tuple(spec.shape[0] for spec in specs if hasattr(spec, "shape") and spec.shape.rank != 0)
 
 

@@ -112,6 +112,13 @@ class PartitionedStep:
         return REPLICATED
 
     @property
+    def gathered_inputs(self) -> list[str]:
+        """Describes the ragged and sparse arguments, which are gathered before the step."""
+        firsts = [copies[0] for copies in self._arguments if is_batched(copies[0])]
+        composites = [value for value in firsts if not isinstance(value, tf.Tensor)]
+        return [f"an input, a {type(value).__name__} of {value.dtype.name}" for value in composites]
+
+    @property
     def num_batches(self) -> int:
         """How many batch sizes of the arguments are not known to be equal."""
         return len(set(self._batches.values()))

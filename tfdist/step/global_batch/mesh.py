@@ -49,6 +49,11 @@ class GroupMesh:
         return results
 
     def all_gather(self, tensors: Locals) -> tf.Tensor:
+        if any(tensor.shape.rank is None for tensor in tensors):  # backends need the rank
+            sample_shape = tf.shape(tensors[0])[1:]
+            width = tf.reduce_prod(sample_shape)
+            rows = self.all_gather([tf.reshape(x, [tf.shape(x)[0], width]) for x in tensors])
+            return tf.reshape(rows, tf.concat([tf.shape(rows)[:1], sample_shape], 0))
         self._step.record_gather(tensors[0].dtype)
         gathered = self._group.all_gather_samples([_as_real(tensor) for tensor in tensors])
         return _from_real(gathered, tensors[0].dtype)

@@ -108,7 +108,7 @@ class Partitioning:
             # A last batch or a prediction of one sample needs no warning.
             is_single = max(attempt.step.trace.sizes or [0]) == 1
             warns = not is_single or batch_sizes.nominal_size(call) == 1
-            self._reporter.partitioned(step.name, attempt.step.plan, warns=warns)
+            self._reporter.partitioned(step.name, attempt.step, warns=warns)
             return attempt.step
         if offer is not None:
             offer.is_declined = True
@@ -255,7 +255,7 @@ class Partitioning:
                 f"{attempt.per_replica}. Remove that, or call the step through strategy.run.",
                 step=step.name,
             )
-        self._reporter.partitioned(step.name, attempt.step.plan, warns=True)
+        self._reporter.partitioned(step.name, attempt.step, warns=True)
         return attempt.step
 
     def _report_per_replica(self, step: Step, reason: str, attempt: _Attempt) -> None:

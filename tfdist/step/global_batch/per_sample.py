@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import cast, TypeVar
+from typing import cast, NamedTuple, TypeVar
 
 import tensorflow as tf
 from tensorflow.python.eager import record
 from tensorflow.python.framework import func_graph
 
+from tfdist.data.map_analysis import why_not_pure
 from tfdist.errors import UsageError
-from tfdist.spmd.layouts import merge_batches
+from tfdist.spmd.effects import is_random, is_stateful
+from tfdist.spmd.layouts import can_slice, merge_batches
 from tfdist.spmd.markers import defer
 from tfdist.spmd.placement import Multiple, Partial, Placement, REPLICATED, Sharded
 from tfdist.spmd.program import Locals, Value
 from tfdist.spmd.resharding import check, length_of, Resharder
 from tfdist.spmd.signature import Layout
-from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
+from tfdist.step.global_batch.mesh import variable_of
+from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally, read_if_variable
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
 _FlatFunction = Callable[[Sequence[tf.Tensor]], object]
@@ -26,8 +29,8 @@ _FlatFunction = Callable[[Sequence[tf.Tensor]], object]
 def per_sample(function: _Function) -> _Function:
     """Declares that a function treats each sample alone, so that it can run on shards.
 
-    tfdist gathers the batch for what it cannot prove to be per-sample, such as `tf.numpy_function`,
-    `tf.map_fn` or a custom operation. The declaration saves that gather. It is not verified: a
+    tfdist gathers the batch for what it cannot prove to be per-sample, such as `tf.numpy_function`
+    or a custom operation. The declaration saves that gather. It is not verified: a
     function that does combine samples then sees only those of its replica.
 
     ```
@@ -38,37 +41,24 @@ def per_sample(function: _Function) -> _Function:
 
     Args:
         function: Takes and returns dense tensors, possibly nested, with one row for each sample.
-            Arguments may also be scalars and Python values. It must not use trainable weights.
+            It may also take weights, constants and Python values, which all samples share. Any
+            tensor that comes from the step's inputs is taken to hold samples.
 
     Returns:
         The function, with the same values and gradients.
 
     Raises:
-        UsageError: When a step calls it, if it uses trainable weights or tensors of the step that
-            are not among its arguments, or returns anything but tensors with a batch axis.
+        UsageError: When a step calls it, if it uses weights or tensors of the step that are not
+            among its arguments, draws random numbers, or returns anything without a batch axis.
 
     Example:
         >>> @tfdist.per_sample
-        ... def running_totals(rows):
-        ...     return tf.map_fn(tf.cumsum, rows)
-        >>> running_totals(tf.constant([[1, 2], [3, 4]])).numpy().tolist()
-        [[1, 3], [3, 7]]
+        ... def sort_rows(rows):
+        ...     result = tf.numpy_function(np.sort, [rows], rows.dtype)
+        ...     return tf.ensure_shape(result, rows.shape)
+        >>> sort_rows(tf.constant([[2, 1], [4, 3]])).numpy().tolist()
+        [[1, 2], [3, 4]]
     """
-
-    @tf.autograph.experimental.do_not_convert
-    def declared(convert: Callable[..., object], arguments: object) -> object:
-        flat = tf.nest.flatten(arguments)
-        positions = [index for index, value in enumerate(flat) if isinstance(value, tf.Tensor)]
-
-        def on_tensors(tensors: Sequence[tf.Tensor]) -> object:
-            values = list(flat)
-            for position, tensor in zip(positions, tensors, strict=True):
-                values[position] = tensor
-            args, kwargs = tf.nest.pack_sequence_as(arguments, values)
-            return convert(*args, **kwargs)
-
-        name = getattr(function, "__name__", repr(function))
-        return _deferred(on_tensors, [flat[position] for position in positions], name)
 
     @functools.wraps(function)
     def wrapper(*args: object, **kwargs: object) -> object:
@@ -76,62 +66,141 @@ def per_sample(function: _Function) -> _Function:
         status = autograph.control_status_ctx()
         converted = autograph.tf_convert(function, status, convert_by_default=False)
         if is_tracing_globally() and is_at_top_level():
-            return declared(converted, (args, kwargs))
+            name = getattr(function, "__name__", repr(function))
+            return call_per_sample(converted, (args, kwargs), name, is_declared=True)
         return converted(*args, **kwargs)
 
     wrapper.autograph_info__ = None  # type: ignore[attr-defined]
     return cast(_Function, wrapper)
 
 
-def _deferred(function: _FlatFunction, tensors: Sequence[tf.Tensor], name: str) -> object:
-    """Leaves the function and its gradient to the replicas."""
+def call_per_sample(
+    function: Callable[..., object], arguments: object, name: str, *, is_declared: bool
+) -> object:
+    """Calls a per-sample function in the global trace, and leaves the work to the replicas.
+
+    Args:
+        function: The function.
+        arguments: Its positional and keyword arguments.
+        name: Its name in messages.
+        is_declared: Whether the user vouches for it. If not, one that has state, or that cannot be
+            left to the replicas, is traced like any other code.
+    """
+    flat = list(map(read_if_variable, tf.nest.flatten(arguments)))
+    tensors = [value for value in flat if isinstance(value, tf.Tensor)]
+    status = tf.__internal__.autograph.control_status_ctx()
+
+    def on_tensors(replacements: Sequence[tf.Tensor]) -> object:
+        remaining = iter(replacements)
+        values = [next(remaining) if isinstance(value, tf.Tensor) else value for value in flat]
+        args, kwargs = tf.nest.pack_sequence_as(arguments, values)
+        with status:
+            return function(*args, **kwargs)
+
     graph = func_graph.FuncGraph("tfdist_per_sample")
     with graph.as_default(), record.stop_recording():
-        result = function([tf.compat.v1.placeholder(t.dtype, t.shape) for t in tensors])
+        result = on_tensors([tf.compat.v1.placeholder(t.dtype, t.shape) for t in tensors])
     outputs = tf.nest.flatten(result)
-    if graph.trainable_variables or any(map(tf.is_symbolic_tensor, graph.external_captures)):
-        raise UsageError(
-            "A tfdist.per_sample function must get its tensors as dense arguments, and must not "
-            "use trainable weights. Declare only the part between the layers.",
-            function=name,
+    problem = _problem_with(graph, outputs)
+    if problem and is_declared:
+        raise UsageError(f"A tfdist.per_sample function must {problem}", function=name)
+    if not is_declared and (problem or why_not_pure(graph)):
+        return on_tensors(tensors)
+    forward = _Forward(on_tensors, is_declared=is_declared)
+    return tf.nest.pack_sequence_as(result, _deferred(forward, tensors, outputs))
+
+
+def _problem_with(graph: tf.Graph, outputs: Sequence[object]) -> str:
+    """Returns the requirement that a traced function does not meet, or else ""."""
+    captures = graph.external_captures
+    has_variables = graph.variables or any(variable_of(x) is not None for x in captures)
+    if has_variables or any(map(tf.is_symbolic_tensor, captures)):
+        return (
+            "get its tensors and weights as dense arguments. Declare only the part between layers."
         )
+    if any(is_random(op.type) and is_stateful(op) for op in graph.get_operations()):
+        return "not draw random numbers, since all replicas would draw the same. Pass them in."
     if not all(isinstance(output, tf.Tensor) and output.shape.rank != 0 for output in outputs):
-        raise UsageError(
-            "A tfdist.per_sample function must return dense tensors with one row for each sample. "
-            "Reduce over the batch outside of it.",
-            function=name,
-            result=result,
+        return (
+            "return dense tensors with one row for each sample. Reduce over the batch outside of "
+            "it."
         )
-    forward = _Forward(function)
+    return ""
+
+
+def _deferred(
+    forward: _Forward, tensors: Sequence[tf.Tensor], outputs: Sequence[tf.Tensor]
+) -> list[tf.Tensor]:
+    """Leaves the function and its gradient to the replicas."""
 
     @tf.custom_gradient
     def call(*inputs: tf.Tensor) -> tuple[list[tf.Tensor], Callable[..., object]]:
         def gradient(*upstream: tf.Tensor) -> list[tf.Tensor | None]:
             pairs = zip(upstream, outputs, strict=True)
             seeds = [tf.convert_to_tensor(seed) for seed, output in pairs if _is_real(output)]
-            results = defer(_Backward(forward), seeds, list(filter(_is_real, inputs)))
-            remaining = iter(map(_without_gradient, results))
+            remaining = iter(_deferred_gradients(forward, inputs, seeds))
             return [next(remaining) if _is_real(tensor) else None for tensor in inputs]
 
         return defer(forward, inputs, outputs), gradient
 
-    return tf.nest.pack_sequence_as(result, call(*tensors))
+    return list(call(*tensors))
+
+
+def _is_shared(value: Value) -> bool:
+    """Returns whether an argument is a scalar, a weight, a constant or a statistic of the batch."""
+    if isinstance(value.placement, Sharded) or value.has_batch_axis:
+        return False
+    return value.shape is not None and value.shape[:1] != (None,)
 
 
 def _is_real(tensor: tf.Tensor) -> bool:
     return bool(tensor.dtype.is_floating or tensor.dtype.is_complex)
 
 
-@tf.custom_gradient
-def _without_gradient(tensor: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], None]]:
-    def refuse(upstream: tf.Tensor) -> None:
-        raise UsageError(
-            "A tfdist.per_sample function has no second derivative, as a gradient penalty needs. "
-            "Remove the declaration.",
-            gradient_shape=tensor.shape,
-        )
+def _deferred_gradients(
+    forward: _Forward, inputs: Sequence[tf.Tensor], seeds: list[tf.Tensor]
+) -> list[tf.Tensor]:
+    """Returns the gradients of the real inputs. A second derivative is traced like other code."""
 
-    return tf.identity(tensor), refuse
+    @tf.custom_gradient
+    def call(*tensors: tf.Tensor) -> tuple[list[tf.Tensor], Callable[..., object]]:
+        def second_derivative(*upstream: tf.Tensor) -> list[tf.Tensor | None]:
+            copies = list(map(tf.identity, tensors))
+            with tf.GradientTape() as outer:
+                outer.watch(list(filter(_is_real, copies)))
+                recording, _ = _record(forward.function, copies[: len(inputs)])
+                gradients = recording.gradients(copies[len(inputs) :])
+            results = iter(
+                outer.gradient(gradients, list(filter(_is_real, copies)), list(upstream))
+            )
+            return [next(results) if _is_real(tensor) else None for tensor in tensors]
+
+        return defer(_Backward(forward), seeds, list(filter(_is_real, inputs))), second_derivative
+
+    return list(call(*inputs, *seeds))
+
+
+class _Recording(NamedTuple):
+    """One call of a function under a tape."""
+
+    tape: tf.GradientTape
+    sources: list[tf.Tensor]
+    targets: list[tf.Tensor]
+
+    def gradients(self, seeds: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        gradients = self.tape.gradient(self.targets, self.sources, list(seeds), "zero")
+        return list(map(tf.convert_to_tensor, gradients))
+
+
+def _record(
+    function: _FlatFunction, tensors: Sequence[tf.Tensor]
+) -> tuple[_Recording, list[tf.Tensor]]:
+    arguments = list(map(tf.identity, tensors))  # one tensor may be passed twice
+    sources = list(filter(_is_real, arguments))
+    with tf.GradientTape(persistent=True) as tape:
+        tape.watch(sources)
+        outputs = tf.nest.flatten(function(arguments))
+    return _Recording(tape, sources, list(filter(_is_real, outputs))), outputs
 
 
 class _Forward:
@@ -139,21 +208,31 @@ class _Forward:
 
     has_effect = True  # the backward pass needs its tapes
 
-    def __init__(self, function: _FlatFunction) -> None:
-        self._function = function
+    def __init__(self, function: _FlatFunction, *, is_declared: bool) -> None:
+        self._is_declared = is_declared
+        self.function = function
         self.placement: Placement = REPLICATED
-        self.sources: list[Value] = []
-        self.tapes: dict[int, tuple[tf.GradientTape, list[tf.Tensor], list[tf.Tensor]]] = {}
+        self.sources: list[tuple[Value, Placement]] = []
+        self.recordings: dict[int, _Recording] = {}
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
-        self.sources = [value for value in inputs if _is_real(value)]
         self.placement = REPLICATED
         length = None
         for value in reversed(inputs):
             if isinstance(value.placement, Sharded) and value.placement.axis == 0:
                 self.placement = value.placement
                 length = value.shape[0] if value.shape else Multiple(value.placement.batch, None)
-        required = [REPLICATED if value.shape == () else self.placement for value in inputs]
+        shared = [value for value in inputs if self._is_declared and _is_shared(value)]
+        sharding = self.placement
+        # A constant as long as the batch may or may not have a row for each sample.
+        if isinstance(sharding, Sharded) and any(can_slice(value, sharding) for value in shared):
+            self.placement = REPLICATED
+
+        required: list[Placement] = [
+            REPLICATED if value in shared else self.placement for value in inputs
+        ]
+        pairs = zip(inputs, required, strict=True)
+        self.sources = [(value, placement) for value, placement in pairs if _is_real(value)]
         layout = Layout(required, [self.placement] * len(outputs))
         merge_batches(length, inputs, layout)
         for output in outputs:
@@ -165,12 +244,7 @@ class _Forward:
         self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
     ) -> list[Locals]:
         def call(replica: int, *tensors: tf.Tensor) -> list[tf.Tensor]:
-            arguments = list(map(tf.identity, tensors))  # one tensor may be passed twice
-            sources = list(filter(_is_real, arguments))
-            with tf.GradientTape(persistent=True) as tape:
-                tape.watch(sources)
-                outputs = tf.nest.flatten(self._function(arguments))
-            self.tapes[replica] = (tape, sources, list(filter(_is_real, outputs)))
+            self.recordings[replica], outputs = _record(self.function, tensors)
             if self.placement != REPLICATED:
                 rows = length_of(tensors[placements.index(self.placement)])
                 message = "A tfdist.per_sample function must keep the number of rows. Received:"
@@ -192,9 +266,9 @@ class _Backward:
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
         placement = self._forward.placement
         results: list[Placement] = []
-        for output, source in zip(outputs, self._forward.sources, strict=True):
+        for output, (source, taken) in zip(outputs, self._forward.sources, strict=True):
             output.refine(source.shape)
-            if source.shape == () and isinstance(placement, Sharded):
+            if taken == REPLICATED and isinstance(placement, Sharded):
                 results.append(Partial(placement.batch))
             else:
                 results.append(placement)
@@ -204,8 +278,6 @@ class _Backward:
         self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
     ) -> list[Locals]:
         def call(replica: int, *seeds: tf.Tensor) -> list[tf.Tensor]:
-            tape, sources, outputs = self._forward.tapes[replica]
-            gradients = tape.gradient(outputs, sources, list(seeds), "zero")
-            return list(map(tf.convert_to_tensor, gradients))
+            return self._forward.recordings[replica].gradients(seeds)
 
         return [list(tensors) for tensors in zip(*resharder.map(call, *inputs), strict=True)]

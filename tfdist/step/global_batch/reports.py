@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.spmd.plan import Plan
+from tfdist.step.global_batch.execution import PartitionedStep
 
 _log = logging.getLogger(__name__)
 _REMEDY = (
@@ -45,22 +45,26 @@ class Reporter:
         self._logged: set[object] = set()
         self.reports: list[StepReport] = []
 
-    def partitioned(self, name: str, plan: Plan, *, warns: bool) -> None:
+    def partitioned(self, name: str, step: PartitionedStep, *, warns: bool) -> None:
         """Reports a planned step; unless it `warns`, a lack of speed-up is no news."""
+        plan = step.plan
+        inputs = step.gathered_inputs
         if plan.obstacle:
             self.whole_batch(name, plan.obstacle, _REMEDY, warns=warns)
             return
         fraction = plan.sharded_fraction
-        self._add(StepReport(name, "partitioned", "", list(map(str, plan.gathers)), fraction))
-        for gather in plan.gathers:
-            if self._is_new(name, gather.line, gather.operation):
+        gathers = [*inputs, *map(str, plan.gathers)]
+        self._add(StepReport(name, "partitioned", "", gathers, fraction))
+        keys = [*inputs, *(f"{gather.operation} {gather.line}" for gather in plan.gathers)]
+        for key, gather in zip(keys, gathers, strict=True):
+            if self._is_new(name, key):
                 notice(_log, "%s gathers %s.", name, gather)
-        if plan.gathers and fraction < 0.5 and self._is_new(name, "mostly replicated"):
+        if fraction < 0.5 and self._is_new(name, "mostly replicated"):
             _log.warning(
-                "%s gets little speed-up from more devices: after it gathers %s, every replica "
-                "runs most of it on the whole batch. %s.",
+                "%s gets little speed-up from more devices: %s, and every replica runs most of it "
+                "in full. %s.",
                 name,
-                plan.gathers[0],
+                f"it gathers {gathers[0]}" if gathers else "its work is not on a batch",
                 _REMEDY,
             )
 

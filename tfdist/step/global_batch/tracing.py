@@ -119,7 +119,7 @@ def trace_globally(
         stack.enter_context(_OnlyReplica(strategy))
         stack.enter_context(as_one_process())
         args, kwargs = tf.nest.map_structure(placeholder, arguments)
-        outputs = tf.nest.map_structure(_read, fn(*args, **(kwargs or {})))
+        outputs = tf.nest.map_structure(read_if_variable, fn(*args, **(kwargs or {})))
         flat = tf.nest.flatten(outputs, expand_composites=True)
         graph.outputs = [tf.identity(value) for value in flat if isinstance(value, tf.Tensor)]
 
@@ -137,7 +137,8 @@ def _with_batch_size(spec: tf.TypeSpec, size: int | None) -> tf.TypeSpec:
     return type(spec)(shape, spec.dtype)
 
 
-def _read(output: object) -> object:
+def read_if_variable(output: object) -> object:
+    """Returns the value of a Keras or TensorFlow variable, and anything else as it is."""
     value = unwrap(output)
     return tf.convert_to_tensor(value) if isinstance(value, tf.Variable) else output
 

@@ -1,0 +1,51 @@
+"""Keeps functions of TensorFlow on shards that are per-sample by definition, but made of loops."""
+
+import functools
+import inspect
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist._compat.patches import Patch, patch
+from tfdist.step.global_batch.per_sample import call_per_sample
+from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
+
+
+@patch("These functions loop over the samples, or index them by position, which no rule can shard.")
+def patch_per_sample_functions(patch: Patch) -> None:
+    """Runs `tf.map_fn`, `tf.vectorized_map` and the dense CTC loss on each replica's shard."""
+    patch.set(tf, "map_fn", _on_shards(tf.map_fn, "elems"))
+    patch.set(tf, "vectorized_map", _on_shards(tf.vectorized_map, "elems"))
+    ctc_loss = _on_shards(tf.nn.ctc_loss, "label_length", "logit_length", "labels", "logits")
+    patch.set(tf.nn, "ctc_loss", ctc_loss)
+
+
+def _on_shards(original: Callable[..., object], *batched: str) -> Callable[..., object]:
+    """Wraps a function whose `batched` arguments have one row for each sample."""
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        if not is_tracing_globally() or not is_at_top_level():
+            return original(*args, **kwargs)
+        bound = signature.bind(*args, **kwargs)
+        function = functools.partial(original, **bound.arguments)
+        bound.apply_defaults()
+        samples = {name: bound.arguments[name] for name in batched}
+        tensors = tf.nest.flatten(list(samples.values()))
+        if bound.arguments.get("logits_time_major") or not _are_batches(tensors):
+            return original(*args, **kwargs)
+        return call_per_sample(function, ((), samples), original.__name__, is_declared=False)
+
+    wrapper.autograph_info__ = None  # type: ignore[attr-defined]
+    return wrapper
+
+
+def _are_batches(tensors: list[tf.Tensor]) -> bool:
+    """Returns whether axis 0 seems to hold the samples.
+
+    A loop over time is sharded without help.
+    """
+    if not all(isinstance(tensor, tf.Tensor) and tensor.shape.rank for tensor in tensors):
+        return False
+    return tensors[0].shape[0] is None and None not in tensors[0].shape[1:2].as_list()
