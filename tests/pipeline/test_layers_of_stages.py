@@ -76,6 +76,45 @@ def test_embeddings_recurrence_several_inputs_and_outputs():
     assert_close(model.predict(x, verbose=0), predictions, 1e-4)
 
 
+class Gated(L.Layer):
+    """A gated linear unit, whose gradient needs only one output of the split."""
+
+    def call(self, x):
+        values, gates = tf.split(x, 2, axis=-1)
+        return values * tf.sigmoid(-gates)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recompute", [False, True])
+def test_operations_of_which_only_some_outputs_are_saved(recompute):
+    def network():
+        initializers = {
+            "kernel_initializer": keras.initializers.RandomNormal(0, 0.5, seed=1),
+            "recurrent_initializer": "identity",
+        }
+        return keras.Sequential(
+            [
+                keras.Input((5, 3)),
+                L.LSTM(4, return_sequences=True, **initializers),
+                dense(4, 2),
+                L.LSTM(4, return_sequences=True, **initializers),
+                L.GRU(4, **initializers),
+                Gated(),
+                dense(1, 3),
+            ]
+        )
+
+    def trained(model):
+        x = np.random.default_rng(0).normal(size=(16, 5, 3)).astype("float32")
+        model.compile(keras.optimizers.SGD(0.5), "mse")
+        model.fit(x, x[:, -1, :1], batch_size=8, shuffle=False, verbose=0)
+        return getattr(model, "model", model).get_weights()
+
+    expected = plain_reference("partly saved outputs", lambda: trained(network()))
+    model = PipelineModel(network(), ["CPU:0"] * 2, "gpipe", 2, [2, 4], recompute=recompute)
+    assert_close(trained(model), expected)
+
+
 def check_operations_that_are_no_layers():
     def residual():
         inputs = keras.Input((4,))

@@ -149,6 +149,8 @@ class CompiledStage:
         grads = [value for value in notes["made"] if value is not None] + tf.nest.flatten(
             self.calls
         )
+        # This edits the graph, so the forward function must be pruned first.
+        _disconnect_unsaved_outputs(graph.graph, saved)
         self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], grads))
 
     def _forward_and_backward(
@@ -284,6 +286,23 @@ def _needed(
                 seen.add(tensor.op)
                 waiting.append(tensor.op)
     return list(saved.values())
+
+
+def _disconnect_unsaved_outputs(graph: tf.Graph, saved: Sequence[tf.Tensor]) -> None:
+    """Replaces the other outputs of the operations that produce `saved` by placeholders.
+
+    `prune` leaves out an operation if any of its outputs is fed. Yet it copies all ancestors of the
+    fed tensors, and fails if one of them reads another output of that operation. No gradient
+    depends on these copies, so the placeholders need no values.
+    """
+    saved_names = {tensor.name for tensor in saved}
+    producers = {tensor.op for tensor in saved}
+    with graph.as_default():
+        for operation in graph.get_operations():
+            for index, tensor in enumerate(operation.inputs):
+                if tensor.op in producers and tensor.name not in saved_names:
+                    placeholder = tf.compat.v1.placeholder(tensor.dtype, tensor.shape)
+                    operation._update_input(index, placeholder)
 
 
 def _is_weight(tensor: tf.Tensor, fed_names: set[str]) -> bool:
