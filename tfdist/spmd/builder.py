@@ -184,7 +184,8 @@ class Builder:
         outputs = self._create(node, [tensors[0] for tensors in inputs])
         results = []
         for value, tensor in zip(node.outputs, outputs, strict=True):
-            if value.needed and value.dtype not in (tf.resource, tf.variant):
+            is_sent = value.needed and not node.is_estimate
+            if is_sent and value.dtype not in (tf.resource, tf.variant):
                 shape = self._resharder.static_shape(value, REPLICATED, 0)
                 results.append(self._resharder.broadcast(tensor, shape))
             else:

@@ -57,14 +57,25 @@ def is_logging(op: tf.Operation) -> bool:
 
 def logged_only(graph: tf.Graph, operations: list[tf.Operation]) -> set[tf.Operation]:
     """Returns the operations of a graph, given in order, whose results are only ever logged."""
-    if not any(map(is_logging, operations)):
+    logging = set(filter(_only_logs, operations))
+    if not logging:
         return set()
     needed = {tensor.op for tensor in graph.outputs}
     for op in reversed(operations):
-        if op in needed or op.type == "IdentityN" or (is_stateful(op) and not is_logging(op)):
+        has_effect = is_stateful(op) and op not in logging and op.type != "Timestamp"
+        if op in needed or op.type == "IdentityN" or has_effect:
             needed.add(op)
             needed.update(tensor.op for tensor in op.inputs)
     return set(operations) - needed
+
+
+def _only_logs(op: tf.Operation) -> bool:
+    """Returns whether an operation logs, or is a branch without any other side effect."""
+    if op.type != "If" or not all(called_graphs(op)):
+        return is_logging(op)
+    inner = [other for graph in called_graphs(op) for other in graph.get_operations()]
+    stateful = list(filter(is_stateful, inner))
+    return bool(stateful) and all(map(_only_logs, stateful))
 
 
 def only_orders(op: tf.Operation) -> bool:

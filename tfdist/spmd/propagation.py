@@ -58,6 +58,7 @@ class Propagation:
         self._nodes: list[Node] = []
         self._depth = 0
         self._in_branch = False
+        self._in_logged_call = False
         self._logged_only: set[tf.Operation] = set()
         self._local_means: set[LocalMean] = set()
         self._shardings: dict[SameSharding, Value] = {}
@@ -95,11 +96,15 @@ class Propagation:
             return inputs
         # Functions of TensorFlow 1 have no graph to look into.
         if kind in _CONTROL_FLOW and all(called_graphs(op)) and not effects.is_assertion(op):
-            return self._control_flow(op, inputs)
+            was_logged = self._in_logged_call
+            self._in_logged_call = was_logged or op in self._logged_only
+            results = self._control_flow(op, inputs)
+            self._in_logged_call = was_logged
+            return results
 
         outputs = [Value.of(tensor) for tensor in op.outputs]
         node = Node(op, inputs, outputs, [layouts.replicated_layout(inputs, outputs)])
-        node.is_estimate = op in self._logged_only
+        node.is_estimate = self._in_logged_call or op in self._logged_only
         self._place(node)
         self._add(node)
         if all(value.placement == REPLICATED for value in outputs):
@@ -342,6 +347,7 @@ class Propagation:
         layout = Layout([REPLICATED] * len(predicate), [value.placement for value in outputs])
         node = Node(op, predicate, outputs, [layout], kind, blocks=blocks)
         node.has_effect = _have_effect(blocks)
+        node.is_estimate = self._in_logged_call
         self._add(node)
         return outputs
 

@@ -140,7 +140,7 @@ def _as_captured(value: Value, placement: Placement) -> Placement:
 
 def _is_collective(node: Node) -> bool:
     if node.kind is Kind.ONCE:
-        return any(value.needed for value in node.outputs)
+        return not node.is_estimate and any(value.needed for value in node.outputs)
     return node.kind in (Kind.CALLBACK, Kind.ON_TOTAL)
 
 

@@ -9,8 +9,9 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.calls import current_call, is_running, passes_whole_batch
+from tfdist.comm.gather import Samples
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.batches import count_samples, is_batched, take_shard
+from tfdist.data.batches import count_samples, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
@@ -42,7 +43,7 @@ def shard_global_batch(
     )
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
-            tensors = tf.nest.map_structure(lambda x: x if is_batched(x) else None, batch)
+            tensors = tf.nest.map_structure(lambda x: x if isinstance(x, Samples) else None, batch)
             group.record_fingerprint(numbered(fingerprint_of(tensors), 1))
         # A client's batch is this rank's alone, also where ranks may change.
         world = group.active_world

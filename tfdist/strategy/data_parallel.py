@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import weakref
 from collections.abc import Callable
 from typing import cast, TypeVar
 
 import tensorflow as tf
+from tensorflow.python.eager import record
 
 from tfdist._compat.unsupported import check_keras_package
 from tfdist.comm.process_group import is_ours
@@ -32,7 +34,7 @@ def data_parallel(step: _Step) -> _Step:
 
     Raises:
         UnsupportedStepError: When it is called, if the step is written for replicas.
-        UsageError: When it is called with the elements of a distributed dataset.
+        UsageError: When it is called with the elements of a distributed dataset, or under a tape.
 
     Example:
         >>> strategy = tfdist.distribute()
@@ -67,6 +69,9 @@ def data_parallel(step: _Step) -> _Step:
             return function(*args, **kwargs)
 
         _check_global(args, kwargs)
+        if function.input_signature is not None:  # it describes positional arguments
+            args = inspect.signature(function.python_function).bind(*args, **kwargs).args
+            kwargs = {}
         owner = function if is_method else strategy
         if owner not in by_owner:
             by_owner[owner] = _traced(function, name)
@@ -79,6 +84,12 @@ def data_parallel(step: _Step) -> _Step:
 
 
 def _check_global(args: object, kwargs: object) -> None:
+    if record.could_possibly_record():
+        raise UsageError(
+            "A tfdist.data_parallel step cannot be differentiated from outside. Move the "
+            "GradientTape and the optimizer into it.",
+            is_recording=True,
+        )
     for value in tf.nest.flatten((args, kwargs)):
         if isinstance(value, tf.distribute.DistributedValues) and not isinstance(
             value, tf.Variable

@@ -40,6 +40,9 @@ def penalty_through_a_map(y, p, layer):
 
 ACROSS_SAMPLES = {
     "penalty_through_a_map": penalty_through_a_map,
+    "maps_in_a_loop": lambda y, p, layer: tf.reduce_mean(
+        [tf.vectorized_map(lambda x: x**power, p) for power in (1, 2)]
+    ),
     "map_with_weights": lambda y, p, layer: tf.reduce_mean(tf.map_fn(lambda x: x + layer.bias, p)),
     "contrastive": contrastive,
     "neighbors": DIFFERENT["neighbors"],
@@ -196,7 +199,9 @@ def test_ranks_stay_on_one_plan():
     def logging_on_rank_0(y, p, layer):
         loss = tf.reduce_mean(errors(y, p)) + tf.reduce_sum(layer.kernel**2)
         if is_chief:
-            tf.print(loss, tf.sqrt(loss), p[0], tf.reduce_max(p))
+            tf.print(loss, tf.sqrt(loss), p[0], tf.reduce_max(p), tf.timestamp())
+            norm = tf.norm(p)
+            tf.cond(loss > 0, lambda: tf.print(norm, tf.sqrt(loss)), tf.no_op)
         return loss
 
     assert_as_one_process(strategy, "logging", lambda: train_heads({"cost": logging_on_rank_0}))

@@ -57,6 +57,10 @@ def test_a_method_with_other_arguments_than_samples():
         shards = strategy.experimental_distribute_values_from_function(lambda _: tf.constant(X))
         with pytest.raises(UsageError, match="takes the global batch"):
             tfdist.data_parallel(tf.reduce_mean)(shards)
+        with tf.GradientTape(), pytest.raises(UsageError, match="from outside"):
+            tfdist.data_parallel(tf.reduce_mean)(X)
+        count = tf.function(lambda x: tf.shape(x)[0], input_signature=[tf.TensorSpec([None, 4])])
+        assert tfdist.data_parallel(count)(x=X) == len(X)
     assert tfdist.data_parallel(lambda x: 2 * x)(tf.constant(2)) == 4
 
 

@@ -78,8 +78,9 @@ class ReducerState:
         Scopes are numbered by a step's all-reduces, of which earlier releases ran other ones.
         """
         parts = [name.partition("/") for name in self._saved]
-        numbered = [(int(scope), rest) for scope, _, rest in parts if scope.isdigit()]
-        if not numbered or any(name.startswith(f"{number}/") for name in self.variables):
+        used = {name.partition("/")[0] for name in self.variables}
+        numbered = [(int(n), rest) for n, _, rest in parts if n.isdigit() and n not in used]
+        if not numbered or str(number) in used:
             return
         shift = number - min(numbered)[0]
         moved = {

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from typing import cast, NamedTuple, TypeVar
 
 import tensorflow as tf
-from tensorflow.python.eager import record
-from tensorflow.python.framework import func_graph
 
+from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis import why_not_pure
 from tfdist.errors import UsageError
 from tfdist.spmd.effects import is_random, is_stateful
+from tfdist.spmd.graphs import called_graphs
 from tfdist.spmd.layouts import can_slice, merge_batches
 from tfdist.spmd.markers import defer
 from tfdist.spmd.placement import Multiple, Partial, Placement, REPLICATED, Sharded
@@ -97,17 +97,43 @@ def call_per_sample(
         with status:
             return function(*args, **kwargs)
 
-    graph = func_graph.FuncGraph("tfdist_per_sample")
-    with graph.as_default(), record.stop_recording():
-        result = on_tensors([tf.compat.v1.placeholder(t.dtype, t.shape) for t in tensors])
+    lengths = [tensor.shape[0] for tensor in tensors if tensor.shape.rank]
+    # With an unknown batch size, an argument of static length is no batch.
+    size = None if None in lengths or len(set(lengths)) != 1 else lengths[0]
+    specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors]
+    if None not in lengths:
+        specs = list(map(with_unknown_batch_size, specs))
+
+    def trace() -> tf.types.experimental.ConcreteFunction:
+        return tf.function(on_tensors, autograph=False).get_concrete_function(specs)
+
+    # It is traced now, since the Python variables that it uses may change later.
+    traces = [trace()]
+    graph = traces[0].graph
+    result = graph.structured_outputs
     outputs = tf.nest.flatten(result)
     problem = _problem_with(graph, outputs)
     if problem and is_declared:
         raise UsageError(f"A tfdist.per_sample function must {problem}", function=name)
     if not is_declared and (problem or why_not_pure(graph)):
         return on_tensors(tensors)
-    forward = _Forward(on_tensors, is_declared=is_declared)
-    return tf.nest.pack_sequence_as(result, _deferred(forward, tensors, outputs))
+    # Each replica needs its own: `tf.py_function` keeps one tape for each traced call.
+    traces += [trace() for _ in tf.distribute.get_strategy().extended.worker_devices[1:]]
+    forward = _Forward(traces, is_declared=is_declared)
+    results = _deferred(forward, tensors, outputs)
+    for tensor in results:
+        if tensor.shape.rank:
+            tensor.set_shape([size, *tensor.shape[1:]])
+    return tf.nest.pack_sequence_as(result, results)
+
+
+def _draws(graph: tf.Graph) -> bool:
+    for op in graph.get_operations():
+        if is_random(op.type) and is_stateful(op):
+            return True
+        if any(map(_draws, filter(None, called_graphs(op)))):
+            return True
+    return False
 
 
 def _problem_with(graph: tf.Graph, outputs: Sequence[object]) -> str:
@@ -118,7 +144,7 @@ def _problem_with(graph: tf.Graph, outputs: Sequence[object]) -> str:
         return (
             "get its tensors and weights as dense arguments. Declare only the part between layers."
         )
-    if any(is_random(op.type) and is_stateful(op) for op in graph.get_operations()):
+    if _draws(graph):
         return "not draw random numbers, since all replicas would draw the same. Pass them in."
     if not all(isinstance(output, tf.Tensor) and output.shape.rank != 0 for output in outputs):
         return (
@@ -168,7 +194,7 @@ def _deferred_gradients(
             copies = list(map(tf.identity, tensors))
             with tf.GradientTape() as outer:
                 outer.watch(list(filter(_is_real, copies)))
-                recording, _ = _record(forward.function, copies[: len(inputs)])
+                recording, _ = _record(forward.functions[0], copies[: len(inputs)])
                 gradients = recording.gradients(copies[len(inputs) :])
             results = iter(
                 outer.gradient(gradients, list(filter(_is_real, copies)), list(upstream))
@@ -208,9 +234,9 @@ class _Forward:
 
     has_effect = True  # the backward pass needs its tapes
 
-    def __init__(self, function: _FlatFunction, *, is_declared: bool) -> None:
+    def __init__(self, functions: Sequence[_FlatFunction], *, is_declared: bool) -> None:
         self._is_declared = is_declared
-        self.function = function
+        self.functions = functions
         self.placement: Placement = REPLICATED
         self.sources: list[tuple[Value, Placement]] = []
         self.recordings: dict[int, _Recording] = {}
@@ -244,7 +270,7 @@ class _Forward:
         self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
     ) -> list[Locals]:
         def call(replica: int, *tensors: tf.Tensor) -> list[tf.Tensor]:
-            self.recordings[replica], outputs = _record(self.function, tensors)
+            self.recordings[replica], outputs = _record(self.functions[replica], tensors)
             if self.placement != REPLICATED:
                 rows = length_of(tensors[placements.index(self.placement)])
                 message = "A tfdist.per_sample function must keep the number of rows. Received:"
