@@ -44,7 +44,7 @@ class Gather:
         size = ""
         if isinstance(elements, Multiple) and elements.factor is not None:
             size = f", {elements.factor * self.dtype.size:,} bytes per sample,"
-        scope = f" in {self.scope}" if self.scope else ""
+        scope = f" in {self.scope}" if self.scope and self.operation not in self.scope else ""
         return f"{self.dtype.name}[{dims}]{size} for {self.operation}{scope} at {self.line}"
 
 

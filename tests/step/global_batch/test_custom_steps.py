@@ -243,7 +243,8 @@ def test_a_function_that_is_declared_per_sample_is_not_gathered():
 
     strategy = tfdist.HierarchicalStrategy()
     assert_as_one_process(strategy, "per sample", train)
-    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
+    summaries = {(report.mode, *report.gathers) for report in reports_of(strategy)}
+    assert summaries == {("partitioned",)}, summaries
 
     misuses = {
         "weights as": lambda y, p, layer: tfdist.per_sample(lambda x: x + layer.bias)(p),

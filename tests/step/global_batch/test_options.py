@@ -13,7 +13,7 @@ from tests.steps import BATCH, KERAS_3, reports_of, X, Y
 from tfdist.errors import InvalidArgumentError
 
 
-def train(activation="linear", samples=None, **compiled):
+def train(activation="linear", samples=None, dropout=0.3):
     keras.utils.set_random_seed(0)
     layers = keras.layers
     model = keras.Sequential(
@@ -24,13 +24,12 @@ def train(activation="linear", samples=None, **compiled):
             layers.BatchNormalization(),
             layers.Activation("tanh"),
             layers.Flatten(),
-            # Keras 2 seeds each operation by the order of tracing, unless it is given a seed.
-            layers.Dropout(0.3, seed=None if KERAS_3 else 1),
+            layers.Dropout(dropout, seed=None if KERAS_3 else 1),
             layers.Dense(2, use_bias=False),
             layers.BatchNormalization(),
         ]
     )
-    model.compile("adam", "mse", **compiled)
+    model.compile("adam", "mse")
     data = tf.data.Dataset.from_tensor_slices((X[:samples], Y[:samples])).batch(BATCH)
     losses = model.fit(data, epochs=2, shuffle=False, verbose=0).history["loss"]
     return [losses, *model.get_weights(), *(state.numpy() for state in model.optimizer.variables)]
@@ -63,10 +62,11 @@ def test_both_options_make_the_number_of_ranks_irrelevant():
 @on_ranks(Layout(2, 2, "mpi"))
 def test_by_default_partitioning_keeps_each_replicas_statistics_and_stream():
     strategy = tfdist.HierarchicalStrategy()
+    dropout = 0.3 if KERAS_3 else 0.0  # Keras 2 takes a new seed for each replica that it traces
     with strategy.scope():
-        unpartitioned = train()
+        unpartitioned = train(dropout=dropout)
         assert not reports_of(strategy)
-        assert_close(train(lambda x: x), unpartitioned)
+        assert_close(train(lambda x: x, dropout=dropout), unpartitioned)
     assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
 
 

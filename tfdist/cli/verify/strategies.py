@@ -86,7 +86,13 @@ def force_exact_options(patch: Patch, recorder: RankRecorder) -> None:
     def create(
         original: Function, strategy: tf.distribute.Strategy, *args: object, **options: object
     ) -> None:
-        options.update(sync_batch_norm=True, global_randomness=True)
+        has_global_batch = options.get("sync") is None and not options.get("pipelined")
+        is_partitioned = has_global_batch and options.get("loss_reduction", "auto") == "auto"
+        options.update(sync_batch_norm=has_global_batch, global_randomness=is_partitioned)
+        if not is_partitioned:
+            recorder.result.notes.add(
+                "The strategy's options make steps run per replica, so random layers differ."
+            )
         original(strategy, *args, **options)
         recorder.strategies.append(strategy)
 

@@ -16,11 +16,15 @@ def patch_per_sample_functions(patch: Patch) -> None:
     """Runs `tf.map_fn`, `tf.vectorized_map` and the dense CTC loss on each replica's shard."""
     patch.set(tf, "map_fn", _on_shards(tf.map_fn, "elems"))
     patch.set(tf, "vectorized_map", _on_shards(tf.vectorized_map, "elems"))
-    ctc_loss = _on_shards(tf.nn.ctc_loss, "label_length", "logit_length", "labels", "logits")
+    ctc_loss = _on_shards(
+        tf.nn.ctc_loss, "label_length", "logit_length", "labels", "logits", is_pure=True
+    )
     patch.set(tf.nn, "ctc_loss", ctc_loss)
 
 
-def _on_shards(original: Callable[..., object], *batched: str) -> Callable[..., object]:
+def _on_shards(
+    original: Callable[..., object], *batched: str, is_pure: bool = False
+) -> Callable[..., object]:
     """Wraps a function whose `batched` arguments have one row for each sample."""
     signature = inspect.signature(original)
 
@@ -35,7 +39,9 @@ def _on_shards(original: Callable[..., object], *batched: str) -> Callable[..., 
         tensors = tf.nest.flatten(list(samples.values()))
         if bound.arguments.get("logits_time_major") or not _are_batches(tensors):
             return original(*args, **kwargs)
-        return call_per_sample(function, ((), samples), original.__name__, is_declared=False)
+        return call_per_sample(
+            function, ((), samples), original.__name__, is_declared=False, is_pure=is_pure
+        )
 
     wrapper.autograph_info__ = None  # type: ignore[attr-defined]
     return wrapper

@@ -75,7 +75,12 @@ def per_sample(function: _Function) -> _Function:
 
 
 def call_per_sample(
-    function: Callable[..., object], arguments: object, name: str, *, is_declared: bool
+    function: Callable[..., object],
+    arguments: object,
+    name: str,
+    *,
+    is_declared: bool,
+    is_pure: bool = False,
 ) -> object:
     """Calls a per-sample function in the global trace, and leaves the work to the replicas.
 
@@ -85,6 +90,7 @@ def call_per_sample(
         name: Its name in messages.
         is_declared: Whether the user vouches for it. If not, one that has state, or that cannot be
             left to the replicas, is traced like any other code.
+        is_pure: Whether it is known to depend on its arguments alone.
     """
     flat = list(map(read_if_variable, tf.nest.flatten(arguments)))
     tensors = [value for value in flat if isinstance(value, tf.Tensor)]
@@ -115,10 +121,13 @@ def call_per_sample(
     problem = _problem_with(graph, outputs)
     if problem and is_declared:
         raise UsageError(f"A tfdist.per_sample function must {problem}", function=name)
-    if not is_declared and (problem or why_not_pure(graph)):
+    if not is_declared and (problem or (not is_pure and why_not_pure(graph))):
         return on_tensors(tensors)
-    # Each replica needs its own: `tf.py_function` keeps one tape for each traced call.
-    traces += [trace() for _ in tf.distribute.get_strategy().extended.worker_devices[1:]]
+    num_local = len(tf.distribute.get_strategy().extended.worker_devices)
+    if is_pure:
+        traces = [on_tensors] * num_local
+    else:  # `tf.py_function` keeps one tape for each traced call, so replicas cannot share one
+        traces += [trace() for _ in range(num_local - 1)]
     forward = _Forward(traces, is_declared=is_declared)
     results = _deferred(forward, tensors, outputs)
     for tensor in results:
@@ -219,11 +228,11 @@ class _Recording(NamedTuple):
 
 
 def _record(
-    function: _FlatFunction, tensors: Sequence[tf.Tensor]
+    function: _FlatFunction, tensors: Sequence[tf.Tensor], *, persistent: bool = False
 ) -> tuple[_Recording, list[tf.Tensor]]:
     arguments = list(map(tf.identity, tensors))  # one tensor may be passed twice
     sources = list(filter(_is_real, arguments))
-    with tf.GradientTape(persistent=True) as tape:
+    with tf.GradientTape(persistent=persistent) as tape:
         tape.watch(sources)
         outputs = tf.nest.flatten(function(arguments))
     return _Recording(tape, sources, list(filter(_is_real, outputs))), outputs
@@ -239,6 +248,7 @@ class _Forward:
         self.functions = functions
         self.placement: Placement = REPLICATED
         self.sources: list[tuple[Value, Placement]] = []
+        self.num_gradients = 0
         self.recordings: dict[int, _Recording] = {}
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
@@ -270,7 +280,9 @@ class _Forward:
         self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
     ) -> list[Locals]:
         def call(replica: int, *tensors: tf.Tensor) -> list[tf.Tensor]:
-            self.recordings[replica], outputs = _record(self.functions[replica], tensors)
+            self.recordings[replica], outputs = _record(
+                self.functions[replica], tensors, persistent=self.num_gradients > 1
+            )
             if self.placement != REPLICATED:
                 rows = length_of(tensors[placements.index(self.placement)])
                 message = "A tfdist.per_sample function must keep the number of rows. Received:"
@@ -288,6 +300,7 @@ class _Backward:
 
     def __init__(self, forward: _Forward) -> None:
         self._forward = forward
+        forward.num_gradients += 1
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
         placement = self._forward.placement
