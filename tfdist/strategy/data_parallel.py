@@ -61,7 +61,7 @@ def data_parallel(step: _Step) -> _Step:
     def distributed(*args: object, **kwargs: object) -> object:
         strategy = tf.distribute.get_strategy()
         is_method = bool(args) and getattr(type(args[0]), name, None) is distributed
-        function = plain
+        function: tf.types.experimental.PolymorphicFunction = plain
         if is_method:
             function = plain.__get__(args[0], type(args[0]))
             args = args[1:]
