@@ -53,7 +53,7 @@ def test_text_is_padded_to_the_longest_of_the_global_batch():
             (Custom, {"run_eagerly": True}),
         ):
             assert_as_one_process(strategy, "text", lambda: train_on_text(kind, **compiled))
-    assert len(warnings) == strategy.is_chief
+    assert len(warnings) == 2 * strategy.is_chief  # for training, and for prediction
     assert all("runs eagerly" in warning for warning in warnings)
 
 
