@@ -42,7 +42,6 @@ class Analysis:
         keeps_statistics_local: Whether statistics of the batch that enter per-sample values stay
             those of the replica.
         has_used_statistics: Whether such statistics were all-reduced.
-        has_guessed: Whether samples have passed an operation that has no rule.
         is_inlining: Whether every operation is run again, to bring the body of a nested function
             into the step.
     """
@@ -50,7 +49,7 @@ class Analysis:
     def __init__(
         self, sources: Sources, warn: Callable[[str], None], conversions: Conversions | None = None
     ) -> None:
-        self.keeps_statistics_local = self.has_used_statistics = self.has_guessed = False
+        self.keeps_statistics_local = self.has_used_statistics = False
         self.sources, self.warn, self.conversions = sources, warn, conversions
         self._unchanged: dict[int, Value] = {}
         self._rebuilt: dict[int, tuple[tf.Tensor, Value]] = {}
@@ -346,10 +345,7 @@ class Analysis:
                 inner._unavailable.add(id(placeholder))
             else:
                 inner._store(placeholder, Value(placeholder, dependence))
-        try:
-            return inner.resolve(graph.outputs[index]).dependence
-        finally:
-            self.has_guessed |= inner.has_guessed
+        return inner.resolve(graph.outputs[index]).dependence
 
     def _inline(self, graph: tf.Graph, arguments: list[Value], index: int) -> Value:
         inner = Analysis(self.sources, self.warn, self.conversions)

@@ -1,4 +1,8 @@
-"""What an operation does to the batch axis of its inputs."""
+"""What an operation does to the batch axis of its inputs, in a step that was traced on a shard.
+
+The rules of `tfdist.spmd` answer that. This module adds what they cannot know: here shapes and
+indices count the replica's own samples, and a tensor of unknown rank cannot be gathered.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -7,39 +11,15 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.flow import Batched, Effect, Flow, static_axes
+from tfdist.dataflow.flow import Batched, Effect, Flow, REDUCTIONS, static_axes
 from tfdist.dataflow.operations import Operation
+from tfdist.dataflow.signatures import follow_signature
+from tfdist.spmd.rules import elementwise
 
 Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
-ELEMENTWISE = frozenset(
-    (
-        "Abs Acos Acosh Add AddN AddV2 AsString Asin Asinh Atan Atan2 Atanh BitwiseAnd BitwiseOr "
-        "BitwiseXor Bucketize Cast Ceil CheckNumerics CheckNumericsV2 ClipByValue Cos Cosh "
-        "DecodeBase64 Div DivNoNan Elu EncodeBase64 Erf Erfc Exp Expm1 Floor FloorDiv FloorMod "
-        "Greater GreaterEqual Identity Inv Invert IsFinite IsInf IsNan LeakyRelu LeftShift Less "
-        "LessEqual Log Log1p LogicalAnd LogicalNot LogicalOr Maximum Minimum Mod Mul MulNoNan "
-        "Neg OnesLike Pow PreventGradient RealDiv Reciprocal RegexFullMatch RegexReplace Relu "
-        "Relu6 RightShift Rint Round Rsqrt SelectV2 Selu Sigmoid Sign Sin Sinh Snapshot Softplus "
-        "Softsign Sqrt Square SquaredDifference StaticRegexFullMatch StaticRegexReplace "
-        "StopGradient StringJoin StringLength StringLower StringStrip StringToHashBucket "
-        "StringToHashBucketFast StringToHashBucketStrong StringToNumber StringUpper Sub Substr "
-        "Tan Tanh TruncateDiv TruncateMod UnicodeTranscode Xdivy Xlogy ZerosLike BiasAdd "
-        "EnsureShape Equal IdentityN Lgamma NotEqual Xlog1py"
-    ).split()
+ELEMENTWISE = elementwise.TYPES | frozenset(
+    "BiasAdd EnsureShape Identity IdentityN PreventGradient Snapshot StopGradient".split()
 )
-# The first axis of their first input is the batch axis by definition.
-_OF_BATCHES = (
-    "AvgPool AvgPool3D Conv2D Conv3D DecodeCSV DecodePaddedRaw DepthToSpace "
-    "DepthwiseConv2dNative MaxPool MaxPool3D ResizeArea ResizeBicubic ResizeBilinear "
-    "ResizeNearestNeighbor SpaceToDepth"
-)
-_REDUCTIONS = {
-    "Sum": Effect.SUMMED,
-    "Mean": Effect.AVERAGED,
-    "Max": Effect.MAXIMUM,
-    "Any": Effect.MAXIMUM,
-}
-_REDUCTIONS |= {"Min": Effect.MINIMUM, "All": Effect.MINIMUM}
 _IRREGULAR = frozenset(
     (
         "DynamicPartition RaggedRange RaggedTensorToSparse StringSplit StringSplitV2 Unique "
@@ -60,10 +40,13 @@ def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Fl
         return Flow(Effect.KEPT, is_certain=False, is_regular=False)
     if not batched:
         return _created(operation, inputs, index)
-    rule = RULES.get(operation.type)
+    flow = None
     # An axis may have been guessed at an unknown rank.
-    is_valid = all(each.axis < each.rank or not each.rank for each in batched)
-    flow = rule(operation, batched, inputs) if rule and is_valid else None
+    if all(source.axis < source.rank or not source.rank for source in batched):
+        if operation.type in _ON_SHARDS:
+            flow = _ON_SHARDS[operation.type](operation, batched, inputs)
+        else:
+            flow = follow_signature(operation, batched, index)
     shape = operation.outputs[index].shape
     if (
         flow
@@ -160,7 +143,7 @@ def _broadcast(operation: Operation, batched: list[Batched], inputs: Sequence[De
 def _reduce(
     operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
 ) -> Flow | None:
-    source, reduced = batched[0], _REDUCTIONS.get(operation.type, Effect.UNKNOWN)
+    source, reduced = batched[0], REDUCTIONS.get(operation.type, Effect.UNKNOWN)
     if operation.outputs[0].shape.rank == 0:
         return Flow(reduced)
     axes = static_axes(operation, 1, source.rank)
@@ -177,71 +160,6 @@ def _reduce(
     keeps_dims = not operation.type.startswith("Arg") and operation.get_attr("keep_dims")
     return Flow(
         Effect.KEPT, source.axis - (0 if keeps_dims else sum(axis < source.axis for axis in axes))
-    )
-
-
-def _along(axes_at: int | None) -> Rule:
-    """Returns the rule for mixing elements along the axes in an input, or along the last axis."""
-
-    def rule(
-        operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-    ) -> Flow | None:
-        source = batched[0]
-        axes = (
-            [source.rank - 1] if axes_at is None else static_axes(operation, axes_at, source.rank)
-        )
-        if axes is None or source.axis not in axes:
-            return Flow(Effect.KEPT, source.axis)
-        # Integers along the batch axis are bookkeeping, such as the offsets of a ragged tensor.
-        return (
-            Flow(Effect.COMPARED)
-            if operation.inputs[0].dtype.is_floating
-            else Flow(Effect.KEPT, source.axis, False)
-        )
-
-    return rule
-
-
-def _contract(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    ranks = [tensor.shape.rank for tensor in (*operation.inputs, operation.outputs[0])]
-    if None in ranks:
-        return None
-    if operation.type == "Einsum":
-        specs = tf.compat.as_str(operation.get_attr("equation")).replace("->", ",").split(",")
-    else:
-        names = ("transpose_a", "transpose_b") if operation.type == "MatMul" else ("adj_x", "adj_y")
-        first, second = map(operation.get_attr, names)
-        specs = ["...ji" if first else "...ij", "...kj" if second else "...jk", "...ik"]
-    *given, result = (_subscripts(spec, rank) for spec, rank in zip(specs, ranks, strict=True))
-    used = {given[each.arg][each.axis] for each in batched}
-    if len(used) > 1:
-        return Flow(Effect.COMPARED)
-    (subscript,) = used
-    return (
-        Flow(Effect.KEPT, result.index(subscript)) if subscript in result else Flow(Effect.SUMMED)
-    )
-
-
-def _subscripts(spec: str, rank: int) -> list[str]:
-    """Names each axis; the axes of an ellipsis are numbered from the right, as they broadcast."""
-    before, dots, after = spec.partition("...")
-    return [
-        *before,
-        *map(str, reversed(range(rank - len(before) - len(after) if dots else 0))),
-        *after,
-    ]
-
-
-def _transpose(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    order = static_axes(operation, 1, batched[0].rank)
-    return (
-        Flow(Effect.KEPT, order.index(batched[0].axis))
-        if order and batched[0].axis in order
-        else None
     )
 
 
@@ -265,38 +183,6 @@ def _reshape(
         Effect.KEPT,
         next((axis for axis in range(shape.rank) if math.prod(shape[: axis + 1]) > before), 0),
     )
-
-
-def _insert(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    source = batched[0]
-    new = (
-        tf.get_static_value(operation.inputs[1])
-        if operation.type == "ExpandDims"
-        else operation.get_attr("axis")
-    )
-    if operation.type == "OneHot" and new in (0, -1):  # eagerly, the default of -1 is not reported
-        return Flow(Effect.KEPT, source.axis)
-    if new is None or not source.rank:
-        return None
-    return Flow(
-        Effect.KEPT, source.axis + (int(np.ravel(new)[0]) % (source.rank + 1) <= source.axis)
-    )
-
-
-def _remove(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    source = batched[0]
-    removed = np.ravel(
-        operation.get_attr("axis")
-        if operation.type == "Unpack"
-        else operation.get_attr("squeeze_dims") or []
-    )
-    if not source.rank or not removed.size or source.axis in removed % source.rank:
-        return None
-    return Flow(Effect.KEPT, source.axis - int(np.sum(removed % source.rank < source.axis)))
 
 
 def _strided_slice(
@@ -419,31 +305,23 @@ def _split(operation: Operation, batched: list[Batched], inputs: Sequence[Depend
     )
 
 
-# For these operations it is known for certain which samples each result depends on.
-RULES: dict[str, Rule] = {
-    name: rule
-    for names, rule in {
-        " ".join(ELEMENTWISE): _broadcast,
-        _OF_BATCHES: _first,
-        "ConcatV2 LookupTableFindV2 MirrorPad Pad PadV2 Select Slice Tile": _first,
-        "SoftmaxCrossEntropyWithLogits SparseSoftmaxCrossEntropyWithLogits InTopKV2": _first,
-        "All Any ArgMax ArgMin EuclideanNorm Max Mean Min Prod Sum": _reduce,
-        "L2Loss": lambda *_: Flow(Effect.SUMMED),
-        "LogSoftmax Softmax TopKV2": _along(None),
-        "Cumprod Cumsum ReverseV2": _along(1),
-        "Roll": _along(2),
-        "BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul": _contract,
-        "Transpose": _transpose,
-        "Reshape": _reshape,
-        "ExpandDims OneHot Pack": _insert,
-        "Squeeze Unpack": _remove,
-        "StridedSlice": _strided_slice,
-        "GatherV2 ResourceGather": _gather,
-        " ".join(SCATTERS): _scatter,
-        "Split SplitV": _split,
-        "BroadcastTo": lambda operation, batched, inputs: _broadcast(
-            operation, batched[:1], inputs
-        ),
-    }.items()
-    for name in names.split()
+def _broadcast_to(
+    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
+) -> Flow:
+    return _broadcast(operation, batched[:1], inputs)
+
+
+_ON_SHARDS: dict[str, Rule] = {
+    # These must be followed at an unknown rank too.
+    **dict.fromkeys(ELEMENTWISE, _broadcast),
+    **dict.fromkeys([*REDUCTIONS, "ArgMax", "ArgMin", "EuclideanNorm", "Prod"], _reduce),
+    "L2Loss": lambda *_: Flow(Effect.SUMMED),
+    # These take shapes or indices.
+    **dict.fromkeys(["ConcatV2", "Slice", "Tile"], _first),
+    **dict.fromkeys(["GatherV2", "ResourceGather"], _gather),
+    **dict.fromkeys(["Split", "SplitV"], _split),
+    **dict.fromkeys(SCATTERS, _scatter),
+    "BroadcastTo": _broadcast_to,
+    "Reshape": _reshape,
+    "StridedSlice": _strided_slice,
 }

@@ -22,6 +22,16 @@ class Effect(enum.Enum):
     UNKNOWN = enum.auto()
 
 
+REDUCTIONS = {
+    "All": Effect.MINIMUM,
+    "Any": Effect.MAXIMUM,
+    "Max": Effect.MAXIMUM,
+    "Mean": Effect.AVERAGED,
+    "Min": Effect.MINIMUM,
+    "Sum": Effect.SUMMED,
+}
+
+
 class Flow(NamedTuple):
     """The batch axis of an output; see `Dependence`."""
 

@@ -6,7 +6,7 @@ import itertools
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
+from typing import cast, Protocol
 
 import tensorflow as tf
 from tensorflow.python.eager import context, execute, record
@@ -41,7 +41,20 @@ class EagerOperation:
     name: str = ""
 
     def get_attr(self, name: str) -> int:
-        return dict(zip(self.attrs[::2], self.attrs[1::2], strict=True)).get(name) or 0  # type: ignore[return-value]
+        value = dict(zip(self.attrs[::2], self.attrs[1::2], strict=True)).get(name)
+        if value is None:  # defaults are not reported
+            value = _default_attribute(self.type, name)
+        if isinstance(value, str):  # as in a graph
+            value = value.encode()
+        return cast(int, value)
+
+
+def _default_attribute(op_type: str, name: str) -> object:
+    for attribute in op_def_registry.get(op_type).attr:
+        field = attribute.default_value.WhichOneof("value")
+        if attribute.name == name and field in ("b", "i", "s"):
+            return getattr(attribute.default_value, field)
+    return 0
 
 
 class Recorder:

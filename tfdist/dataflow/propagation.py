@@ -217,7 +217,6 @@ class Propagation:
         given, result = [each.dependence for each in inputs], value.dependence
         flow = axes.follow(operation, given, index)
         batched = [each for each in given if each.form is Form.SAMPLES]
-        self._analysis.has_guessed |= bool(batched) and operation.type not in axes.RULES
         is_certain = flow.is_certain and all(each.is_certain for each in batched)
         is_regular = (
             all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
