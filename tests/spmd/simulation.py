@@ -46,7 +46,8 @@ def plan_of(fn, inputs, *, static=False, dynamic_axes=(), global_randomness=True
         value.placement = Sharded(0, batch)
         value.shape = (Multiple(batch), *value.shape[1:])
         value.is_data = True
-    return graph, plan_graph(graph, values, global_randomness=global_randomness), batch
+    plan = plan_graph(graph, values, global_randomness=global_randomness, shards_selections=True)
+    return graph, plan, batch
 
 
 def run_partitioned(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 import tensorflow as tf
 
+from tfdist.spmd import local_indexing
 from tfdist.spmd.effects import is_assertion, STATELESS_DRAWS
 from tfdist.spmd.graphs import create_like
 from tfdist.spmd.markers import Deferred, marker_of
@@ -53,13 +54,15 @@ class Builder:
         self._shared_seeds: Locals | None = None
         self._draws: dict[object, int] = {}
         self.scope = Scope(resharder)
-        self._handlers = {
+        self._handlers: dict[Kind, Callable[[Node, Layout, list[Locals]], list[Locals]]] = {
             Kind.BRANCH: self._control_flow,
             Kind.CALLBACK: self._callback,
             Kind.COMPILED_CALL: self._control_flow,
             Kind.CONVERT: lambda node, layout, inputs: inputs,
             Kind.COPY: self._on_each_replica,
+            Kind.LOCAL_LOOKUP: functools.partial(local_indexing.look_up, resharder),
             Kind.LOCAL_MEAN: self._local_mean,
+            Kind.LOCAL_SCATTER: functools.partial(local_indexing.scatter, resharder),
             Kind.LOOP: self._control_flow,
             Kind.NEW_BATCH: self._new_batch,
             Kind.OBSERVE: self._observe,
@@ -67,6 +70,7 @@ class Builder:
             Kind.ON_TOTAL: self._on_total,
             Kind.READ_SUM: self._read_sum,
             Kind.SEED: lambda node, layout, inputs: inputs,
+            Kind.SELECT: functools.partial(local_indexing.select, resharder),
             Kind.SHAPE: self._global_shape,
             Kind.SHARED_DRAW: self._shared_draw,
             Kind.WRITE_LOCAL: self._write_local,

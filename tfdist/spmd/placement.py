@@ -18,12 +18,21 @@ class Batch:
         number: The order of creation.
         size: The global size, if it is static.
         is_input: Whether the input pipeline has divided it. Other batches may be empty.
+        is_selection: Whether a mask has selected it. It is divided unevenly, and never merged.
     """
 
-    def __init__(self, number: int, size: int | None = None, *, is_input: bool = True) -> None:
+    def __init__(
+        self,
+        number: int,
+        size: int | None = None,
+        *,
+        is_input: bool = True,
+        is_selection: bool = False,
+    ) -> None:
         self.number = number
         self.size = size
         self.is_input = is_input
+        self.is_selection = is_selection
         self._parent: Batch | None = None
 
     @property
@@ -33,7 +42,7 @@ class Batch:
 
     def merge(self, other: Batch) -> None:
         earlier, later = sorted((self.root, other.root), key=lambda batch: batch.number)
-        if earlier is not later:
+        if earlier is not later and not (earlier.is_selection or later.is_selection):
             later._parent = earlier
 
     def __eq__(self, other: object) -> bool:

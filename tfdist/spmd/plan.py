@@ -1,5 +1,6 @@
 """Plans the partitioning of a graph, and reports what the plan costs."""
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence
 
@@ -17,6 +18,7 @@ from tfdist.spmd.placement import (
     Sharded,
     static_length,
 )
+from tfdist.spmd.positions import SelectionError
 from tfdist.spmd.program import Block, Kind, Value
 from tfdist.spmd.propagation import Propagation
 from tfdist.spmd.scheduling import communicates, Scheduler, walk
@@ -121,6 +123,7 @@ def plan_graph(
     result_placement: Callable[[Value], Placement] = lambda value: REPLICATED,
     *,
     global_randomness: bool = False,
+    shards_selections: bool = False,
     obstacle: str = "",
 ) -> Plan:
     """Plans a function graph that was traced on the global batch.
@@ -130,16 +133,25 @@ def plan_graph(
         inputs: What the replicas have of each input, captures included.
         result_placement: Chooses the placement in which an output is returned.
         global_randomness: Whether random numbers are always drawn for the global batch.
+        shards_selections: Whether the rows that a mask selects may stay on their replicas.
         obstacle: A reason to run on the whole batch, if the caller knows one.
     """
     batches = [value.placement.batch for value in inputs if isinstance(value.placement, Sharded)]
 
     def attempt(obstacle: str) -> Plan:
+        if shards_selections:
+            with contextlib.suppress(SelectionError):
+                return propagate(obstacle, shards_selections=True)
+        return propagate(obstacle, shards_selections=False)
+
+    def propagate(obstacle: str, *, shards_selections: bool) -> Plan:
         values = [value.copy() for value in inputs]
         if obstacle:
             for value in values:
                 value.placement = REPLICATED
-        propagation = Propagation(batches, uses_rules=not obstacle)
+        propagation = Propagation(
+            batches, uses_rules=not obstacle, shards_selections=shards_selections
+        )
         block = propagation.block(graph, values)
 
         scheduler = Scheduler(global_randomness=global_randomness)

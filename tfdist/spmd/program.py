@@ -56,6 +56,8 @@ class Value:
         contents: For a few integers, such as a shape: a `Dim` for each element.
         broadcast_axes: For the axes that undo a broadcast in a gradient: whether each axis is among
             them, or None where that is dynamic.
+        indexed_length: For positions, or coordinates that begin with them: the length of the axis
+            that they index, if those of each replica are known to lie in its own shard of it.
         element: For a tensor list or an optional: what it holds; None while it holds nothing.
         declared_shapes: For a tensor list: the element shapes that it may have been created with.
         variable: For a handle: its variable, if each replica has a copy.
@@ -73,6 +75,7 @@ class Value:
     leading_dim: Dim = None
     contents: np.ndarray | None = None
     broadcast_axes: tuple[bool | None, ...] | None = None
+    indexed_length: Multiple | None = None
     element: Value | None = None
     declared_shapes: frozenset[Value] = frozenset()
     variable: Variable | None = None
@@ -128,6 +131,9 @@ class Kind(enum.Enum):
     WRITE_LOCAL = "gives the copies of a variable different values"
     ON_TOTAL = "needs a summed variable to hold its total"
     NEW_BATCH = "divides the first axis of a replicated tensor among the replicas"
+    SELECT = "finds the positions that each shard of a mask selects"
+    LOCAL_LOOKUP = "looks up positions that lie in the replica's own shard"
+    LOCAL_SCATTER = "scatters to positions that lie in the replica's own shard"
     CALLBACK = "calls Python code that is written for replicas"
     COMPILED_CALL = "calls a function with `jit_compile`, which is its block"
     LOOP = "a loop; its blocks are the condition and the body"

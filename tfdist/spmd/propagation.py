@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist.spmd import effects, layouts
+from tfdist.spmd import effects, layouts, positions
 from tfdist.spmd.containers import place_container
 from tfdist.spmd.graphs import called_graphs, in_order
 from tfdist.spmd.joins import are_alike, join
@@ -43,6 +43,7 @@ class Propagation:
     Args:
         batches: The batches of the inputs.
         uses_rules: False to run everything replicated.
+        shards_selections: Whether the rows that a mask selects may stay on their replicas.
 
     Attributes:
         batches: Those, and the batches into which replicated tensors were divided again.
@@ -50,7 +51,11 @@ class Propagation:
         graphs: All graphs that were visited.
     """
 
-    def __init__(self, batches: Sequence[Batch], *, uses_rules: bool = True) -> None:
+    def __init__(
+        self, batches: Sequence[Batch], *, uses_rules: bool = True, shards_selections: bool = False
+    ) -> None:
+        self._shards_selections = shards_selections
+        self._has_selections = False
         self._uses_rules = uses_rules
         self.batches = list(batches)
         self.rules: set[str] = set()
@@ -105,8 +110,17 @@ class Propagation:
         outputs = [Value.of(tensor) for tensor in op.outputs]
         node = Node(op, inputs, outputs, [layouts.replicated_layout(inputs, outputs)])
         node.is_estimate = self._in_logged_call or op in self._logged_only
-        self._place(node)
+        may_index = self._uses_rules and self._depth == 1 and not node.is_estimate
+        if may_index and kind == "Where" and self._shards_selections:
+            earlier = positions.select(node, self._nodes, self.batches)
+            if earlier is not None:
+                return earlier
+        if node.kind is Kind.SELECT:
+            self._has_selections = True
+        elif not (may_index and positions.place_indexing(node)):
+            self._place(node)
         self._add(node)
+        positions.track(node)
         if all(value.placement == REPLICATED for value in outputs):
             evaluate(Operands(op, inputs), outputs)
         return outputs
@@ -127,6 +141,8 @@ class Propagation:
                 value.is_data = True
             if (is_seed and placement == REPLICATED) or node.kind is Kind.SEED:
                 value.seed_source = node
+        if self._has_selections:
+            positions.check_selections(node)
         self._nodes.append(node)
 
     def _place(self, node: Node) -> None:

@@ -64,11 +64,13 @@ class Shards:
         total: Its global size.
         counts: Each local replica's number of samples.
         lengths: Those numbers with a dummy sample counted.
+        starts: Where each local replica's samples begin, unless the batch is divided evenly.
     """
 
     total: Number
     counts: Sequence[Number]
     lengths: Sequence[Number]
+    starts: Sequence[Number] | None = None
 
 
 @contextlib.contextmanager
@@ -145,6 +147,13 @@ class Resharder:
             bounds = [self.mesh.bounds(total, replica) for replica in self.replicas]
             counts = [end - start for start, end in bounds]
             self.shards[batch] = Shards(total, counts, [at_least_one(count) for count in counts])
+
+    def start(self, batch: Batch, replica: int) -> Number:
+        """Returns the position of a replica's first sample in a batch."""
+        shards = self.shards[batch]
+        if shards.starts is not None:
+            return shards.starts[replica]
+        return self.mesh.bounds(shards.total, replica)[0]
 
     def global_length(self, dim: Dim) -> Number | None:
         """Returns a length if it follows from the batch sizes."""
@@ -227,7 +236,7 @@ class Resharder:
             length = length_of(tensor, sharding.axis)
             total = at_least_one(shards.total)
             rows = factor // blocks if factor else length // (total * blocks)
-            start, _ = self.mesh.bounds(shards.total, replica)
+            start = self.start(sharding.batch, replica)
             start %= total  # an empty shard starts at the end, and takes sample 0 as its dummy
             indices = start * rows + tf.range(shards.lengths[replica] * rows)
             if blocks > 1:

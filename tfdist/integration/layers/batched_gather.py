@@ -1,9 +1,9 @@
-"""Keeps the gradient of a batched gather on shards, as in `take_along_axis` or a masked LM head."""
+"""Keeps the gradient of a batched gather on shards, as in `take_along_axis` or `top_k`."""
 
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
-from tensorflow.python.ops import array_grad
+from tensorflow.python.ops import array_grad, gen_nn_ops
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.spmd.markers import defer
@@ -37,6 +37,19 @@ def patch_batched_gather(patch: Patch) -> None:
 
         return scattered(values)
 
+    original_top_k = gen_nn_ops.top_kv2
+
+    def top_k(*args: object, **kwargs: object) -> object:
+        result = original_top_k(*args, **kwargs)
+        if not is_tracing_globally() or not is_at_top_level():
+            return result
+        source = result.values.op.inputs[0]
+        if not source.dtype.is_floating or (source.shape.rank or 0) < 2:
+            return result
+        indices = tf.cast(result.indices, tf.int32)
+        return result._replace(values=tf.gather(source, indices, batch_dims=source.shape.rank - 1))
+
+    patch.set(gen_nn_ops, "top_kv2", top_k)
     patch.set(array_grad, "_BatchGatherGrad", scatter)
 
 

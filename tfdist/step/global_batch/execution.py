@@ -19,7 +19,7 @@ from tfdist.step.global_batch.mesh import as_number, DistributedVariable, GroupM
 from tfdist.step.global_batch.tracing import is_data, Trace
 from tfdist.step.outputs import AllReduce, publish_variables, StepResults
 from tfdist.step.step import Step
-from tfdist.xla.scopes import outside_xla
+from tfdist.xla.scopes import is_compiled, outside_xla
 
 ONE_SAMPLE = "its batch has only one sample"
 
@@ -64,6 +64,8 @@ class PartitionedStep:
             self._input_values(),
             self._result_placement,
             global_randomness=context.global_randomness,
+            # XLA would compile the rest of the step again for each number of selected rows.
+            shards_selections=not is_compiled(),
             obstacle=obstacle,
         )
 

@@ -113,6 +113,8 @@ class Partitioning:
         if offer is not None:
             offer.is_declined = True
         reason = attempt.per_replica or f"fails on the global batch ({_summary(attempt.error)})"
+        if reason == replica_style.HAS_LOCAL_CONSTANT:
+            attempt = self._on_one_shard(step, fn, arguments, attempt)
         self._report_per_replica(step, reason, attempt)
         step.on_success.append(lambda: self._keep_per_replica(step))
         return None
@@ -246,6 +248,19 @@ class Partitioning:
                 attempt.per_replica = replica_style.HAS_LOCAL_CONSTANT
         return attempt
 
+    def _on_one_shard(
+        self, step: Step, fn: Callable[..., object], arguments: Sequence[object], attempt: _Attempt
+    ) -> _Attempt:
+        """Plans a step for the per-replica batch size, where only combining samples gathers."""
+        if attempt.step is None or not attempt.step.plan.gathers:
+            return attempt
+        sizes = attempt.step.trace.sizes
+        if not sizes:
+            nominal = batch_sizes.nominal_size(current_call()) or 0
+            sizes = [nominal] * len(tf.nest.flatten(arguments[0]))
+        replicas = self._group.global_world.num_replicas
+        return self._attempt(step, fn, arguments, [size // replicas for size in sizes])
+
     def _plan_hand_written(self, step: Step, attempt: _Attempt) -> PartitionedStep:
         if attempt.error is not None:
             raise attempt.error
@@ -260,10 +275,8 @@ class Partitioning:
 
     def _report_per_replica(self, step: Step, reason: str, attempt: _Attempt) -> None:
         """Reports a step that runs per replica, once it has been traced without an error."""
-        doubt = ""
-        if attempt.step is None:
-            doubt = _UNVERIFIED
-        elif attempt.per_replica != replica_style.HAS_LOCAL_CONSTANT:
+        doubt = _UNVERIFIED
+        if attempt.step is not None:
             doubt = replica_style.doubt_about(attempt.step.plan)
         step.on_success.append(lambda: self._reporter.per_replica(step.name, reason, doubt))
 

@@ -55,7 +55,7 @@ def doubt_about(plan: Plan) -> str:
         return f"{plan.gathers[0].operation} at {plan.gathers[0].line} may need other samples"
     if COLLECTIVES not in replica_uses(plan.graphs):
         for node in walk(plan.block):
-            if node.op.type == "Range" and node.outputs[0].has_batch_axis:
+            if node.op.type in ("Range", "Where") and node.outputs[0].has_batch_axis:
                 return f"{user_line(node.op)} numbers the samples of the batch"
     return ""
 

@@ -1,0 +1,123 @@
+"""Builds the selections, lookups and scatters that `positions` has placed on shards."""
+
+from typing import cast
+
+import tensorflow as tf
+
+from tfdist.spmd.graphs import create_like
+from tfdist.spmd.placement import Batch, Placement, Sharded
+from tfdist.spmd.positions import INDEX_INPUTS
+from tfdist.spmd.program import Locals, Node
+from tfdist.spmd.resharding import (
+    at_least_one,
+    check,
+    empty_unless,
+    length_of,
+    Number,
+    on_host,
+    Resharder,
+    Shards,
+    with_dummy,
+)
+from tfdist.spmd.signature import Layout
+
+
+def select(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+    """Returns the global positions that each shard of a mask selects. This is a collective."""
+    batch = _batch(layout.inputs[0])
+    mesh = resharder.mesh
+
+    def positions_in(replica: int, mask: tf.Tensor) -> tf.Tensor:
+        return _shifted(tf.where(mask), _first_row(resharder, batch, replica, length_of(mask)))
+
+    positions = resharder.without_dummy(resharder.map(positions_in, inputs[0]), batch)
+    counts = resharder.map(lambda _, tensor: length_of(tensor), positions)
+    all_counts = mesh.all_gather(resharder.map(lambda _, n: tf.cast([n], tf.int64), counts))
+    with on_host():
+        all_counts = tf.cast(all_counts, tf.int32)
+        starts = [tf.reduce_sum(all_counts[:index]) for index in mesh.indices]
+        lengths = [at_least_one(count) for count in counts]
+        shards = Shards(tf.reduce_sum(all_counts), counts, lengths, starts)
+    resharder.shards[_batch(layout.outputs[0])] = shards
+    return [resharder.map(lambda _, tensor: with_dummy(tensor), positions)]
+
+
+def look_up(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+    """Looks up each replica's positions in its own shard. For a selection, this is a collective."""
+
+    def lookup(replica: int, table: tf.Tensor, indices: tf.Tensor, *axis: tf.Tensor) -> tf.Tensor:
+        indices = _to_local(resharder, node, replica, indices, length_of(table))
+        return create_like(node.op, [table, indices, *axis]).outputs[0]
+
+    results = resharder.map(lookup, *inputs)
+    batch = _batch(layout.outputs[0])
+    if batch.is_selection:
+        results = _with_selected_dummy(resharder, results, batch)
+    return [results]
+
+
+def scatter(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
+    """Scatters each replica's rows into its own shard of the result."""
+    index_input = INDEX_INPUTS[node.op.type]
+    updates = resharder.mask(inputs[1 - index_input], _batch(layout.inputs[0]))
+
+    def scattered(replica: int, indices: tf.Tensor, rows: tf.Tensor, shape: tf.Tensor) -> tf.Tensor:
+        indices = _to_local(resharder, node, replica, indices, tf.cast(shape[0], tf.int32))
+        if node.op.type == "ScatterNd":
+            return create_like(node.op, [indices, rows, shape]).outputs[0]
+        return create_like(node.op, [rows, indices, shape[0]]).outputs[0]
+
+    return [resharder.map(scattered, inputs[index_input], updates, inputs[2])]
+
+
+def _to_local(
+    resharder: Resharder, node: Node, replica: int, indices: tf.Tensor, num_rows: Number
+) -> tf.Tensor:
+    """Counts positions from the start of a shard of `num_rows`; a dummy points to its first row."""
+    layout = node.layouts[0]
+    index_input = INDEX_INPUTS[node.op.type]
+    start = _first_row(resharder, cast(Batch, layout.batch), replica, num_rows)
+    count = resharder.shards[_batch(layout.inputs[index_input])].counts[replica]
+    indices = _shifted(indices, -start) * tf.cast(count > 0, indices.dtype)
+
+    length = node.inputs[index_input].indexed_length
+    if length is not None and length.factor is None:  # the plan could not compare the lengths
+        rows = tf.cast(indices if indices.shape.rank == 1 else indices[:, 0], tf.int32)
+        message = "A mask selects from a tensor of another length, whose shard has these rows:"
+        check(tf.reduce_all((rows >= 0) & (rows < num_rows)), message, num_rows)
+    return indices
+
+
+def _with_selected_dummy(resharder: Resharder, rows: Locals, selection: Batch) -> Locals:
+    """Gives replicas that selected nothing a copy of the first selected row.
+
+    Their own rows were masked out for a reason, such as a label of -100.
+    """
+    rows = resharder.without_dummy(rows, selection)
+
+    def offered(replica: int, own: tf.Tensor) -> tf.Tensor:
+        return empty_unless(tf.equal(resharder.start(selection, replica), 0), own[:1])
+
+    dummy = with_dummy(resharder.mesh.all_gather(resharder.map(offered, rows)))
+
+    def filled(_: int, own: tf.Tensor) -> tf.Tensor:
+        return tf.concat([own, empty_unless(tf.equal(length_of(own), 0), dummy)], 0)
+
+    return resharder.map(filled, rows)
+
+
+def _first_row(resharder: Resharder, batch: Batch, replica: int, num_rows: Number) -> Number:
+    rows_per_sample = num_rows // resharder.shards[batch].lengths[replica]
+    return resharder.start(batch, replica) * rows_per_sample
+
+
+def _shifted(indices: tf.Tensor, offset: Number) -> tf.Tensor:
+    """Adds an offset to positions, or to the first column of coordinates."""
+    shift = tf.cast(offset, indices.dtype)
+    if indices.shape.rank == 2:
+        shift = tf.pad(shift[None], [[0, indices.shape[1] - 1]])
+    return indices + shift
+
+
+def _batch(placement: Placement) -> Batch:
+    return cast(Sharded, placement).batch

@@ -1,0 +1,158 @@
+"""Keeps lookups by position on shards, where each replica's positions lie in its own shard.
+
+```
+tf.boolean_mask(logits, mask)                          positions from `tf.where`
+tf.gather_nd(states, tf.stack([tf.range(n), last], 1))  positions from `tf.range`
+```
+
+Positions always count within the global batch, so any other use of them stays right. The rows
+that a mask selects form a batch of their own, a selection, which is divided unevenly. This module
+plans these operations, and `local_indexing` builds them.
+"""
+
+from collections.abc import Hashable, Mapping, Sequence
+
+import tensorflow as tf
+
+from tfdist.spmd.placement import Batch, Dim, is_known, Multiple, PER_REPLICA, REPLICATED, Sharded
+from tfdist.spmd.program import Kind, Node, Value
+from tfdist.spmd.signature import Layout
+
+_KEEP_FIRST_COLUMN = frozenset(("Cast", "ConcatV2", "ExpandDims", "Pack", "Reshape", "Squeeze"))
+INDEX_INPUTS = {"GatherNd": 1, "GatherV2": 1, "ScatterNd": 0, "UnsortedSegmentSum": 1}
+"""Which of the first two inputs of a lookup or scatter holds the positions."""
+_MAX_COMPARED_DEPTH = 6
+
+
+class SelectionError(Exception):
+    """A selection cannot stay sharded, so the graph must be planned without selections."""
+
+
+def select(node: Node, earlier: Sequence[Node], batches: list[Batch]) -> list[Value] | None:
+    """Places a `Where` on the shards of its mask, and adds the selection to `batches`.
+
+    Returns the outputs of an `earlier` node with the same mask, if there is one. Labels and logits
+    are masked separately, and must be divided alike.
+    """
+    (mask,) = node.inputs
+    length = mask.shape[0] if mask.shape else None
+    if not isinstance(length, Multiple) or mask.placement != Sharded(0, length.batch):
+        return None
+    producers = {value: other for other in earlier for value in other.outputs}
+    for other in earlier:
+        if other.kind is Kind.SELECT and _are_equal(other.inputs[0], mask, producers):
+            return other.outputs
+
+    number = max(batch.number for batch in batches) + 1
+    selection = Batch(number, is_input=False, is_selection=True)
+    batches.append(selection)
+    node.kind = Kind.SELECT
+    node.has_effect = True  # it finds the size of the selection
+    node.layouts = [Layout([mask.placement], [Sharded(0, selection)], selection)]
+    node.outputs[0].shape = (Multiple(selection), len(mask.shape or ()))
+    node.outputs[0].indexed_length = length
+    return None
+
+
+def _are_equal(
+    first: Value, second: Value, producers: Mapping[Value, Node], depth: int = 0
+) -> bool:
+    """Returns whether two values are computed by the same pure operations from the same values."""
+    if first is second:
+        return True
+    if depth == _MAX_COMPARED_DEPTH or first not in producers or second not in producers:
+        return False
+    one = producers[first]
+    other = producers[second]
+    if one.kind is not Kind.COPY or one.op._is_stateful or one.op.type != other.op.type:
+        return False
+    if one.op.node_def.attr != other.op.node_def.attr:
+        return False
+    if one.outputs.index(first) != other.outputs.index(second):
+        return False
+    pairs = zip(one.inputs, other.inputs, strict=True)
+    return all(_are_equal(left, right, producers, depth + 1) for left, right in pairs)
+
+
+def track(node: Node) -> None:
+    """Sets `indexed_length` of a node's output, if that holds positions."""
+    kind = node.op.type
+    if kind != "Range" and kind not in _KEEP_FIRST_COLUMN:
+        return
+    (result,) = node.outputs
+    shape = result.shape
+    if result.dtype not in (tf.int32, tf.int64) or not shape or len(shape) > 2:
+        return
+    if not isinstance(shape[0], Multiple) or not is_known(shape[0]):
+        return
+    source = node.inputs[0]
+    if kind == "Range":
+        if _first_element(source) == 0 and _first_element(node.inputs[2]) == 1:
+            result.indexed_length = shape[0]
+    elif source.shape and source.shape[0] == shape[0]:
+        result.indexed_length = source.indexed_length
+
+
+def place_indexing(node: Node) -> bool:
+    """Places a lookup or scatter on shards if its positions are local; returns whether they are."""
+    kind = node.op.type
+    if kind not in INDEX_INPUTS:
+        return False
+    indices = node.inputs[INDEX_INPUTS[kind]]
+    data = node.inputs[1 - INDEX_INPUTS[kind]]
+    length = indices.indexed_length
+    rank = 2 if kind.endswith("Nd") else 1
+    if length is None or not indices.shape or len(indices.shape) != rank or not data.shape:
+        return False
+    count = indices.shape[0]
+    depth = indices.shape[1] if rank == 2 else 1
+    if not isinstance(count, Multiple) or not isinstance(depth, int):
+        return False
+    by_position = Sharded(0, count.batch)
+    by_sample = Sharded(0, length.batch)
+    (result,) = node.outputs
+
+    if kind.startswith("Gather"):
+        is_on_first_axis = kind == "GatherNd" or _first_element(node.inputs[2]) == 0
+        if not is_on_first_axis or data.placement != by_sample or data.shape[0] != length:
+            return False
+        layout = Layout([by_sample, by_position], [by_position], length.batch)
+        layout.inputs += [REPLICATED] * (len(node.inputs) - 2)
+        result.refine((count, *data.shape[depth:]))
+        node.kind = Kind.LOCAL_LOOKUP
+    else:
+        sizes = node.inputs[2].contents
+        if sizes is None or sizes.flat[0] != length or data.shape[0] != count:
+            return False
+        layout = Layout([by_position, by_position, REPLICATED], [by_sample], length.batch, {2: [0]})
+        result.refine(tuple(sizes.flat) if kind == "ScatterNd" else (length, *data.shape[1:]))
+        node.kind = Kind.LOCAL_SCATTER
+    node.layouts = [layout]
+    return True
+
+
+def check_selections(node: Node) -> None:
+    """Raises `SelectionError` for a node that cannot run on the shards of a selection.
+
+    Combined with an axis of another length, a selection of one row would be broadcast. And the
+    statistics of a replica's selected rows may be those of a dummy.
+    """
+    layout = node.layouts[0]
+    if layout.batch is not None and layout.batch.is_selection and PER_REPLICA in layout.outputs:
+        raise SelectionError
+    if node.signature is None:
+        return
+    batches: dict[Hashable, set[Batch | None]] = {}
+    labels = [*node.signature.inputs, *node.signature.outputs]
+    values = [*node.inputs[: len(node.signature.inputs)], *node.outputs]
+    for axes, value in zip(labels, values, strict=True):
+        for label, dim in zip(axes, value.shape or (), strict=False):
+            batches.setdefault(label, set()).add(dim.batch if isinstance(dim, Multiple) else None)
+    batches.pop(None, None)
+    for combined in batches.values():
+        if len(combined) > 1 and any(batch and batch.is_selection for batch in combined):
+            raise SelectionError
+
+
+def _first_element(value: Value) -> Dim:
+    return None if value.contents is None else value.contents.flat[0]
