@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step, may_mix_samples
+from tfdist._compat.user_code import has_custom_step, has_user_code, may_mix_samples
 from tfdist._compat.variables import training_variables_of
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -64,6 +64,7 @@ class StepOptions(NamedTuple):
     is_pipeline: bool = False
     sync_batch_norm: bool = False
     global_randomness: bool = False
+    partition_steps: bool = True
 
 
 class StepRunner:
@@ -219,7 +220,7 @@ class StepRunner:
 
             # Up to three transformations enclose the step: partitioning, weight sharding and XLA.
             per_replica = functools.partial(self._run_analyzed, step, phases, fn, shards)
-            if is_analyzed and not self.is_called_by_keras:
+            if is_analyzed and not (self.is_called_by_keras and self.options.partition_steps):
                 run_step = per_replica
             elif is_analyzed and tf.executing_eagerly():
                 run_step = functools.partial(self._run_eagerly, step, phases, fn, shards)
@@ -353,6 +354,8 @@ class StepRunner:
         options = self.options
         if model is None or options.is_pipeline or options.loss_reduction != "auto":
             return False
+        if not options.partition_steps:
+            return has_user_code(model)
         return options.sync_batch_norm or options.global_randomness or may_mix_samples(model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:

@@ -64,6 +64,7 @@ class Options:
     shard_weights: bool | Literal["hosts"]
     sync_batch_norm: bool = False
     global_randomness: bool = False
+    partition_steps: bool = True
 
     def __post_init__(self) -> None:
         self._check_global_batch_options()
@@ -107,11 +108,13 @@ class Options:
                     pipelined=self.pipelined,
                     sync=self.sync,
                 )
-        if self.global_randomness and self.loss_reduction != "auto":
+        check_known("partition_steps", self.partition_steps, (True, False))
+        if self.global_randomness and (self.loss_reduction != "auto" or not self.partition_steps):
             raise InvalidArgumentError(
-                '`global_randomness` needs loss_reduction="auto": with any other, steps run on '
-                "each replica's samples alone.",
+                '`global_randomness` needs loss_reduction="auto" and partition_steps=True: '
+                "otherwise, steps run on each replica's samples alone.",
                 loss_reduction=self.loss_reduction,
+                partition_steps=self.partition_steps,
             )
 
     def features(self, backend: Backend) -> Features:
@@ -201,6 +204,7 @@ def assemble(options: Options) -> Assembly:
         bool(options.pipelined),
         options.sync_batch_norm,
         options.global_randomness,
+        options.partition_steps,
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
@@ -366,6 +370,7 @@ def _settings(options: Options, backend: Backend) -> dict[str, object]:
         **{name: getattr(options, name) for name in names},
         "sync_batch_norm": options.sync_batch_norm,
         "global_randomness": options.global_randomness,
+        "partition_steps": options.partition_steps,
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

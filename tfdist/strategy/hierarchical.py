@@ -84,6 +84,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         global_randomness: Whether dropout and other seeded random operations draw what one process
             draws. Each replica then generates the numbers of the global batch, and keeps its shard.
             Defaults to `False`: each replica has a stream of its own.
+        partition_steps: Whether custom layers and steps describe the global batch. If `False`,
+            they run on each replica's samples with rescaled losses, and nothing is gathered. That
+            is right only if they treat samples separately. Defaults to `True`.
 
     Raises:
         InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is
@@ -115,6 +118,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         shard_weights: bool | Literal["hosts"] = False,
         sync_batch_norm: bool = False,
         global_randomness: bool = False,
+        partition_steps: bool = True,
     ) -> None:
         check_backend()
         options = Options(
@@ -132,6 +136,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             shard_weights,
             sync_batch_norm,
             global_randomness,
+            partition_steps,
         )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own

@@ -268,3 +268,54 @@ def test_a_step_for_replicas_warns_where_it_may_need_other_samples():
     assert len(warnings) == 1
     assert "num_replicas_in_sync" in warnings[0]
     assert "CumulativeLogsumexp" in warnings[0]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 2, "mpi"))
+def test_masks_and_positions_are_not_gathered():
+    def masked(y, p, layer):
+        return tf.reduce_sum((p[y > 0.5] - y[y > 0.5]) ** 2) / BATCH
+
+    def chosen(y, p, layer):
+        coordinates = tf.stack([tf.range(tf.shape(p)[0]), tf.argmax(y, 1, tf.int32)], 1)
+        return tf.reduce_mean(tf.gather_nd(p, coordinates) ** 2)
+
+    def largest(y, p, layer):
+        return tf.reduce_mean(tf.math.top_k(p - y).values ** 2)
+
+    strategy = tfdist.HierarchicalStrategy()
+    losses = {loss.__name__: loss for loss in (masked, chosen, largest)}
+    assert_as_one_process(strategy, "positions", lambda: train_heads(losses))
+    summaries = {(report.mode, *report.gathers) for report in reports_of(strategy)}
+    assert summaries == {("partitioned",)}, summaries
+    assert_as_one_process(strategy, "positions", lambda: train_heads(losses, jit_compile=True))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_without_partitioning_an_eager_step_sees_only_its_shard():
+    predictions = []
+
+    def summed(y, p, layer):
+        predictions.append(p)
+        return tf.reduce_sum(errors(y, p)) / BATCH
+
+    strategy = tfdist.HierarchicalStrategy(partition_steps=False)
+    assert_as_one_process(
+        strategy, "shard", lambda: train_heads({"cost": summed}, run_eagerly=True)
+    )
+    assert max(map(len, predictions)) == BATCH // 2
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_step_with_the_per_replica_size_warns_only_if_it_combines_samples():
+    strategy = tfdist.HierarchicalStrategy()
+    data = tf.data.Dataset.from_tensor_slices((X, Y))
+    data = data.batch(4 * strategy.num_replicas_in_sync, drop_remainder=True)
+    with strategy.scope(), logged() as warnings:
+        train_layers(Reshaped(4), data=data)
+        assert not warnings
+        scan = keras.layers.Activation(tf.math.cumulative_logsumexp)
+        train_layers(Reshaped(4), scan, data=data)
+    assert "CumulativeLogsumexp" in warnings[0]

@@ -88,6 +88,7 @@ def force_exact_options(patch: Patch, recorder: RankRecorder) -> None:
     ) -> None:
         has_global_batch = options.get("sync") is None and not options.get("pipelined")
         is_partitioned = has_global_batch and options.get("loss_reduction", "auto") == "auto"
+        is_partitioned = is_partitioned and bool(options.get("partition_steps", True))
         options.update(sync_batch_norm=has_global_batch, global_randomness=is_partitioned)
         if not is_partitioned:
             recorder.result.notes.add(

@@ -113,7 +113,7 @@ class Partitioning:
         if offer is not None:
             offer.is_declined = True
         reason = attempt.per_replica or f"fails on the global batch ({_summary(attempt.error)})"
-        if reason == replica_style.HAS_LOCAL_CONSTANT:
+        if attempt.step is None or reason == replica_style.HAS_LOCAL_CONSTANT:
             attempt = self._on_one_shard(step, fn, arguments, attempt)
         self._report_per_replica(step, reason, attempt)
         step.on_success.append(lambda: self._keep_per_replica(step))
@@ -145,8 +145,8 @@ class Partitioning:
             self._reporter.per_replica(step.name, reason, f"with run_eagerly {_UNVERIFIED}")
             return False
         remedy = (
-            'Compile without run_eagerly, or pass loss_reduction="mean" to the strategy if the '
-            "loss is a mean over independent samples"
+            "Compile without run_eagerly, or pass partition_steps=False to the strategy if the "
+            "step treats samples separately"
         )
         step.on_success.append(
             lambda: self._reporter.whole_batch(step.name, "it runs eagerly", remedy)
@@ -252,14 +252,13 @@ class Partitioning:
         self, step: Step, fn: Callable[..., object], arguments: Sequence[object], attempt: _Attempt
     ) -> _Attempt:
         """Plans a step for the per-replica batch size, where only combining samples gathers."""
-        if attempt.step is None or not attempt.step.plan.gathers:
+        if attempt.step is not None and not attempt.step.plan.gathers:
             return attempt
-        sizes = attempt.step.trace.sizes
-        if not sizes:
-            nominal = batch_sizes.nominal_size(current_call()) or 0
-            sizes = [nominal] * len(tf.nest.flatten(arguments[0]))
-        replicas = self._group.global_world.num_replicas
-        return self._attempt(step, fn, arguments, [size // replicas for size in sizes])
+        nominal = batch_sizes.nominal_size(current_call()) or 0
+        local_size = nominal // self._group.global_world.num_replicas
+        if local_size < 2:  # a single sample would show nothing
+            return _Attempt()
+        return self._attempt(step, fn, arguments, [local_size] * len(tf.nest.flatten(arguments[0])))
 
     def _plan_hand_written(self, step: Step, attempt: _Attempt) -> PartitionedStep:
         if attempt.error is not None:
