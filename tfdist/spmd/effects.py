@@ -35,6 +35,20 @@ def is_random(op_type: str) -> bool:
     return "Random" in op_type or "TruncatedNormal" in op_type or "Multinomial" in op_type
 
 
+def is_assigned(op: tf.Operation) -> bool:
+    """Returns whether an operation's results enter an assignment to a variable in its graph."""
+    visited = {op}
+    pending = [op]
+    while pending:
+        for tensor in pending.pop().outputs:
+            consumers = set(tensor.consumers()) - visited
+            if any(consumer.type in ASSIGNMENTS for consumer in consumers):
+                return True
+            visited |= consumers
+            pending += consumers
+    return False
+
+
 def is_assertion(op: tf.Operation) -> bool:
     """Returns whether an operation is an assertion, or the branch that `tf.Assert` wraps one in."""
     if op.type != "If" or "AssertGuard" not in op.name:

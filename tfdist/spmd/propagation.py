@@ -261,6 +261,9 @@ class Propagation:
         if node.op.type == "ReadVariableOp":
             node.kind = Kind.READ_SUM
             node.layouts[0].outputs = [SUMMED]
+            # The step publishes the total anyway. A result that is computed from partial sums
+            # would need another all-reduce.
+            node.outputs[0].is_reduced = self._depth == 1 and not effects.is_assigned(node.op)
         elif node.op.type in effects.ASSIGNMENTS:
             node.kind = Kind.WRITE_LOCAL
             node.layouts[0].inputs[1] = SUMMED

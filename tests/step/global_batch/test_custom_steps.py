@@ -1,6 +1,7 @@
 """Steps that are written for one process give its result, whatever they do with the batch."""
 
 import logging
+from unittest import mock
 
 import keras
 import numpy as np
@@ -313,9 +314,29 @@ def test_a_step_with_the_per_replica_size_warns_only_if_it_combines_samples():
     strategy = tfdist.HierarchicalStrategy()
     data = tf.data.Dataset.from_tensor_slices((X, Y))
     data = data.batch(4 * strategy.num_replicas_in_sync, drop_remainder=True)
-    with strategy.scope(), logged() as warnings:
+    with strategy.scope(), logged(name="tfdist.step.global_batch") as warnings:
         train_layers(Reshaped(4), data=data)
-        assert not warnings
+        assert not warnings, warnings
         scan = keras.layers.Activation(tf.math.cumulative_logsumexp)
         train_layers(Reshaped(4), scan, data=data)
     assert "CumulativeLogsumexp" in warnings[0]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_results_of_metrics_need_no_all_reduce_of_their_own():
+    def count_all_reduces(*, partition_steps):
+        strategy = tfdist.HierarchicalStrategy(partition_steps=partition_steps)
+        group = strategy.extended.group
+        with (
+            strategy.scope(),
+            mock.patch.object(group, "all_reduce", wraps=group.all_reduce) as spy,
+        ):
+            model = keras.Sequential([keras.Input((4,)), dense(2, 1)])
+            model.add(keras.layers.Lambda(tf.sigmoid))
+            metrics = ["accuracy", keras.metrics.Precision(), keras.metrics.AUC()]
+            model.compile("sgd", "binary_crossentropy", metrics=metrics)
+            model.evaluate(X[:BATCH], Y[:BATCH] > 0, batch_size=BATCH, verbose=0)
+        return spy.call_count
+
+    assert 0 < count_all_reduces(partition_steps=True) <= count_all_reduces(partition_steps=False)
