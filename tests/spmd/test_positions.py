@@ -39,7 +39,16 @@ def last_token(x, labels):
 
 
 def nothing_selected(x, labels):
-    return tf.reduce_sum(x[labels > 9] @ WEIGHTS) + x[:, 0, 0]
+    logits = x[labels > 9] @ WEIGHTS
+    losses = tf.nn.sparse_softmax_cross_entropy_with_logits(labels[labels > 9] - 10, logits)
+    is_undefined = tf.math.is_nan(tf.reduce_mean(losses))
+    return tf.reduce_sum(losses) + x[:, 0, 0] * tf.cast(is_undefined, x.dtype)
+
+
+def untracked_positions(x, labels):
+    positions = tf.where(labels[:, 0] != IGNORED)[:, 0]
+    targets = tf.gather(labels[:, 0], positions)
+    return tf.nn.sparse_softmax_cross_entropy_with_logits(targets, tf.gather(x[:, 0], positions))
 
 
 def one_row_broadcast(x, labels):
@@ -86,6 +95,7 @@ ACROSS_SHARDS = [
     one_row_broadcast,
     different_masks,
     neighbors,
+    untracked_positions,
     positions_in_second_column,
     sorted_selection,
 ]

@@ -54,7 +54,9 @@ def _values(operation: Operation, batched: Sequence[Batched]) -> list[Value]:
     for arg, tensor in enumerate(operation.inputs):
         value = Value.of(tensor)
         size = tensor.shape.num_elements()
-        if arg in batch_axes and value.shape:
+        if operation.type == "Transpose" and arg == 0 and value.shape is None:
+            value.shape = Value.of(operation.outputs[0]).shape  # its rule needs only the rank
+        elif arg in batch_axes and value.shape:
             axis = batch_axes[arg]
             value.shape = (*value.shape[:axis], length, *value.shape[axis + 1 :])
         elif tensor.dtype.is_integer and size is not None and size <= MAX_CONTENTS:

@@ -22,6 +22,8 @@ from tfdist.spmd.signature import Layout
 from tfdist.xla.placement import short_name
 from tfdist.xla.scopes import outside_xla
 
+_CHECK_INDICES = ("GatherNd", "GatherV2", "ResourceGather", "SparseSoftmaxCrossEntropyWithLogits")
+
 
 def build(plan: Plan, inputs: Sequence[Locals], resharder: Resharder) -> list[Locals]:
     """Adds a plan's operations to the current graph, and returns its results.
@@ -119,11 +121,17 @@ class Builder:
             return self._draw(node, inputs)
 
         resharder = self._resharder
+        if not batch.root.is_input and node.op.type in _CHECK_INDICES:
+            # If the whole batch is empty, the dummy is made up, and may be out of range.
+            if isinstance(layout.inputs[1], Sharded):
+                inputs[1] = resharder.mask(inputs[1], batch)
         outputs = self._copy(node, inputs)
         if signature.reduction == "Mean" and isinstance(layout.outputs[0], Partial):
             outputs[0] = resharder.map(
                 lambda replica, mean: mean * resharder.share(batch, replica, mean.dtype), outputs[0]
             )
+            if layout.outputs[0] == SUMMED:
+                outputs[0] = local_indexing.mean_terms(resharder, outputs[0], batch)
         if signature.needs_check:
             message = (
                 "A reshape with -1 joins parts of different samples. Compute that length from "

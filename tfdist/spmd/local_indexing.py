@@ -32,14 +32,20 @@ def select(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals
 
     positions = resharder.without_dummy(resharder.map(positions_in, inputs[0]), batch)
     counts = resharder.map(lambda _, tensor: length_of(tensor), positions)
-    all_counts = mesh.all_gather(resharder.map(lambda _, n: tf.cast([n], tf.int64), counts))
+
+    def summary(replica: int, own: tf.Tensor) -> tf.Tensor:
+        """Returns the count, followed by the first position."""
+        return tf.concat([tf.cast([counts[replica]], tf.int64), with_dummy(own)[0]], 0)[None]
+
+    summaries = mesh.all_gather(resharder.map(summary, positions))
     with on_host():
-        all_counts = tf.cast(all_counts, tf.int32)
+        all_counts = tf.cast(summaries[:, 0], tf.int32)
+        dummy = tf.gather(summaries, [tf.argmax(all_counts > 0)])[:, 1:]
         starts = [tf.reduce_sum(all_counts[:index]) for index in mesh.indices]
         lengths = [at_least_one(count) for count in counts]
         shards = Shards(tf.reduce_sum(all_counts), counts, lengths, starts)
     resharder.shards[_batch(layout.outputs[0])] = shards
-    return [resharder.map(lambda _, tensor: with_dummy(tensor), positions)]
+    return [resharder.map(lambda _, own: _or_else(own, dummy), positions)]
 
 
 def look_up(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
@@ -51,7 +57,9 @@ def look_up(resharder: Resharder, node: Node, layout: Layout, inputs: list[Local
 
     results = resharder.map(lookup, *inputs)
     batch = _batch(layout.outputs[0])
-    if batch.is_selection:
+    if batch.is_selection and node.is_estimate:
+        results = resharder.map(lambda _, rows: with_dummy(rows), results)
+    elif batch.is_selection:
         results = _with_selected_dummy(resharder, results, batch)
     return [results]
 
@@ -59,7 +67,10 @@ def look_up(resharder: Resharder, node: Node, layout: Layout, inputs: list[Local
 def scatter(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
     """Scatters each replica's rows into its own shard of the result."""
     index_input = INDEX_INPUTS[node.op.type]
-    updates = resharder.mask(inputs[1 - index_input], _batch(layout.inputs[0]))
+    updates = inputs[1 - index_input]
+    batch = _batch(layout.inputs[0])
+    if batch.is_selection:
+        updates = resharder.without_dummy(updates, batch)
 
     def scattered(replica: int, indices: tf.Tensor, rows: tf.Tensor, shape: tf.Tensor) -> tf.Tensor:
         indices = _to_local(resharder, node, replica, indices, tf.cast(shape[0], tf.int32))
@@ -70,15 +81,26 @@ def scatter(resharder: Resharder, node: Node, layout: Layout, inputs: list[Local
     return [resharder.map(scattered, inputs[index_input], updates, inputs[2])]
 
 
+def mean_terms(resharder: Resharder, terms: Locals, selection: Batch) -> Locals:
+    """Drops a dummy's term from a mean over a selection, which is NaN if nothing is selected."""
+    has_rows = resharder.shards[selection].total > 0
+    terms = resharder.mask(terms, selection)
+    return resharder.map(lambda _, term: term / tf.cast(has_rows, term.dtype), terms)
+
+
 def _to_local(
     resharder: Resharder, node: Node, replica: int, indices: tf.Tensor, num_rows: Number
 ) -> tf.Tensor:
-    """Counts positions from the start of a shard of `num_rows`; a dummy points to its first row."""
+    """Counts positions from the start of a shard of `num_rows`, without a selection's dummy."""
     layout = node.layouts[0]
     index_input = INDEX_INPUTS[node.op.type]
     start = _first_row(resharder, cast(Batch, layout.batch), replica, num_rows)
-    count = resharder.shards[_batch(layout.inputs[index_input])].counts[replica]
-    indices = _shifted(indices, -start) * tf.cast(count > 0, indices.dtype)
+    batch = _batch(layout.inputs[index_input])
+    has_samples = resharder.shards[batch].counts[replica] > 0
+    if batch.is_selection:
+        indices = empty_unless(has_samples, indices)
+    # Any other dummy has the positions of the first sample.
+    indices = _shifted(indices, -start * tf.cast(has_samples, tf.int32))
 
     length = node.inputs[index_input].indexed_length
     if length is not None and length.factor is None:  # the plan could not compare the lengths
@@ -93,17 +115,16 @@ def _with_selected_dummy(resharder: Resharder, rows: Locals, selection: Batch) -
 
     Their own rows were masked out for a reason, such as a label of -100.
     """
-    rows = resharder.without_dummy(rows, selection)
 
     def offered(replica: int, own: tf.Tensor) -> tf.Tensor:
         return empty_unless(tf.equal(resharder.start(selection, replica), 0), own[:1])
 
     dummy = with_dummy(resharder.mesh.all_gather(resharder.map(offered, rows)))
+    return resharder.map(lambda _, own: _or_else(own, dummy), rows)
 
-    def filled(_: int, own: tf.Tensor) -> tf.Tensor:
-        return tf.concat([own, empty_unless(tf.equal(length_of(own), 0), dummy)], 0)
 
-    return resharder.map(filled, rows)
+def _or_else(rows: tf.Tensor, dummy: tf.Tensor) -> tf.Tensor:
+    return tf.concat([rows, empty_unless(tf.equal(length_of(rows), 0), dummy)], 0)
 
 
 def _first_row(resharder: Resharder, batch: Batch, replica: int, num_rows: Number) -> Number:

@@ -42,6 +42,8 @@ def select(node: Node, earlier: Sequence[Node], batches: list[Batch]) -> list[Va
     for other in earlier:
         if other.kind is Kind.SELECT and _are_equal(other.inputs[0], mask, producers):
             return other.outputs
+    if node.is_estimate:
+        return None
 
     number = max(batch.number for batch in batches) + 1
     selection = Batch(number, is_input=False, is_selection=True)
@@ -140,6 +142,10 @@ def check_selections(node: Node) -> None:
     layout = node.layouts[0]
     if layout.batch is not None and layout.batch.is_selection and PER_REPLICA in layout.outputs:
         raise SelectionError
+    for value in node.outputs:
+        for dim in value.shape or ():
+            if isinstance(dim, Multiple) and dim.batch.is_selection and dim.factor is None:
+                raise SelectionError  # the rows of a sample cannot be derived from no samples
     if node.signature is None:
         return
     batches: dict[Hashable, set[Batch | None]] = {}

@@ -110,7 +110,7 @@ class Propagation:
         outputs = [Value.of(tensor) for tensor in op.outputs]
         node = Node(op, inputs, outputs, [layouts.replicated_layout(inputs, outputs)])
         node.is_estimate = self._in_logged_call or op in self._logged_only
-        may_index = self._uses_rules and self._depth == 1 and not node.is_estimate
+        may_index = self._uses_rules and self._depth == 1
         if may_index and kind == "Where" and self._shards_selections:
             earlier = positions.select(node, self._nodes, self.batches)
             if earlier is not None:
@@ -141,7 +141,7 @@ class Propagation:
                 value.is_data = True
             if (is_seed and placement == REPLICATED) or node.kind is Kind.SEED:
                 value.seed_source = node
-        if self._has_selections:
+        if self._has_selections and not node.is_estimate:  # one rank alone may be logging
             positions.check_selections(node)
         self._nodes.append(node)
 
@@ -204,6 +204,9 @@ class Propagation:
 
         if layout is not None:
             node.layouts = [layout]
+            if kind == "Mean" and layout.batch and layout.batch.is_selection:
+                if is_sum(layout.outputs[0]):
+                    layout.outputs = [SUMMED]  # so that the mean of no rows can be NaN
         if layout is not None or (rule and any(value.has_batch_axis for value in node.outputs)):
             self.rules.add(kind)
         if all(not isinstance(value.placement, Sharded) for value in node.inputs) or layout:

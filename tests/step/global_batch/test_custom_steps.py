@@ -199,7 +199,10 @@ def test_ranks_stay_on_one_plan():
 
     def logging_on_rank_0(y, p, layer):
         loss = tf.reduce_mean(errors(y, p)) + tf.reduce_sum(layer.kernel**2)
+        selected = p[y > 0]
+        loss += tf.reduce_sum(selected**2) / BATCH
         if is_chief:
+            tf.print(selected - y[y > 0])
             tf.print(loss, tf.sqrt(loss), p[0], tf.reduce_max(p), tf.timestamp())
             norm = tf.norm(p)
             tf.cond(loss > 0, lambda: tf.print(norm, tf.sqrt(loss)), tf.no_op)

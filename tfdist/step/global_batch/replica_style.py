@@ -12,6 +12,7 @@ from tfdist.dataflow.operations import label_of
 from tfdist.spmd.graphs import interface_of, user_line
 from tfdist.spmd.placement import is_sum
 from tfdist.spmd.plan import Plan
+from tfdist.spmd.program import Kind
 from tfdist.spmd.scheduling import walk
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads, Use
 from tfdist.step.global_batch.execution import ONE_SAMPLE
@@ -34,13 +35,15 @@ def why_per_replica(
         return HAS_LOCAL_CONSTANT
     if reads.unexplained(model) == "model" or any(map(_has_count, plan.graphs)):
         return USES_COUNT
-    may_hide_count = Use.UNEXPLAINED in reads.uses and model is not None and not plan.gathers
+    kinds = {node.kind for node in walk(plan.block)}
+    is_per_sample = not plan.gathers and not kinds & {Kind.SELECT, Kind.LOCAL_LOOKUP}
+    may_hide_count = Use.UNEXPLAINED in reads.uses and model is not None and is_per_sample
     if may_hide_count and _scales_by_inverse(plan, replicas):
         return USES_COUNT
 
     # Inlining Keras 2's recurrent layers would keep TensorFlow from replacing them by cuDNN's.
     on_gpus = "GPU" in tf.distribute.get_strategy().extended.worker_devices[0]
-    if on_gpus and not plan.gathers:
+    if on_gpus and is_per_sample:
         for graph in plan.graphs:
             if any(interface_of(graph, name) for name in graph._functions):
                 return "has a recurrent layer of Keras 2"
