@@ -18,13 +18,14 @@ from typing import IO
 
 from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
-from tfdist.cli.signals import kill_tree, send, STOP
+from tfdist.cli.signals import CTRL_C, kill_tree, send, STOP
 from tfdist.cli.start import Job, ssh_command
 from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, NOBODY_LEFT, PREEMPTED, STATE_REFUSED
 from tfdist.cluster.outcome import exit_code
 
 _TIMEOUT_S = 1.0
 _PAUSE_S = 0.05
+_DUPLICATE_S = 0.1
 _MARGIN_S = 3.0  # for a signal to reach other hosts
 _EXIT_S = 15.0  # for a terminated launcher; horovodrun takes up to 10 s
 
@@ -38,9 +39,7 @@ def follow(
     all_output: bool = False,
 ) -> int:
     """Runs a launcher whose processes are started by `tfdist.cli.rank`; returns its exit code."""
-    received: list[int] = []
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, lambda number, frame: received.append(number))
+    received = _record_signals()
     process = subprocess.Popen(
         command,
         env=environ,
@@ -51,17 +50,25 @@ def follow(
     )
     outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
     streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
-    pumps = [threading.Thread(target=_pump, args=(*stream, process)) for stream in streams]
+    pumps = [
+        threading.Thread(target=_pump, args=(*stream, process, received)) for stream in streams
+    ]
     for pump in pumps:
         pump.start()
     code = _wait(process, received, launcher, job, outputs[1])
     for pump in pumps:
         pump.join()
 
-    if signal.SIGINT in received:
-        return 128 + signal.SIGINT
     first_code = next(filter(None, outputs[1].exited.values()), 0)
     by_outcomes = exit_code(outputs[1].outcomes)
+    if signal.SIGINT in received:
+        # The launcher's own complaint about interrupted ranks is left out.
+        failures = outputs[0].failures | outputs[1].failures
+        if failures:
+            _write(sys.stderr, _failure_summary(*outputs, has_failed=True))
+        if code or first_code or by_outcomes or _is_forced(received):
+            return 128 + signal.SIGINT
+        return 0
     if signal.SIGTERM in received and launcher != "tensorflow":
         return first_code or by_outcomes or 128 + signal.SIGTERM
     # horovodrun has one code for all failures, and an elastic mpirun may have none.
@@ -92,7 +99,34 @@ def remove_stale_session() -> None:
     shutil.rmtree(pathlib.Path(tempfile.gettempdir(), f"ompi.{os.getpid()}"), ignore_errors=True)
 
 
+def _record_signals() -> list[int]:
+    """Returns a list to which this process's signals are appended from now on."""
+    received: list[int] = []
+    interrupted_s = -math.inf
+
+    def record(number: int, frame: object) -> None:
+        nonlocal interrupted_s
+        if number == signal.SIGINT:
+            # A parent such as `timeout` forwards the SIGINT that the process group has got anyway.
+            if time.monotonic() < interrupted_s + _DUPLICATE_S:
+                return
+            interrupted_s = time.monotonic()
+        received.append(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, record)
+    return received
+
+
+def _is_forced(received: list[int]) -> bool:
+    """Returns whether the job was asked to end more than once."""
+    return received.count(signal.SIGINT) + received.count(signal.SIGTERM) > 1
+
+
 def _preexec() -> None:
+    # A terminal sends Ctrl-C to the launcher too, which would kill the ranks. Ignoring the signal
+    # would not help, since launchers install their own handlers.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     if not _has_terminal():
         # Otherwise a SIGTERM to our process group would make the launcher kill the ranks at once.
         os.setsid()
@@ -118,10 +152,12 @@ def _wait(
         is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
         for number in received[handled:]:
             if number == signal.SIGINT:
-                # A terminal interrupts the launcher too, and a second signal would abort it.
-                if not _has_terminal():
-                    process.send_signal(number)
-                terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
+                if is_up:
+                    _signal_ranks(process, CTRL_C, launcher, job, ranks)
+                if not is_up or _is_forced(received[: handled + 1]):
+                    terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
+                else:
+                    _write(sys.stderr, "\nInterrupting all ranks. Ctrl-C again kills them.\n")
             elif number == signal.SIGTERM and number not in received[:handled]:
                 stop_signal = number if launcher == "tensorflow" else STOP
                 _signal_ranks(process, stop_signal, launcher, job, ranks)
@@ -130,7 +166,11 @@ def _wait(
             elif number != signal.SIGTERM and is_up:
                 _signal_ranks(process, number, launcher, job, ranks)
             handled += 1
-        if signal.SIGTERM in received and len(ranks.exited) >= job.size:
+        # After these signals, the wrappers of failed ranks wait for the others.
+        may_linger = signal.SIGTERM in received or (
+            signal.SIGINT in received and any(ranks.exited.values())
+        )
+        if may_linger and len(ranks.exited) >= job.size:
             terminate_s = min(terminate_s, now_s + _TIMEOUT_S)
         if now_s >= kill_s:
             kill_tree(process.pid)
@@ -163,7 +203,11 @@ def _signal_ranks(
 
 
 def _pump(
-    source: IO[bytes], target: IO[str], output: Output, process: subprocess.Popen[bytes]
+    source: IO[bytes],
+    target: IO[str],
+    output: Output,
+    process: subprocess.Popen[bytes],
+    received: list[int],
 ) -> None:
     """Copies a stream to its end.
 
@@ -175,7 +219,9 @@ def _pump(
         text = output.take(decoder.decode(data))
         if is_open and not _write(target, text):
             is_open = False
-            process.terminate()
+            # Ctrl-C also ends a `tee` that reads the output, while the script still has to save.
+            if signal.SIGINT not in received:
+                process.terminate()
     if is_open:
         _write(target, output.end())
 

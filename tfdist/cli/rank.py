@@ -23,7 +23,7 @@ import time
 from typing import IO
 
 from tfdist.cli.output import encode_event, encode_failure, MAX_LINES
-from tfdist.cli.signals import GRACE_PERIOD_S, Supervisor
+from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, prepare_script_signals, Supervisor
 from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES, STATE_REFUSED
 
 _LINE_LENGTH = 2_000
@@ -51,6 +51,7 @@ def main() -> None:
         # The parent becomes the script, and the child supervises it.
         is_parent = os.fork() != 0
         if is_parent:
+            prepare_script_signals()
             os.execvp(argv[0], argv)
 
     # mpirun signals the whole process group, and so the script too.
@@ -71,14 +72,14 @@ def main() -> None:
     stdout = subprocess.PIPE if captures_output else None
     stderr = subprocess.STDOUT if captures_output else None
     child = subprocess.Popen(
-        argv, preexec_fn=kill_with_parent, stdout=stdout, stderr=stderr, errors="replace"
+        argv, preexec_fn=_prepare_script, stdout=stdout, stderr=stderr, errors="replace"
     )
     tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
     reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
     reader.start()
     supervisor.watch(child.pid, lambda: child.poll() is None)
     code = child.wait()
-    was_terminated = bool(supervisor.received)
+    was_terminated = _is_due_to_signal(code, supervisor.received)
     reader.join(1)  # a child that outlives the script may hold the pipe open
     if code and not was_terminated:
         _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
@@ -100,6 +101,18 @@ def main() -> None:
     if code:
         supervisor.linger()
     sys.exit(code)
+
+
+def _prepare_script() -> None:
+    kill_with_parent()
+    prepare_script_signals()
+
+
+def _is_due_to_signal(code: int, received: set[int]) -> bool:
+    """Returns whether signals explain an exit code, unlike that of a failed save after Ctrl-C."""
+    if received == {CTRL_C}:
+        return code in (-signal.SIGINT, 128 + signal.SIGINT, -signal.SIGKILL, FAILED_AFTER)
+    return bool(received)
 
 
 def _take_outcome(path: str) -> str:

@@ -15,8 +15,20 @@ STOP = signal.SIGURG
 """Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job,
 and scripts ignore it.
 """
+CTRL_C = signal.SIGVTALRM
+"""Asks a wrapper to send SIGINT to its script, or to kill one that was already asked to end. mpirun
+forwards this one too, and `prepare_script_signals` makes scripts ignore it.
+"""
 _ORPHAN_S = 2.0
 _PAUSE_S = 0.05
+
+
+def prepare_script_signals() -> None:
+    """Lets the script that this process is about to become receive SIGINT, but not `CTRL_C`."""
+    signal.signal(CTRL_C, signal.SIG_IGN)
+    # A remote shell's background job ignores SIGINT, and `tfdist run` blocks it for the launcher.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 def send(pid: int, number: int) -> None:
@@ -56,8 +68,9 @@ class Supervisor:
         self._forwards = forwards_user_signals
         self._stderr = select.poll()
         self._stderr.register(2, 0)
-        for number in (STOP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (STOP, CTRL_C, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, lambda number, frame: self._pending.append(number))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
     def watch(self, pid: int, is_running: Callable[[], bool]) -> None:
         """Delivers signals to the script until it has exited."""
@@ -75,7 +88,9 @@ class Supervisor:
 
     def linger(self) -> None:
         """Waits out the grace period, since mpirun and horovodrun kill all ranks once one fails."""
-        while self.received == {STOP} and time.monotonic() < self._kill_s:
+        if not self.received or self.received - {STOP, CTRL_C}:
+            return
+        while time.monotonic() < self._kill_s:
             if signal.SIGTERM in self._pending or self._is_orphan():
                 return
             time.sleep(_PAUSE_S)
@@ -89,8 +104,20 @@ class Supervisor:
             if self._forwards:
                 send(pid, number)
             return
+        if number == CTRL_C:
+            self._interrupt(pid)
+            return
         if number == signal.SIGINT or not self.received & {STOP, signal.SIGTERM}:
             send(pid, signal.SIGTERM if number == STOP else number)
             send(pid, signal.SIGCONT)
         self.received.add(number)
         self._kill_s = min(self._kill_s, time.monotonic() + self._grace_period_s)
+
+    def _interrupt(self, pid: int) -> None:
+        """Handles Ctrl-C. No grace period applies, since the user can press it again."""
+        if self.received:
+            self._kill_s = time.monotonic()
+        else:
+            send(pid, signal.SIGINT)
+            send(pid, signal.SIGCONT)
+        self.received.add(CTRL_C)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from tfdist.cli.host_pool import discover, HostPool
 from tfdist.cli.hosts import read_hosts
 from tfdist.cli.rank import end_with_parent, kill_with_parent
-from tfdist.cli.signals import GRACE_PERIOD_S, kill_tree
+from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, kill_tree
 from tfdist.cli.start import forwarded_environ, Job, ssh_command
 from tfdist.cluster.launch import (
     FAILED_AFTER,
@@ -163,6 +163,7 @@ class Workers:
         self._discovered_s = -_DISCOVER_S
         self._is_up = False
         self._is_over = False
+        self._is_interrupted = False
         self._refuses_workers = False
         self._preempted_s = 0.0
 
@@ -183,7 +184,7 @@ class Workers:
                 if logins and logins % _SSH_AT_ONCE == 0:
                     time.sleep(_SSH_PAUSE_S)
             self._start(rank)
-        for number in (*_TERMINATING, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (*_TERMINATING, CTRL_C, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, self._forward_signal)
 
         min_ranks = self._job.min_processes or self._job.size
@@ -207,6 +208,7 @@ class Workers:
                 self._stop_joining_workers()
             elif (
                 not self._stop_signals
+                and not self._is_interrupted
                 and len(self._running) < self._job.max_processes
                 and self._is_joinable()
             ):
@@ -237,15 +239,16 @@ class Workers:
     def _end(self) -> None:
         """Ends the remaining ranks, after time to report or checkpoint, or the grace period."""
         processes = list(self._running)
-        _wait(
-            processes,
-            _SAVING_S if self._job.min_processes else _GRACE_S,
-            lambda: bool(self._stop_signals),
-        )
+        patience_s = _GRACE_S
+        if self._job.min_processes:
+            patience_s = _SAVING_S
+        elif self._is_interrupted:
+            patience_s = self._job.grace_period_s
+        _wait(processes, patience_s, lambda: bool(self._stop_signals))
         if self._stop_signals[:1] != [signal.SIGTERM]:
             end_processes(processes, _GRACE_S if self._stop_signals else 0)
             return
-        # The grace period is cut short when `tfdist run` is killed or interrupted.
+        # The grace period is cut short when `tfdist run` is killed, or by SIGINT.
         _wait(
             processes,
             self._job.grace_period_s,
@@ -347,9 +350,11 @@ class Workers:
             return
         if number in _TERMINATING:
             self._stop_signals.append(number)
+        if number == CTRL_C:
+            self._is_interrupted = True
         for process in self._running:
             _signal_rank(process, number)
-            if number in _TERMINATING:
+            if number in (*_TERMINATING, CTRL_C):
                 _signal_rank(process, signal.SIGCONT)
 
 
