@@ -15,7 +15,6 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
-from tfdist._compat.calls import current_call
 from tfdist.errors import LaunchError, UnsupportedError
 
 BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
@@ -221,14 +220,6 @@ def rank_1_exits():
     fit_and_act(lambda: os._exit(3))
 
 
-def rank_1_stops_training():
-    def stop():
-        current = current_call()
-        current.model.stop_training = True
-
-    fit_and_act(stop)
-
-
 def rank_0_evaluates_alone():
     strategy = tfdist.HierarchicalStrategy()
     model = create_model(strategy)
@@ -264,10 +255,6 @@ def rank_0_evaluates_alone():
                 ),
                 (rank_1_is_killed, r"Rank 1 was killed by signal 9"),
                 (rank_1_exits, r"Rank 1 exited with code 3"),
-                (
-                    rank_1_stops_training,
-                    r"rank 1 (left \(its script ended\)|was about to: end fit)",
-                ),
                 (
                     rank_0_evaluates_alone,
                     r"rank 1 left \(its script ended\); rank 0 was about to: .*evaluate",

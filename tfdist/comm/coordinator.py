@@ -32,6 +32,9 @@ _FAILED = 2**42
 # Another integer counts join requests, preempted ranks, and ranks that have called `request`.
 _PREEMPTED = 2**21
 _REQUEST = 2**42
+# A third counts the ranks with a fingerprint, those that stop training, and those that got SIGINT.
+_STOPPING = 2**21
+_INTERRUPTED = 2**42
 # Process-wide: `sys.excepthook` reports an uncaught exception to all of these.
 _coordinators: list["Coordinator"] = []
 
@@ -64,6 +67,11 @@ class Coordinator:
         has_join_requests: Whether a worker had asked any rank, as of the last barrier.
         is_preempted: Whether a signal has asked this rank to stop.
         is_any_preempted: Whether one had asked any rank, as of the last barrier.
+        is_stopping: Whether `stop_training` was set on this rank, while others have continued.
+        is_any_stopping: Whether any rank was stopping, as of the last barrier.
+        is_interrupted: Whether this rank has deferred a SIGINT.
+        is_any_interrupted: Whether any rank had, as of the last barrier.
+        were_all_interrupted: Whether Ctrl-C has ended the last Keras method on all ranks together.
         monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each
             rank; empty for none.
@@ -78,6 +86,11 @@ class Coordinator:
         self.has_join_requests = False
         self.is_preempted = False
         self.is_any_preempted = False
+        self.is_stopping = False
+        self.is_any_stopping = False
+        self.is_interrupted = False
+        self.is_any_interrupted = False
+        self.were_all_interrupted = False
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.data = DataReport(
@@ -94,6 +107,15 @@ class Coordinator:
             self.monitor.start()
             self._watch_exit()
 
+    @property
+    def has_unshared_flag(self) -> bool:
+        """Whether this rank has a reason to stop that no barrier has carried yet."""
+        return (
+            (self.is_preempted and not self.is_any_preempted)
+            or (self.is_stopping and not self.is_any_stopping)
+            or (self.is_interrupted and not self.is_any_interrupted)
+        )
+
     def barrier(self, purpose: str, value: int = 0, fingerprint: int = 0) -> int:
         """Waits for all ranks, and returns the sum of their values.
 
@@ -108,6 +130,9 @@ class Coordinator:
         if self._control.size == 1:
             self.has_join_requests = self.has_join_request()
             self.is_any_preempted = self.is_preempted
+            self.is_any_stopping = self.is_stopping
+            self.is_any_interrupted = self.is_interrupted
+            self._postpone_joins()
             return value
         return self._exchange(purpose, value, fingerprint)
 
@@ -137,6 +162,7 @@ class Coordinator:
             raise RankMismatchError(
                 "This call needs the other ranks, but the job has ended or failed.", request=text
             )
+        self.monitor.stop_vote.begin_request()
         self._exchange(text, is_request=True)
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:
@@ -227,10 +253,15 @@ class Coordinator:
     ) -> np.ndarray:
         """Returns the integers that this rank contributes to a barrier's all-reduce."""
         purpose_terms = terms(f"{wait.leaves} {wait.purpose}")
+        flags = 0
+        data_terms: Sequence[int] = (0, 0, 0, 0)
         if fingerprint:
-            data_terms = (1, *terms(str(fingerprint)))
-        else:
-            data_terms = (0, 0, 0, 0, 0)
+            flags += 1
+            data_terms = terms(str(fingerprint))
+        if self.is_stopping:
+            flags += _STOPPING
+        if self.is_interrupted:
+            flags += _INTERRUPTED
 
         asks = 0
         if not wait.leaves and self.has_join_request():
@@ -245,7 +276,7 @@ class Coordinator:
             state += _LEAVING
         if stays or self.monitor.interrupt.reason:
             state += _FAILED
-        return np.array([value, state, asks, *purpose_terms, *data_terms], np.int64)
+        return np.array([value, state, asks, *purpose_terms, flags, *data_terms], np.int64)
 
     def _reduce(
         self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False
@@ -262,6 +293,7 @@ class Coordinator:
                 if all_asks < _REQUEST or present >= _FAILED:
                     break
                 self.serve(self.gather_texts(text if is_request else ""))
+                self.monitor.stop_vote.end_request()
                 if is_request:
                     return 0
                 self.monitor.resume_barrier(wait)
@@ -275,6 +307,12 @@ class Coordinator:
         num_preempted, num_join_requests = divmod(all_asks % _REQUEST, _PREEMPTED)
         self.is_any_preempted = bool(num_preempted)
         self.has_join_requests = bool(num_join_requests)
+        num_interrupted, flags = divmod(sums[4], _INTERRUPTED)
+        num_stopping, num_fingerprints = divmod(flags, _STOPPING)
+        self.is_any_interrupted = bool(num_interrupted)
+        self.is_any_stopping = bool(num_stopping)
+        self._postpone_joins()
+        self.monitor.stop_vote.end_barrier()
 
         if present >= _FAILED and not leaving:
             interrupt.reason = max(self.gather_texts(interrupt.reason))
@@ -286,12 +324,17 @@ class Coordinator:
             if (left != stayed).any() or not left.any():
                 self._is_closed = True
             raise mismatch(texts, left)
-        if not are_equal(sums[5:], sums[4]):
+        if not are_equal(sums[5:], num_fingerprints):
             facts = self.gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")
             self._is_closed = True
             raise RankMismatchError(self.data.explain(fingerprints.tolist(), facts))
         return int(total)
+
+    def _postpone_joins(self) -> None:
+        """Admits no worker just before a stop, of which it would not know."""
+        if self.is_any_stopping or self.is_any_interrupted:
+            self.has_join_requests = False
 
     def _communicate(self, array: np.ndarray, purpose: str, *, reduces: bool = False) -> np.ndarray:
         try:
@@ -344,7 +387,9 @@ class Coordinator:
         if self._peer_has_left or self.monitor.interrupt.reason:
             delay_s = _EXIT_DELAY_S
 
-        if self._failure:
+        if self.were_all_interrupted and self._failure.startswith(KeyboardInterrupt.__name__):
+            self.leave(self._failure)  # no rank is in a step, and some may be saving
+        elif self._failure:
             self._leave_or_abort()
         else:
             self.leave()

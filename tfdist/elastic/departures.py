@@ -15,6 +15,7 @@ from tfdist.cluster.outcome import record_outcome
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.elastic.vote_channel import MeshVoteChannel
 from tfdist.state.store import Recoverable
 
 _log = logging.getLogger(__name__)
@@ -62,6 +63,8 @@ class Departures:
         self._has_trained = False
         self._has_raised = False
         self.record()
+        vote = self._coordinator.monitor.stop_vote
+        vote.channel = MeshVoteChannel(self._mesh, vote, self._strategy_number, self._position()[0])
 
     def limit_stalls(self) -> None:
         """Starts to evict ranks that stall or have raised.

@@ -88,11 +88,6 @@ class PreemptionHandler:
         """Stops training if a preemption is due; called after all `on_train_batch_end` hooks."""
         if not self._stops_within_epoch:
             return
-        coordinator = self._coordinator
-        if self._runner.sync.has_local_steps and coordinator.monitor.end_local_step(
-            wants_barrier=coordinator.is_preempted
-        ):
-            coordinator.barrier("stop for a preemption")  # the round's own may be minutes away
         # An epoch's last step is saved with the epoch, or resuming would have to replay it.
         if (
             self._is_due()

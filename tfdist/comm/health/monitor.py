@@ -7,7 +7,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import FrameType
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from tfdist.comm.health.activity import (
     Status,
 )
 from tfdist.comm.health.consistency import describe_error
+from tfdist.comm.health.stop_vote import StopVote
 from tfdist.errors import CompilationError, RankMismatchError
 
 _log = logging.getLogger(__name__)
@@ -39,6 +40,7 @@ _ABORT_S = 2.7
 _LOST_S = 5.0
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
+_READS_PER_POLL_IN_VOTE = 40
 _MAX_NAMED = 8
 
 
@@ -80,6 +82,7 @@ class Monitor:
 
     Attributes:
         mailbox: None until the first barrier, and in elastic jobs.
+        stop_vote: The vote on `stop_training`; this is its `VoteChannel`, except in elastic jobs.
         num_barriers: How many this rank has entered.
         graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like
             computing.
@@ -98,6 +101,7 @@ class Monitor:
         self._is_explicit = bool(os.environ.get(STALL_TIMEOUT))
         self.mailbox: Mailbox | None = None
         self.interrupt = control.tensor_interrupt or Interrupt()
+        self.stop_vote = StopVote(self)
         self.graphs_can_block = True
         self.unwinding = set[int]()
         self.aborts_on_lost_rank = False
@@ -189,6 +193,9 @@ class Monitor:
         if not wait.is_request:
             self._steps = 0
             self.num_barriers += 1
+            if not self._is_elastic:
+                # A rank that still votes would never get here, and so not report a mismatch.
+                self.stop_vote.decline(epoch=-1, batch=-1)
 
     def resume_barrier(self, wait: Wait) -> None:
         self._note_progress()
@@ -221,7 +228,26 @@ class Monitor:
             return False
         while len(self._stop_steps) < self._control.size:
             time.sleep(_POLL_S / 10)
-        return self._finished_steps == max(self._stop_steps.values())
+        if self._finished_steps < max(self._stop_steps.values()):
+            return False
+        self._stop_steps = {}  # training may continue, and need another barrier
+        return True
+
+    def clock(self) -> int:
+        return self.num_barriers
+
+    def voters(self) -> Collection[int]:
+        if self.mailbox is None:  # the script has to stop all ranks alike
+            return ()
+        return set(range(self._control.size)) - {self._control.rank}
+
+    def send_vote(self, message: Message) -> None:
+        self._outgoing.append({"vote": message})
+
+    def has_lost_voter(self, ranks: Collection[int], waited_s: float) -> bool:
+        del waited_s  # `_check_stall` limits it
+        failed = {rank for rank, _ in self._current_failures()}
+        return any(rank in failed or rank in self._lost_ranks for rank in ranks)
 
     def _propose_stop(self) -> None:
         with self._lock:
@@ -269,15 +295,20 @@ class Monitor:
 
     def _poll(self) -> bool:
         """Sleeps, then receives and sends; False once stopped."""
-        if self._stopped.wait(_POLL_S):
-            return False
+        num_reads = _READS_PER_POLL_IN_VOTE if self.stop_vote.is_open else 1
+        for _ in range(num_reads):
+            if self._stopped.wait(_POLL_S / num_reads):
+                return False
+            self._exchange_messages()
         self._idle_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
+        return True
+
+    def _exchange_messages(self) -> None:
         if self.mailbox:
             for rank, message in self.mailbox.receive():
                 self._handle(rank, message)
         while self._outgoing:
             self._send(self._outgoing.popleft())
-        return True
 
     def _send(self, message: Message, *ranks: int) -> None:
         """Sends to some ranks, by default to all others."""
@@ -304,6 +335,8 @@ class Monitor:
             case {"stop": step, "fit": self._fit}:
                 self._propose_stop()
                 self._stop_steps[rank] = step
+            case {"vote": vote}:
+                self.stop_vote.receive(rank, vote)
             case {"abort": reason}:
                 self._abort(reason, tells_others=False)
 

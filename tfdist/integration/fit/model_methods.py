@@ -18,9 +18,11 @@ from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
 from tfdist.integration.fit.step_functions import step_function_for
+from tfdist.integration.fit.stop_hooks import patch_stopping
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
-from tfdist.preemption.handler import current_handler, PreemptionHandler
+from tfdist.preemption.handler import PreemptionHandler
+from tfdist.preemption.stopping import Stopper, stopper_of
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
 
@@ -43,18 +45,7 @@ def patch_model_methods(patch: Patch) -> None:
         record_callbacks(self)
 
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
-    end_epoch = keras.callbacks.CallbackList.on_epoch_end
-
-    @functools.wraps(end_epoch)
-    def end_epoch_and_stop(
-        self: keras.callbacks.CallbackList, *args: object, **kwargs: object
-    ) -> None:
-        end_epoch(self, *args, **kwargs)
-        handler = current_handler()
-        if handler:
-            handler.end_epoch(self)
-
-    patch.set(keras.callbacks.CallbackList, "on_epoch_end", end_epoch_and_stop)
+    patch_stopping()
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
     else:
@@ -98,10 +89,13 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                         result = method(*bound.args, **bound.kwargs)
                         files.close()
                 except BaseException as error:
-                    # Announce first: closing the files waits for a checkpoint being written.
-                    announce(error)
+                    # After Ctrl-C all ranks are here, and can gather what the script may save.
+                    is_shared = _is_raised_on_all_ranks(error, self)
+                    if not is_shared:
+                        # Announce first: closing the files waits for a checkpoint being written.
+                        announce(error)
                     if is_our_fit:
-                        strategy.preflight.after_fit(self, completed=False)
+                        strategy.preflight.after_fit(self, completed=is_shared)
                     raise
                 if is_our_fit:
                     strategy.preflight.after_fit(self, completed=True)
@@ -110,9 +104,14 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
     return run
 
 
+def _is_raised_on_all_ranks(error: BaseException, model: keras.Model) -> bool:
+    stopper = stopper_of(model)
+    return stopper is not None and stopper.ctrl_c.has_raised_on_all_ranks(error)
+
+
 @contextlib.contextmanager
 def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
-    """Watches a method for stalled and failed ranks, and a `fit` for preemption too.
+    """Watches a method for stalled and failed ranks and for Ctrl-C, and a `fit` for preemption too.
 
     Yields the function from `Monitor.watching` that announces an error.
     """
@@ -130,6 +129,9 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
             backend = runner_of(strategy).group._global_executor._backend
             monitor.graphs_can_block = backend.transport is None or backend is not backend.host
             announce = stack.enter_context(monitor.watching(call.method, is_in_step))
+            has_peers = strategy.size > 1 or strategy._coordinator.is_elastic
+            if has_peers and call.method in ("fit", "evaluate", "predict"):
+                stack.enter_context(Stopper(call, strategy._coordinator).running())
         if call.method == "fit":
             if is_ours(strategy):
                 coordinator = strategy._coordinator

@@ -10,9 +10,20 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
 from tfdist.preemption.handler import current_handler
+from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
 
 _Step = TypeVar("_Step")
+
+
+def _interruptible(steps: Iterator[_Step]) -> Iterator[_Step]:
+    """Yields the steps of `evaluate` or `predict`, and delivers Ctrl-C between them."""
+    call = current_call()
+    stopper = stopper_of(call.model) if call else None
+    for step in steps:
+        yield step
+        if stopper:
+            stopper.end_inference_batch()
 
 
 class StepHooks:
@@ -25,7 +36,7 @@ class StepHooks:
         """
         model = self._fitted_model()
         if model is None:
-            yield from steps
+            yield from _interruptible(steps)
             return
 
         strategy = model.distribute_strategy
@@ -55,6 +66,9 @@ class StepHooks:
             yield
         model = self._fitted_model()
         if model is not None:
+            stopper = stopper_of(model)
+            if stopper:
+                stopper.end_train_batches()
             runner_of(model.distribute_strategy).sync.end_epoch()
             # Pipeline models define this hook.
             if hasattr(model, "tfdist_end_epoch"):

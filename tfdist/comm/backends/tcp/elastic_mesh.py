@@ -58,6 +58,7 @@ class ElasticMesh(Mesh):
         epoch: The number of completed agreements.
         is_broken: Whether a rank was lost since the last one.
         join_requests: The workers that have asked this rank to join.
+        on_vote: Called with the sender and the message of `send_vote`, by the thread that reads it.
     """
 
     pause_s = 0.005  # short, since a running job is waiting
@@ -83,6 +84,7 @@ class ElasticMesh(Mesh):
         # When and where `fit` has raised on other ranks.
         self.failures: dict[int, tuple[float, list[int]]] = {}
         self.failed_ranks: Callable[[float], list[int]] = lambda age_s: []  # those of them to evict
+        self.on_vote: Callable[[int, Message], None] = lambda rank, message: None
         self._contact: socket.socket | None = None
         self._read_lock = threading.Lock()
         self._heartbeat_s = 0.0
@@ -162,6 +164,17 @@ class ElasticMesh(Mesh):
     def announce(self, message: Message) -> None:
         with self._read_lock:
             self._send(self._watched, message)
+
+    @property
+    def other_members(self) -> set[int]:
+        """The other ranks of the last agreement, including those that were lost since."""
+        return self._members - {self.rank}
+
+    def send_vote(self, message: Message) -> None:
+        """Sends a message to all other ranks; it takes no lock, so `on_vote` may call it."""
+        for connection in list(self._watched.values()):
+            with contextlib.suppress(OSError):
+                send_message(connection, {"vote": message})
 
     def mark_broken(self) -> None:
         if not self.is_broken:
@@ -368,6 +381,8 @@ class ElasticMesh(Mesh):
             self._reports[rank] = message["here"]
         if "failed" in message:
             self.failures[rank] = time.monotonic(), message["failed"]
+        if "vote" in message:
+            self.on_vote(rank, message["vote"])
         if "leave" in message:
             self._forget(rank, is_ended=True)
         return message

@@ -1,0 +1,29 @@
+"""Whole scripts on two GPUs, and stopping where a step's barrier overlaps its computation."""
+
+import pytest
+
+from tests.gpu.launch import on_gpus, visible_gpus
+from tests.harness import Layout
+from tests.preemption.test_stopping import check_each_hook
+from tests.scripts.test_whole_scripts import (
+    check_keras_scripts,
+    check_third_party_script,
+    REPEATS,
+    THIRD_PARTY,
+    TIMEOUT_S,
+)
+
+pytestmark = pytest.mark.timeout(REPEATS * TIMEOUT_S)
+
+
+def test_keras_scripts(tmp_path_factory):
+    check_keras_scripts("mpirun", tmp_path_factory, visible_gpus(2))
+
+
+@pytest.mark.parametrize("name", THIRD_PARTY)
+def test_third_party_script(name, tmp_path):
+    check_third_party_script(name, "mpirun", tmp_path, visible_gpus(2))
+
+
+def test_one_rank_stops_all():
+    on_gpus(Layout(2, 1, "mpi"), check_each_hook)

@@ -1,0 +1,42 @@
+"""Carries the vote on `stop_training` in an elastic job, which has no mailbox."""
+
+from collections.abc import Collection
+
+from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+from tfdist.comm.health.stop_vote import StopVote
+
+
+class MeshVoteChannel:
+    """The `VoteChannel` of one `fit`, on the membership connections, which waiting ranks read."""
+
+    def __init__(
+        self, mesh: ElasticMesh, vote: StopVote, strategy_number: int, fit_number: int
+    ) -> None:
+        self._mesh = mesh
+        self._vote = vote
+        self._strategy_number = strategy_number
+        self._fit_number = fit_number
+        mesh.on_vote = self._receive
+
+    def clock(self) -> int:
+        return self._fit_number
+
+    def voters(self) -> Collection[int]:
+        self._mesh.is_evicted()  # reads the pending messages
+        return self._mesh.other_members
+
+    def send_vote(self, message: Message) -> None:
+        self._mesh.send_vote({**message, "strategy": self._strategy_number})
+
+    def has_lost_voter(self, ranks: Collection[int], waited_s: float) -> bool:
+        try:
+            self._mesh.check_peers(ranks)
+        except ConnectionError:
+            return True
+        return waited_s > self._mesh.patience_s
+
+    def _receive(self, rank: int, message: Message) -> None:
+        # The strategies of a process share its mesh.
+        if message["strategy"] == self._strategy_number:
+            self._vote.receive(rank, message)

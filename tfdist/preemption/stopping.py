@@ -1,0 +1,175 @@
+"""Ends a Keras method at the same step on all ranks, for `stop_training` and Ctrl-C."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import sys
+from collections.abc import Iterator
+
+from tfdist._compat.calls import Call
+from tfdist.comm.coordinator import Coordinator
+from tfdist.preemption.ctrl_c import DeferredCtrlC
+from tfdist.step.runner import runner_of
+
+_current: contextvars.ContextVar[Stopper | None] = contextvars.ContextVar(
+    "tfdist_stopper", default=None
+)
+
+
+class Stopper:
+    """Decides for all ranks whether a `fit`, `evaluate` or `predict` continues.
+
+    ```
+    stop_training after a step, on all ranks    a `StopVote` shows that, and they stop there
+    stop_training after a step, on some ranks   the others have begun the next step; the next
+                                                barrier carries the flag, and all stop after it
+    stop_training after an epoch                a barrier carries the flag
+    Ctrl-C                                      the next barrier carries it, and after that step
+                                                all ranks run their SIGINT handler
+    ```
+
+    Attributes:
+        call: The method that runs.
+        ctrl_c: Shared with the methods that run within this one, such as validation.
+        decision: The value that Keras is about to read as `stop_training`; None at other times.
+    """
+
+    def __init__(self, call: Call, coordinator: Coordinator) -> None:
+        self.call = call
+        self.decision: bool | None = None
+        self._coordinator = coordinator
+        self._vote = coordinator.monitor.stop_vote
+        self._runner = runner_of(call.model.distribute_strategy)
+        self._epoch = 0
+        self._is_stepping = False
+
+        self._outer: Stopper | None = None
+        self.ctrl_c: DeferredCtrlC = DeferredCtrlC(coordinator)
+        outer = _current.get()
+        if outer is not None and outer._coordinator is coordinator:
+            self._outer = outer
+            self.ctrl_c = outer.ctrl_c
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Makes this the current stopper while its method runs."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(_current.reset, _current.set(self))
+            if self._outer is None:
+                stack.enter_context(self.ctrl_c.deferring())
+            if not self._runner.group.is_joining:
+                self.ctrl_c.install()
+            if self.call.method == "fit":
+                stack.enter_context(self._own_stop_flags())
+            yield
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Runs after all `on_epoch_begin` hooks."""
+        self._epoch = epoch
+        self._is_stepping = True
+        self.ctrl_c.install()
+
+    def end_train_batch(self, batch: int) -> None:
+        """Decides whether the epoch ends. Every rank calls it, after all `on_train_batch_end`."""
+        coordinator = self._coordinator
+        sync = self._runner.sync
+        # Within a federated round, a rank may have finished its clients.
+        if not sync.has_client_data:
+            if sync.has_local_steps:
+                self._share_flags_of_local_step()
+            self.ctrl_c.deliver(self._synchronize)
+
+        if coordinator.is_any_stopping:
+            self._stop()
+        elif coordinator.is_stopping or not self.call.model.stop_training:
+            self._vote.decline(self._epoch, batch)
+            self.decision = False
+        elif self._vote.is_unanimous(self._epoch, batch, lambda: coordinator.request("")):
+            self._stop()
+        else:
+            coordinator.is_stopping = True
+            # Callbacks that act on the flag should do so when training does stop.
+            self.call.model.stop_training = False
+            self.decision = False
+
+    def end_train_batches(self) -> None:
+        """Runs after this rank's last step of an epoch."""
+        self._is_stepping = False
+        self._vote.decline(self._epoch, sys.maxsize)
+
+    def end_inference_batch(self) -> None:
+        """Delivers Ctrl-C after a step of `evaluate` or `predict`. Every rank must call it."""
+        # Within an epoch, `fit` has to synchronize the model first.
+        if self._outer is None or not self._outer._is_stepping:
+            self.ctrl_c.deliver()
+
+    def end_epoch(self) -> None:
+        """Decides whether `fit` ends, after all `on_epoch_end` hooks.
+
+        This is a collective: every rank must call it.
+        """
+        stops = self._does_any_rank_stop()
+        if self._coordinator.is_any_interrupted:
+            self.ctrl_c.deliver()
+            stops = self._does_any_rank_stop()  # a handler may have set the flag
+        if stops:
+            self._stop()
+        else:
+            self.decision = False
+
+    def _does_any_rank_stop(self) -> bool:
+        stops = self._coordinator.is_stopping or bool(self.call.model.stop_training)
+        return bool(self._coordinator.barrier("fit: end an epoch", int(stops)))
+
+    def _stop(self) -> None:
+        # Only the model's flag remains, which `on_epoch_end` may clear to continue training.
+        self._coordinator.is_stopping = False
+        self._coordinator.is_any_stopping = False
+        self.call.model.stop_training = True
+        self.decision = True
+
+    def _share_flags_of_local_step(self) -> None:
+        """Arranges a barrier if a flag needs one, since the round's own may be minutes away."""
+        coordinator = self._coordinator
+        if coordinator.monitor.end_local_step(wants_barrier=coordinator.has_unshared_flag):
+            coordinator.barrier("stop between local steps")
+
+    def _synchronize(self) -> None:
+        """Gives all ranks the same complete model, as the end of an epoch does."""
+        # Keras 3 may run `on_train_batch_end` in other threads.
+        if hasattr(self.call.callbacks, "_flush_futures"):
+            self.call.callbacks._flush_futures()
+        self._runner.sync.end_epoch()
+        if hasattr(self.call.model, "tfdist_end_epoch"):
+            self.call.model.tfdist_end_epoch()
+
+    @contextlib.contextmanager
+    def _own_stop_flags(self) -> Iterator[None]:
+        """Keeps a pending stop from reaching a later `fit`, or one that a callback runs."""
+        coordinator = self._coordinator
+        was_stopping = coordinator.is_stopping
+        was_any_stopping = coordinator.is_any_stopping
+        coordinator.is_stopping = False
+        coordinator.is_any_stopping = False
+        try:
+            yield
+        finally:
+            coordinator.is_stopping = was_stopping
+            coordinator.is_any_stopping = was_any_stopping
+
+
+def stopper_of(model: object) -> Stopper | None:
+    """Returns the stopper of a model's running method; None if no other ranks take part in it."""
+    stopper = _current.get()
+    if stopper is not None and stopper.call.model is model:
+        return stopper
+    return None
+
+
+def stopper_of_fit(callbacks: object) -> Stopper | None:
+    """Returns the stopper of the running `fit`, if this is its `CallbackList`."""
+    stopper = _current.get()
+    if stopper is not None and stopper.call.method == "fit" and stopper.call.callbacks is callbacks:
+        return stopper
+    return None
