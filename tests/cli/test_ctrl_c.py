@@ -98,7 +98,8 @@ def test_ctrl_c(name, behavior, code, have_saved, tmp_path):
             assert not psutil.wait_procs(ranks, timeout=3)[1]
         job.wait(20)
     assert ["saved" in log for log in logs(tmp_path)] == have_saved
-    assert job.returncode == code
+    # Without a `fit`, nothing shows how the ranks of an elastic mpirun have ended.
+    assert job.returncode == (130 if name == "mpi-elastic" else code)
     assert not any(map(is_alive, ranks))
 
 

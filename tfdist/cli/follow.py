@@ -45,7 +45,7 @@ def follow(
         env=environ,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        preexec_fn=_preexec,
+        preexec_fn=lambda: _preexec(launcher),
         bufsize=0,
     )
     outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
@@ -66,7 +66,11 @@ def follow(
         failures = outputs[0].failures | outputs[1].failures
         if failures:
             _write(sys.stderr, _failure_summary(*outputs, has_failed=True))
-        if code or first_code or by_outcomes or _is_forced(received):
+        # An elastic mpirun hides the exit codes of its ranks.
+        is_unknown = (
+            launcher == "mpirun" and job.min_processes and "saved" not in outputs[1].outcomes
+        )
+        if code or first_code or by_outcomes or is_unknown or _is_forced(received):
             return 128 + signal.SIGINT
         return 0
     if signal.SIGTERM in received and launcher != "tensorflow":
@@ -123,11 +127,12 @@ def _is_forced(received: list[int]) -> bool:
     return received.count(signal.SIGINT) + received.count(signal.SIGTERM) > 1
 
 
-def _preexec() -> None:
+def _preexec(launcher: str) -> None:
     # A terminal sends Ctrl-C to the launcher too, which would kill the ranks. Ignoring the signal
     # would not help, since launchers install their own handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-    if not _has_terminal():
+    # horovodrun unblocks it again, but its ranks have no terminal in any case.
+    if launcher == "horovodrun" or not _has_terminal():
         # Otherwise a SIGTERM to our process group would make the launcher kill the ranks at once.
         os.setsid()
     end_with_parent()

@@ -98,8 +98,8 @@ def main() -> None:
         code = 128 - code
     if reports_events:
         _report(encode_event(rank, "exited", code))
-    if code:
-        supervisor.linger()
+        if code:
+            supervisor.linger()
     sys.exit(code)
 
 

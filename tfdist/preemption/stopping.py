@@ -32,7 +32,7 @@ class Stopper:
     Attributes:
         call: The method that runs.
         ctrl_c: Shared with the methods that run within this one, such as validation.
-        decision: The value that Keras is about to read as `stop_training`; None at other times.
+        decision: The value that `fit` reads as `stop_training`; None until its first step.
     """
 
     def __init__(self, call: Call, coordinator: Coordinator) -> None:

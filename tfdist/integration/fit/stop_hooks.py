@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
@@ -40,12 +41,9 @@ def patch_stopping(patch: Patch) -> None:
         stopper = stopper_of_fit(self)
         if stopper:
             stopper.end_epoch()
-        decision = stopper.decision if stopper else None
         preemption = current_handler()
         if preemption:
             preemption.end_epoch(self)
-        if stopper:
-            stopper.decision = decision  # the preemption handler may have read it
 
     patch.set(callback_list, "on_epoch_begin", on_epoch_begin)
     patch.set(callback_list, "on_train_batch_end", on_train_batch_end)
@@ -54,16 +52,15 @@ def patch_stopping(patch: Patch) -> None:
 
 
 def _get_flag(model: keras.Model) -> object:
-    """Returns the ranks' decision to the read that follows it, and otherwise the model's flag.
+    """Returns the ranks' decision to the loop of `fit`, and the model's own flag to all others.
 
-    With a plain attribute, a thread or signal handler could set it in between and stop one rank.
+    A thread or signal handler may set the flag just after the decision, which would stop one rank.
     """
     stopper = stopper_of(model)
-    if stopper is None or stopper.decision is None:
-        return vars(model).get("stop_training", False)
-    decision = stopper.decision
-    stopper.decision = None
-    return decision
+    if stopper is not None and stopper.decision is not None:
+        if sys._getframe(1).f_code.co_name == "fit":
+            return stopper.decision
+    return vars(model).get("stop_training", False)
 
 
 def _set_flag(model: keras.Model, value: object) -> None:
