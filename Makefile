@@ -143,6 +143,7 @@ system-slurm: .venv/ready
 	.venv/bin/python tests/system/run_slurm.py
 
 system-torch: .venv-torch/tested
+	.venv-torch/bin/python -m pytest -q tests/scripts -k third_party
 	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py -k torch
 
 system-pretrained: .venv-hub/ready
