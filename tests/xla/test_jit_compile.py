@@ -16,6 +16,7 @@ from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
 from tfdist.step.runner import StepRunner
 from tfdist.xla.compiler import is_compiler_failure
+from tfdist.xla.placement import PlacedGraph
 from tfdist.xla.rewriting import LEADING_SEGMENT
 from tfdist.xla.scopes import outside_xla
 
@@ -156,6 +157,7 @@ def test_auto_repeats_a_step_that_the_compiler_has_failed_on():
         with (
             strategy.scope(),
             mock.patch.object(jit_compile, "has_accelerator", return_value=True),
+            mock.patch.object(PlacedGraph, "computed_shapes", return_value=[]),
             recording() as traces,
         ):
             keras.utils.set_random_seed(0)

@@ -59,6 +59,10 @@ def run_compiled(
             "jit_compile=False.",
             operations=unsupported,
         )
+    # Most steps cannot be repeated once the compiler has failed, so this is found in advance.
+    if jit == "auto":
+        for op in placed.computed_shapes():
+            unsupported[f"{op.type} of a computed shape"] = op.name
     if unsupported:
         report(f"XLA cannot compile {', '.join(sorted(unsupported))}")
     functions: dict[str, FunctionDef] = {}

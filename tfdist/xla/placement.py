@@ -30,6 +30,10 @@ _DYNAMIC = frozenset(
 )
 _SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
 """The input that alone decides on the number of rows of the result."""
+_STATIC_INPUTS = {**_SHAPE_INPUTS, "Fill": 0, "OneHot": 1, "Range": 1, "Reshape": 1, "Tile": 1}
+"""An input whose value XLA must know when it compiles."""
+_LAYER_KERNELS = frozenset(("BatchMatMulV2", "BiasAdd", "Conv2D", "Conv3D", "Einsum", "MatMul"))
+_READS_SHAPE_ONLY = frozenset(("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike"))
 
 
 class Input(NamedTuple):
@@ -96,6 +100,29 @@ class PlacedGraph:
             if placed.is_cut:
                 for body in placed.bodies.values():
                     operations += body.unsupported()
+        return operations
+
+    def computed_shapes(self) -> list[tf.Operation]:
+        """Returns compiled operations whose shapes depend on the values of activations.
+
+        The compiler fails on these. Values are not followed into or out of called functions.
+        """
+        operations = []
+        activations: set[str] = set()
+        for op, placed in self.operations.items():
+            if placed.reason is None or placed.is_cut:
+                for body in placed.bodies.values():
+                    operations += body.computed_shapes()
+            if placed.reason is not None or placed.bodies or op.type in _READS_SHAPE_ONLY:
+                continue
+
+            if op.type in _STATIC_INPUTS and op.inputs[_STATIC_INPUTS[op.type]].name in activations:
+                operations.append(op)
+            for index, output in enumerate(op.outputs):
+                sources = [op.inputs[index]] if op.type == "IdentityN" else op.inputs
+                is_derived = any(tensor.name in activations for tensor in sources)
+                if is_derived or op.type in _LAYER_KERNELS:
+                    activations.add(output.name)
         return operations
 
     def _place(self, op: tf.Operation) -> Placed:

@@ -13,8 +13,9 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
-from tfdist.comm.process_group import is_ours
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.step.context import StepContext
+from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure, Jit
 
 StepFunction: TypeAlias = Callable[[object], object]
@@ -48,7 +49,10 @@ def patch_jit_compile(patch: Patch) -> None:
         if not is_ours(self.distribute_strategy):
             setting.fset(self, value)
             return
-        vars(self)["tfdist_jit_is_auto"] = False
+        # With several replicas, Keras 3.16 runs any step uncompiled, so True must not raise.
+        world = group_of(self.distribute_strategy).global_world
+        vars(self)["tfdist_jit_is_auto"] = world.has_other_replicas
+        vars(self)["tfdist_may_precompile"] = bool(value)
         if value and supports_jit(self):
             self._jit_compile = True
         else:
@@ -134,7 +138,14 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
         # A model that was never compiled lacks the attribute.
         is_auto = vars(self).get("tfdist_jit_is_auto", True)
         jit: Jit = "auto" if is_auto else True
-        setattr(self, name, functools.partial(_call_with, jit, getattr(self, name)))
+        function = getattr(self, name)
+        if kind == "predict" and is_auto and hasattr(function, "python_function"):
+            retraced = functools.partial(
+                tf.function, function.python_function, reduce_retracing=True
+            )
+            context = runner_of(self.distribute_strategy).context
+            function = with_fallback(function, retraced, context)
+        setattr(self, name, functools.partial(_call_with, jit, function))
         return None
 
     return make_function
