@@ -16,7 +16,7 @@ from tests.references import plain_reference, tfdist_reference
 from tests.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
-from tfdist.errors import InvalidArgumentError, RankMismatchError, UnsupportedError
+from tfdist.errors import UnsupportedError
 from tfdist.pipeline import pipeline_model, PipelineModel
 
 L = keras.layers
@@ -276,13 +276,9 @@ def test_strategies_in_one_process():
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"), timeout_s=90)
 def test_an_empty_shard_does_not_reach_batch_normalization():
-    strategy, model = pipelined(with_statistics, "spectrain")
-    with (
-        pytest.raises(RankMismatchError)
-        if strategy.is_chief
-        else refused(InvalidArgumentError, local_batch_size=0)
-    ):
-        fit(model, some_data(samples=9), batch_size=8)
+    _, model = pipelined(with_statistics, "spectrain")
+    history = fit(model, some_data(samples=9), batch_size=8)
+    assert np.isfinite(history["loss"]).all()
     assert all(
         np.isfinite(first_copy(unwrap(weight)).numpy()).all() for weight in model.model.weights
     )

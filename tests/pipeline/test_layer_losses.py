@@ -130,6 +130,19 @@ def test_sums_are_exact_across_ranks():
 
 
 @pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_eager_evaluation_adds_up_sums():
+    def evaluate(model):
+        compiled(model, run_eagerly=True)
+        return [model.evaluate(*some_data(size), batch_size=5, verbose=0) for size in (8, 6)]
+
+    expected = plain_reference("eager layer losses", lambda: evaluate(penalized([])))
+    for ranks, balance in ((True, [3]), (2, [2, 1])):
+        with tfdist.HierarchicalStrategy(pipelined=ranks).scope():
+            assert_close(evaluate(PipelineModel(penalized([]), 1, "1f1b", 1, balance)), expected)
+
+
+@pytest.mark.slow
 def test_other_losses_are_named():
     model = PipelineModel(penalized([*INEXACT, "sum"]), ["CPU:0"] * 2, "gpipe", 2, "parameters")
     assert warned_layers(model) == [str(sorted(INEXACT))]

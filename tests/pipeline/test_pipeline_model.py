@@ -287,7 +287,10 @@ def test_bad_input():
         # It lists the devices that exist.
         assert "devices" not in facts or "'CPU:1']" in str(caught.value)
     with refused(UnsupportedError, optimizer="Adagrad"):
-        fit(compiled(PipelineModel(chain(), 2), keras.optimizers.Adagrad()), some_data())
+        fit(
+            compiled(PipelineModel(chain(), 2, "spectrain"), keras.optimizers.Adagrad()),
+            some_data(),
+        )
     with refused(InvalidArgumentError, batch_size=4, microbatches=3):
         fit(compiled(PipelineModel(chain(), 2, "gpipe", 3)), some_data())
 

@@ -38,6 +38,7 @@ class CompiledStage:
 
     Attributes:
         inexact_layers: The names of the layers whose losses may change if a batch is split.
+        captured_ids: The ids of the tensors that the layers capture, such as variable handles.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class CompiledStage:
             lambda *args: self._forward_and_backward(notes, *args), specs
         )
         self._check_uses(graph)
+        self.captured_ids = {id(external) for external, _ in graph.graph.captures}
         fraction, *tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
         # Other stages need not wait for the all-reduce of the batch size.

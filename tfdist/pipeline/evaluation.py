@@ -6,20 +6,22 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist.errors import UnsupportedError
+from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context
 
 
 def may_split_sums(pipeline: keras.Model, inputs: Sequence[tf.Tensor]) -> bool:
-    """Returns whether Keras is tracing a pipeline on a shard, and its layers may add sums."""
+    """Returns whether Keras is calling a pipeline on a shard, and its layers may add sums."""
     if not in_replica() or step_context().step is None or not has_user_code(pipeline.model):
         return False
     step = current_step()
     if step.model is not pipeline or step.is_prediction or has_custom_step(pipeline):
         return False
-    return all(tf.is_symbolic_tensor(tensor) and tensor.shape.rank for tensor in inputs)
+    return all(isinstance(tensor, tf.Tensor) and tensor.shape.rank for tensor in inputs)
 
 
 def scale_sums(
@@ -37,8 +39,62 @@ def scale_sums(
     scaled = []
     for loss in losses:
         if tf.is_symbolic_tensor(loss) and kinds.get(loss.name) is SUM:
-            share = tf.cast(step_context().batch_share(), loss.dtype)
-            scaled.append(tf.math.divide_no_nan(tf.reduce_sum(loss), share))
+            scaled.append(_divide_by_share(loss))
         else:
             scaled.append(loss)
     return scaled
+
+
+def find_sums(
+    pipeline: keras.Model, inputs: Sequence[tf.Tensor], training: bool | None
+) -> list[bool]:
+    """Returns which of the losses of an eager call will be sums over samples.
+
+    Eager tensors do not record how they were computed, so the call is traced first.
+    """
+    specs = [spec_of(tensor) for tensor in inputs]
+    signature = (training, *specs)
+    cache = pipeline._hidden.sums_by_signature
+    if signature in cache:
+        return cache[signature]
+
+    def classify(*tensors: tf.Tensor) -> None:
+        outputs = pipeline._call_stages(tensors, training)
+        losses = pipeline.losses
+        # Keras 3 sums a vector, where Keras 2 broadcasts it.
+        totals = [tf.reduce_sum(loss) if KERAS_3 else tf.identity(loss) for loss in losses]
+        input_kinds = {tensor.name: SAMPLES for tensor in tensors}
+        kinds = classify_tensors(tensors[0].graph, input_kinds, outputs)
+        cache[signature] = [kinds[total.name] is SUM for total in totals]
+
+    tf.function(classify).get_concrete_function(*specs)
+    pipeline._clear_losses()
+    return cache[signature]
+
+
+def scale_eager_sums(losses: list[tf.Tensor], are_sums: list[bool]) -> list[tf.Tensor]:
+    """Divides the eager losses that `find_sums` has marked by the replica's share."""
+    if not in_replica() or not tf.executing_eagerly():
+        return losses
+    if len(losses) != len(are_sums):
+        raise UnsupportedError(
+            "The layers of a pipeline must add the same losses whether they run eagerly or are "
+            "traced. Add them unconditionally, or compile with run_eagerly=False.",
+            eager_losses=len(losses),
+            traced_losses=len(are_sums),
+        )
+
+    scaled = []
+    for loss, is_sum in zip(losses, are_sums, strict=True):
+        if is_sum:
+            scaled.append(_divide_by_share(loss))
+        elif KERAS_3:  # or a vector as long as the shard would count as one value per sample
+            scaled.append(tf.reduce_sum(loss))
+        else:
+            scaled.append(loss)
+    return scaled
+
+
+def _divide_by_share(loss: tf.Tensor) -> tf.Tensor:
+    share = tf.cast(step_context().batch_share(), loss.dtype)
+    return tf.math.divide_no_nan(tf.reduce_sum(loss), share)

@@ -26,7 +26,7 @@ from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline.async_runner import AsyncRunner
 from tfdist.pipeline.balance import cuts_nested_models, stage_starts
 from tfdist.pipeline.draining import begin_steps, discard, drain
-from tfdist.pipeline.evaluation import may_split_sums, scale_sums
+from tfdist.pipeline.evaluation import find_sums, may_split_sums, scale_eager_sums, scale_sums
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
@@ -35,6 +35,7 @@ from tfdist.pipeline.layers.keras_versions import build_metrics
 from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
+from tfdist.pipeline.prediction import can_predict
 from tfdist.pipeline.preprocessing import add_preprocessing
 from tfdist.pipeline.stage_factors import shard_by_layer
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -48,6 +49,15 @@ from tfdist.xla.compiler import Jit
 
 _log = logging.getLogger(__name__)
 SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
+
+
+class _DefaultSchedule(str):
+    """A schedule that the caller did not choose, so that `compile` may replace it."""
+
+    __slots__ = ()
+
+
+_DEFAULT_SCHEDULE = _DefaultSchedule("spectrain")
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -81,8 +91,10 @@ class PipelineModel(keras.Model):
         model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a
             subclassed one that defines `pipeline_stages()` and `pipeline_inputs()`. It is not
             modified until `unpipelined`.
-        devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
-        schedule: One of those above. Defaults to `"spectrain"`.
+        devices: Names such as "CPU:1", a number of this process's devices, or None for all of them
+            (for as many as a `balance` list has stages).
+        schedule: One of those above. Defaults to `"spectrain"`, or to `"stash"` with an optimizer
+            whose updates cannot be predicted.
         microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more.
             Defaults to the number of stages.
         balance: What is balanced: "time", measured here, "parameters", or a list of the number of
@@ -93,6 +105,8 @@ class PipelineModel(keras.Model):
         async_microbatches: The micro-batches of a batch for the asynchronous schedules, which
             ignore `microbatches`. A stage updates once for each batch; with as many as stages,
             weights are at most one update old. Defaults to 1.
+        preprocess: Whether a KerasHub task's preprocessor is applied to the data. Defaults to
+            `True`.
 
     Raises:
         ValueError: If the model cannot be cut, there are more stages than layers, or an argument is
@@ -116,12 +130,13 @@ class PipelineModel(keras.Model):
         self,
         model: keras.Model,
         devices: Sequence[str] | int | None = None,
-        schedule: str = "spectrain",
+        schedule: str = _DEFAULT_SCHEDULE,
         microbatches: int | None = None,
         balance: str | Sequence[int] = "time",
         recompute: bool = False,
         *,
         async_microbatches: int = 1,
+        preprocess: bool = True,
         **kwargs: object,
     ) -> None:
         super().__init__(**kwargs)
@@ -130,7 +145,8 @@ class PipelineModel(keras.Model):
         strategy = tf.distribute.get_strategy()
         _check_supported(model, strategy)
 
-        self.schedule = schedule
+        self.schedule = str(schedule)
+        self.preprocess = preprocess
         self.recompute = recompute
         group = group_of(strategy)
         self.has_strategy = tf.distribute.has_strategy()
@@ -143,6 +159,8 @@ class PipelineModel(keras.Model):
         owners = updater if isinstance(updater, StageRanks) else None
         if owners is not None:
             placement = placement * len(owners.pipelines[0])
+        elif devices is None and isinstance(balance, list | tuple) and balance:
+            placement = placement[: len(balance)]
         if len(placement) == 1 and group.rank == 0:
             hint = ""
             if group.size > 1:
@@ -204,13 +222,17 @@ class PipelineModel(keras.Model):
                 schedule=schedule,
             )
 
-        add_preprocessing(self, model)
+        if preprocess:
+            add_preprocessing(self, model)
         # Keras would count the weights and losses of what it finds in attributes twice.
         self._hidden = SimpleNamespace(
             plain=model, source=source, devices=placement, cut=parts, owners=owners, sizes=sizes
         )
         self._hidden.runner = self._hidden.iterator = None
         self._hidden.sharded_call = None
+        self._hidden.eager_sums = None
+        self._hidden.sums_by_signature = {}
+        self._hidden.has_default_schedule = schedule is _DEFAULT_SCHEDULE
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
@@ -220,18 +242,27 @@ class PipelineModel(keras.Model):
         flat_inputs = inputs_of(self.model, inputs)
         has_losses = bool(self._hidden.cut.kinds)
         scales_sums = has_losses and may_split_sums(self, flat_inputs)
-        if scales_sums:
+        self._hidden.eager_sums = None
+        self._hidden.sharded_call = None
+        is_traced = all(map(tf.is_symbolic_tensor, flat_inputs))
+        if scales_sums and is_traced:
             # Or a sum divided by the shard's size would look like one divided by a constant.
             flat_inputs = [hide_batch_size(tensor) for tensor in flat_inputs]
+        elif scales_sums and tf.executing_eagerly():
+            self._hidden.eager_sums = find_sums(self, flat_inputs, training)
 
-        tensors = dict(zip(self._hidden.cut.inputs, flat_inputs, strict=True))
+        flat_outputs = self._call_stages(flat_inputs, training)
+        if scales_sums and is_traced:
+            self._hidden.sharded_call = (flat_inputs, flat_outputs)
+        return outputs_like(self.model, flat_outputs)
+
+    def _call_stages(self, inputs: Sequence[tf.Tensor], training: bool | None) -> list[tf.Tensor]:
+        tensors = dict(zip(self._hidden.cut.inputs, inputs, strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
             with tf.device(device), as_stage():
                 outputs = part.model([tensors[i] for i in part.uses], training=training)
             tensors.update(zip(part.makes, outputs, strict=True))
-        flat_outputs = [tensors[i] for i in self._hidden.cut.outputs]
-        self._hidden.sharded_call = (flat_inputs, flat_outputs) if scales_sums else None
-        return outputs_like(self.model, flat_outputs)
+        return [tensors[i] for i in self._hidden.cut.outputs]
 
     @property
     def losses(self) -> list[tf.Tensor]:
@@ -239,6 +270,8 @@ class PipelineModel(keras.Model):
             return self._extra_losses
         if self._hidden.sharded_call is not None:
             return scale_sums(super().losses, *self._hidden.sharded_call)
+        if self._hidden.eager_sums is not None:
+            return scale_eager_sums(super().losses, self._hidden.eager_sums)
         return super().losses
 
     def tfdist_features(self) -> Features:
@@ -284,7 +317,23 @@ class PipelineModel(keras.Model):
         if KERAS_3:
             jit = jit_compile.resolve_jit(self.model, jit)
         self._hidden.runner = None
-        self._hidden.jit = jit
+        # Even with True, a stage that XLA cannot compile runs uncompiled.
+        self._hidden.jit = "auto" if jit else False
+        if self._hidden.has_default_schedule and self.optimizer is not None:
+            self._choose_schedule()
+
+    def _choose_schedule(self) -> None:
+        """Replaces the default schedule if the optimizer does not support it."""
+        if can_predict(self.optimizer) and Feature.DGC not in optimizer_features(self.optimizer):
+            self.schedule = "spectrain"
+            return
+        self.schedule = "stash"
+        if group_of(self.distribute_strategy).rank == 0:
+            notice(
+                _log,
+                'The updates of %s cannot be predicted, so the pipeline uses schedule="stash".',
+                type(self.optimizer).__name__,
+            )
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))
@@ -306,6 +355,7 @@ class PipelineModel(keras.Model):
             "microbatches": self.microbatches,
             "async_microbatches": self.async_microbatches,
             "recompute": self.recompute,
+            "preprocess": self.preprocess,
         }
 
     @classmethod
@@ -326,6 +376,11 @@ class PipelineModel(keras.Model):
         )
         model.microbatches = ignored.get("microbatches", model.microbatches)
         return model
+
+    def make_test_function(self, force: bool = False) -> object:
+        # Eager layers may have changed since the last `evaluate`.
+        self._hidden.sums_by_signature.clear()
+        return super().make_test_function(force)
 
     def make_train_function(
         self, force: bool = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Iterator, Mapping
 
 import tensorflow as tf
@@ -39,13 +40,19 @@ def _preprocessing(
             return method(*args, **kwargs)
         names = inspect.signature(method).parameters
         arguments = dict(**dict(zip(names, args, strict=False)), **kwargs)
+        # Generators cannot be preprocessed, but their batches may need no preprocessing.
+        first_inputs = {}
+        for name in ("x", "validation_data"):
+            if isinstance(arguments.get(name), Iterator | keras.utils.Sequence):
+                first_inputs[name], arguments[name] = _peek(arguments[name])
+
         validation = arguments.get("validation_data")
         if validation is not None:
             size = arguments.get("validation_batch_size") or arguments.get("batch_size")
             data = keras.utils.unpack_x_y_sample_weight(validation)
-            if _is_raw(task, data[0]):
+            if _is_raw(task, first_inputs.get("validation_data", data[0])):
                 arguments["validation_data"] = _dataset(task, data, size)
-        if _is_raw(task, arguments.get("x")):
+        if _is_raw(task, first_inputs.get("x", arguments.get("x"))):
             data = tuple(arguments.pop(name, None) for name in _DATA)
             if takes_batch:
                 batch = keras.utils.unpack_x_y_sample_weight(task.preprocess_samples(*data))
@@ -57,6 +64,17 @@ def _preprocessing(
         return method(**arguments)
 
     return call
+
+
+def _peek(batches: Iterator[object] | keras.utils.Sequence) -> tuple[object, object]:
+    """Returns the inputs of the first batch, and an iterable that still has all batches."""
+    if isinstance(batches, Iterator):
+        first = next(batches, None)
+        # Keras takes generators, but not every iterator.
+        batches = (batch for batch in itertools.chain([first], batches))
+    else:
+        first = batches[0]
+    return keras.utils.unpack_x_y_sample_weight(first)[0], batches
 
 
 def _is_raw(task: keras.Model, x: object) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -14,10 +13,11 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.user_code import may_merge_slices
-from tfdist._compat.variables import hide_batch_size
+from tfdist._compat.variables import first_copy, hide_batch_size, unwrap, variable_path
+from tfdist.cluster.notice import notice
 from tfdist.compatibility import Feature
 from tfdist.data.batches import count_samples, empty_like, take_shard
-from tfdist.errors import InvalidArgumentError
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.layers.graph import attach_mask, inputs_of, outputs_like
@@ -73,8 +73,10 @@ class Stages:
             k: self._compile(k, model._hidden.devices[k], model._hidden.jit, factors)
             for k in self.own
         }
+        self._check_captures()
         seen = {layer for stage in self._compiled.values() for layer in stage.calls}
-        updates = len(self) if model.tfdist_features()[Feature.ASYNC_PIPELINE] else 1
+        is_asynchronous = model.tfdist_features()[Feature.ASYNC_PIPELINE]
+        updates = len(self) if is_asynchronous else 1
         self.factors: StageFactors | None = None
         if factors is not None:
             self.factors = StageFactors(factors, self._runner, self.variables, seen, updates)
@@ -84,6 +86,9 @@ class Stages:
         # Such data may leave a micro-batch empty, which makes the statistics and gradients of these
         # stages NaN.
         may_be_empty = self._has_own_data or self._runner.sync.has_client_data
+        # So may a batch with fewer samples than ranks. Synchronous schedules use `unless_empty`.
+        if is_asynchronous and self._owners is None and self._replicas > 1:
+            may_be_empty = True
         self._masked = {
             k
             for k, part in enumerate(self._cut.parts)
@@ -112,6 +117,26 @@ class Stages:
                 sorted(layers),
             )
 
+    def _check_captures(self) -> None:
+        """Refuses layers that read weights of the original model, which is not trained."""
+        for variable in self._model._hidden.source.trainable_variables:
+            # `handle` would gather a sharded variable.
+            handle = getattr(first_copy(unwrap(variable)), "_handle", None)
+            if any(id(handle) in stage.captured_ids for stage in self._compiled.values()):
+                raise UnsupportedError(
+                    "A pipeline trains a copy of the model, but a function in it reads a weight "
+                    "of the original. Replace the function by a layer that keeps the weight's "
+                    "owner in an attribute, and serializes it in `get_config`.",
+                    weight=variable_path(variable),
+                )
+
+    def _log_fallback(self, reason: str) -> None:
+        """Logs that a stage runs without XLA, also if it is not on rank 0."""
+        owners = self._owners
+        if owners is not None and owners.pipeline == 0 and owners.group_rank > 0:
+            notice(_log, "A stage of the pipeline is not compiled: %s.", reason)
+        self._runner.context.log_fallback(reason)
+
     def _warn_of_embeddings(self, model: keras.Model) -> None:
         layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
         tables = [
@@ -131,17 +156,19 @@ class Stages:
         # Weight sharding compiles the passes itself, once it has added its gathers.
         if Feature.WEIGHT_SHARDING in self._runner.features:
             jit = False
-        with_xla = functools.partial(
-            run_compiled, devices=[device], jit=jit, report=self._runner.context.log_fallback
-        )
-        return CompiledStage(
-            self._cut,
-            stage,
-            device,
-            self._model.recompute,
-            with_xla if jit else lambda run: run(),
-            factors,
-        )
+
+        def fall_back(reason: str) -> None:
+            # The backward function holds unused copies of forward operations, which XLA refuses.
+            nonlocal jit
+            jit = False
+            self._log_fallback(reason)
+
+        def run(stage_pass: Callable[[], list[tf.Tensor]]) -> list[tf.Tensor]:
+            if jit:
+                return run_compiled(stage_pass, [device], jit, fall_back)
+            return stage_pass()
+
+        return CompiledStage(self._cut, stage, device, self._model.recompute, run, factors)
 
     def __len__(self) -> int:
         return len(self._cut.parts)

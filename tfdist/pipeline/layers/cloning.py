@@ -12,6 +12,7 @@ from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import copies, unwrap, variable_path
 from tfdist.errors import UnsupportedError
+from tfdist.pipeline.layers.custom_objects import registering_custom_objects
 from tfdist.pipeline.layers.graph import graph_of, has_graph, ids_of
 
 Placement = Callable[[str], AbstractContextManager[object]]
@@ -53,7 +54,8 @@ def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement)
         object.__setattr__(cloned, "build", build_there)
         return cloned
 
-    return keras.models.clone_model(model, clone_function=from_config)
+    with registering_custom_objects(model):
+        return keras.models.clone_model(model, clone_function=from_config)
 
 
 def _tie(
