@@ -72,7 +72,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         inner_optimizer: Any Keras optimizer.
         initial_scale: The initial S, above 0. Defaults to 2^15.
         dynamic_growth_steps: The number of finite steps after which S is doubled. Defaults to 2000.
-        min_scale: The lower bound of S. Defaults to 1.
+        min_scale: The lower bound of S. Defaults to 1, or to a lower `initial_scale`.
         max_skipped_steps: After this many consecutive skipped steps, `fit` fails on every rank.
             Defaults to 50.
         name: The optimizer's name.
@@ -233,6 +233,9 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         }
 
     def _set_limits(self, min_scale: float, max_skipped_steps: int) -> None:
+        # The default bound must not make an overflow raise a scale that starts below it.
+        if min_scale == 1:
+            min_scale = min(min_scale, float(self.initial_scale))
         self._min_scale = min_scale
         self._max_skipped_steps = max_skipped_steps
         with tf.init_scope():

@@ -114,6 +114,11 @@ def test_named_gpus_keep_their_names_in_a_process_that_is_alone(machine):
     assert machine.grows == dict.fromkeys(GPUS, True)
 
 
+def test_named_gpus_can_keep_their_names_on_a_shared_host(machine):
+    assert assignment._claim(["GPU:3"], 1, 2, hide_other_gpus=False) == ["GPU:3"]
+    assert machine.visible == GPUS
+
+
 def test_a_second_strategy_gets_the_same_gpus(machine):
     assert [assignment._claim(None, 1, 2) for _ in range(2)] == [["GPU:0", "GPU:1"]] * 2
     assert machine.visible == GPUS[2:]

@@ -110,7 +110,7 @@ def test_no_launch(environ):
         ({"TF_CONFIG": "worker"}, {"TF_CONFIG": "worker"}),
         ({"TF_CONFIG": "[1]"}, {"TF_CONFIG": "[1]"}),
         ({"TF_CONFIG": json.dumps({"cluster": TWO})}, {"task": {}}),
-        (tf_config("worker", 0), tf_config("worker", 0)),
+        (tf_config("worker", 1), tf_config("worker", 1)),
         ({"TF_CONFIG": json.dumps({"Cluster": TWO})}, {"TF_CONFIG": json.dumps({"Cluster": TWO})}),
         (tf_config("chief", 0, chief=["c:1"], workers=["a:1"]), {"jobs": ["workers"]}),
         (tf_config("worker", 2, **TWO), {"task": {"type": "worker", "index": 2}}),

@@ -68,7 +68,8 @@ def _patch_other_optimizers(patch: Patch) -> None:
 def _refusing(apply: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(apply)
     def checked(self: object, *args: object, **kwargs: object) -> object:
-        if hasattr(tf.distribute.get_strategy().extended, "group"):
+        group = getattr(tf.distribute.get_strategy().extended, "group", None)
+        if group is not None and group.global_world.has_other_replicas:
             raise _wrong_package(optimizer=type(self).__name__)
         return apply(self, *args, **kwargs)
 

@@ -5,6 +5,7 @@ The results have the form `a`, `a:2` or `[2001:db8::1]:2`.
 
 import collections
 import contextlib
+import difflib
 import ipaddress
 import logging
 import re
@@ -19,6 +20,8 @@ _SLOTS = "slots|cpu|count"
 _UNUSED = re.compile(
     f"max_({_SLOTS})|({_SLOTS})_max|boards|sockets(_per_board)?|cores(_per_socket)?|binding|ifhn"
 )
+# MPICH's binding=user:0,2 has commas of its own.
+_BINDING = re.compile(r"\sbinding\s*=\s*\S*", re.IGNORECASE)
 _SSH = ("user", "username", "user_name", "port")
 _COMMENT = re.compile(r"(#|//)[^\n]*|/\*.*?\*/", re.DOTALL)  # Open MPI has all three
 # Host, slots, queue, processors.
@@ -62,7 +65,8 @@ def read_hosts(options: Iterable[str] | None) -> tuple[str, ...]:
 def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> tuple[str, ...]:
     """Parses lines of `a`, `a slots=2`, `a:2` or `a 2`, or a line per slot; `#` starts a comment.
 
-    A discovery script may print several hosts on a line, and its repeated hosts do not add up.
+    Commas separate the hosts of one line. A discovery script may use spaces too, and its repeated
+    hosts do not add up.
     """
     text = re.sub(r"\r\n?", "\n", text)
     # Comments keep their line breaks, so that errors report the right line number.
@@ -71,8 +75,9 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
     hosts = []
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            line_hosts = _read_line(_GRID_ENGINE.sub(r"\1", line))
-            if not is_discovered and len(line_hosts) > 1:
+            entries = _BINDING.sub(" ", _GRID_ENGINE.sub(r"\1", line))
+            line_hosts = _read_line(entries)
+            if not is_discovered and len(line_hosts) > 1 + entries.strip(", \t").count(","):
                 raise InvalidArgumentError(
                     "Each line must have one host and its settings, such as: a slots=2.", text=line
                 )
@@ -91,31 +96,53 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
     return tuple(_join(name, slots) for name, slots in hosts)
 
 
+def are_same_hosts(from_options: Iterable[str], from_file: Iterable[str]) -> bool:
+    """Returns whether -H only repeats a host file's hosts, with or without their slots."""
+    requested = dict(map(split_host, from_options))
+    listed = dict(map(split_host, from_file))
+    if requested.keys() != listed.keys():
+        return False
+    return all(slots in (0, listed[name]) for name, slots in requested.items())
+
+
 def _join(name: str, slots: int) -> str:
     return f"{name}:{slots}" if slots else name
 
 
 def _read_line(line: str) -> list[tuple[str, int]]:
-    hosts: list[tuple[str, int]] = []
     line = re.sub(r"\s*=\s*", "=", line)
-    # MPICH's binding=user:0,2 has commas of its own.
-    line = re.sub(r"(?i)\s+:(?!:)|,|\sbinding=\S*", " ", line)
+    line = re.sub(r"\s+:(?!:)|,", " ", _BINDING.sub(" ", line))
+
+    entries: list[list[str]] = []
     for token in line.split():
-        if not hosts or not ("=" in token or token.isdecimal()):
-            hosts.append(split_host(token))
-            continue
+        if entries and ("=" in token or token.isdecimal()):
+            entries[-1].append(token)
+        else:
+            entries.append([token])
+    return [_read_host(host, settings) for host, *settings in entries]
+
+
+def _read_host(host: str, settings: list[str]) -> tuple[str, int]:
+    """Returns a host's name, and the number of slots that it or its settings give, or 0."""
+    name, slots = split_host(host)
+    has_slots = bool(slots) or any(token.lower().startswith("slots=") for token in settings)
+    for token in settings:
         key, _, value = token.lower().replace("-", "_").rpartition("=")
-        name, slots = hosts[-1]
+        if _UNUSED.fullmatch(key) or (has_slots and key in ("cpu", "count")):
+            continue
         if not key or re.fullmatch(_SLOTS, key):
             if not value.isdecimal() or not int(value) or slots not in (0, int(value)):
                 raise InvalidArgumentError(
                     "A host must have a single slot count of 1 or more.", setting=token
                 )
-            hosts[-1] = name, int(value)
+            slots = int(value)
         elif key in _SSH:
             _log.warning("%s of host %s has no effect: set it in ~/.ssh/config.", token, name)
-        elif not _UNUSED.fullmatch(key):
+        elif not has_slots and difflib.get_close_matches(key, ["slots"], cutoff=0.75):
+            # Ignoring a misspelled count would start too few processes.
             raise InvalidArgumentError(
                 f"Unknown host setting {key}: specify slots as slots=2.", setting=token
             )
-    return hosts
+        else:
+            _log.warning("%s of host %s is ignored; slots are written as slots=2.", token, name)
+    return name, slots

@@ -108,7 +108,7 @@ class Job:
     @property
     def size(self) -> int:
         """The number of processes that will run."""
-        return self.processes or sum(count for _, count in self.slots) or 1
+        return self.processes or sum(count for _, count in self.slots) or self.min_processes or 1
 
 
 def ssh_command(job: Job, host: str, line: str) -> list[str]:

@@ -3,11 +3,14 @@
 import dataclasses
 import importlib.util
 import json
+import logging
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 
 from tfdist.cluster import slurm
 from tfdist.errors import InvalidArgumentError
+
+_log = logging.getLogger(__name__)
 
 # Environment variables.
 MIN_RANKS = "TFDIST_MIN_NP"  # training continues after the loss of ranks while this many remain
@@ -208,7 +211,6 @@ def _read_tf_config(text: str) -> Launch | None:
             "Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"]
         )
     kind = str(task.get("type"))
-    index = str(task.get("index"))
     if kind == "evaluator":
         return None
     if not cluster:
@@ -217,13 +219,16 @@ def _read_tf_config(text: str) -> Launch | None:
             for name, value in values.items()
             if name != "job"
         )
-        # A chief beside an empty cluster is how a job of one process is described.
-        is_alone = "cluster" in values and kind in _TRAINING[:2] and index == "0"
+        # A first task without a cluster describes a job of one process. If there are more, the
+        # others raise.
+        is_alone = kind in _TRAINING and task.get("index", 0) in (0, "0")
         if is_misspelt or (task.keys() & {"type", "index"} and not is_alone):
             raise InvalidArgumentError(
                 'TF_CONFIG needs a "cluster" that lists the workers; unset it to train alone.',
                 TF_CONFIG=text,
             )
+        if kind == "worker":
+            _log.warning("TF_CONFIG names a worker but no cluster, so this process trains alone.")
         return None
     return _read_cluster(cluster, task)
 

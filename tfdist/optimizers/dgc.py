@@ -34,6 +34,7 @@ _SETTINGS = (
     "momentum_correction",
     "momentum_masking",
 )
+_DEFAULT_RAMPUP = (0.75, 0.9375, 0.984375, 0.996)
 _KEY = "rank_and_size"
 
 
@@ -80,8 +81,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
         momentum: m, in [0, 1). Defaults to 0.9.
         nesterov: Whether to use Nesterov momentum. Defaults to `False`.
         sparsity: s, in [0, 1): the fraction of elements that is not sent. Defaults to 0.999.
-        rampup: The increasing sparsities of the warm-up. Defaults to
-            `(0.75, 0.9375, 0.984375, 0.996)`.
+        rampup: The increasing sparsities of the warm-up. Defaults to those of
+            `(0.75, 0.9375, 0.984375, 0.996)` that are below `sparsity`.
         rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to
             500.
         clipnorm: c, for each variable; pass the value that you would use without DGC. Defaults to
@@ -131,7 +132,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
         momentum: float = 0.9,
         nesterov: bool = False,
         sparsity: float = 0.999,
-        rampup: Sequence[float] = (0.75, 0.9375, 0.984375, 0.996),
+        rampup: Sequence[float] = _DEFAULT_RAMPUP,
         rampup_steps: int = 500,
         clipnorm: float | None = None,
         global_clipnorm: float | None = None,
@@ -152,6 +153,9 @@ class DGC(LayerAdaptation, LocalOptimizer):
         check_number(
             "dense_below", dense_below, lambda n: n >= 0, "a number of elements, 0 or more"
         )
+        if rampup is _DEFAULT_RAMPUP:
+            _check_sparsity(sparsity, (), rampup_steps)
+            rampup = [value for value in rampup if value < sparsity]
         _check_sparsity(sparsity, rampup, rampup_steps)
         _check_clipping(kwargs.pop("clipvalue", None), clipnorm, global_clipnorm)
         check_known("values", values, ("float32", "float16"))

@@ -65,6 +65,8 @@ class Options:
     sync_batch_norm: bool = False
     global_randomness: bool = False
     partition_steps: bool = True
+    shard_embeddings: bool = True
+    hide_other_gpus: bool = True
 
     def __post_init__(self) -> None:
         self._check_global_batch_options()
@@ -84,6 +86,15 @@ class Options:
             )
             raise InvalidArgumentError(
                 message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights
+            )
+        for name in ("shard_embeddings", "hide_other_gpus"):
+            check_known(name, getattr(self, name), (True, False))
+        if self.shard_weights and not self.shard_embeddings:
+            raise InvalidArgumentError(
+                "`shard_weights` always shards embedding tables: omit `shard_embeddings`, or use "
+                "`shard_optimizer`.",
+                shard_weights=self.shard_weights,
+                shard_embeddings=self.shard_embeddings,
             )
         check_known("elastic", self.elastic, (None, True, False))
         if self.sync is not None and not isinstance(self.sync, Sync):
@@ -151,7 +162,7 @@ def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
     communicator = _connect(options)
     control, backend = communicator
-    prepare_devices(backend, options.devices)
+    prepare_devices(backend, options.devices, hide_other_gpus=options.hide_other_gpus)
     features = options.features(backend)
     # One process ignores `sync`: see below.
     check_compatible({**features, Feature.BACKGROUND_SYNC: None})
@@ -165,7 +176,11 @@ def assemble(options: Options) -> Assembly:
     coordinator = Coordinator(control, is_elastic=backend.is_elastic)
     checked = communicator._replace(control=control)
     devices = agree_on_devices(
-        checked, coordinator, options.devices, pipelined=bool(options.pipelined)
+        checked,
+        coordinator,
+        options.devices,
+        pipelined=bool(options.pipelined),
+        hide_other_gpus=options.hide_other_gpus,
     )
     devices = _name_eager_arguments(devices, options.sync)
     # This may initialize TensorFlow.
@@ -283,7 +298,8 @@ def _shard_optimizer(
         runner.updater = RedundantSharding(runner, store)
     elif groups and options.pipelined <= 1:
         runner.updater = OptimizerSharding(runner, groups)
-        if not has_local_steps and not options.pipelined and world.num_replicas == world.size:
+        shards_tables = options.shard_embeddings and not has_local_steps and not options.pipelined
+        if shards_tables and world.num_replicas == world.size:
             store = ShardStore(runner, coordinator, groups)
             runner.weights = TableSharding(runner, store, options.fusion_bytes)
 
@@ -371,6 +387,7 @@ def _settings(options: Options, backend: Backend) -> dict[str, object]:
         "sync_batch_norm": options.sync_batch_norm,
         "global_randomness": options.global_randomness,
         "partition_steps": options.partition_steps,
+        "shard_embeddings": options.shard_embeddings,
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

@@ -56,7 +56,7 @@ class Devices(NamedTuple):
     path: GradientPath
 
 
-def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
+def prepare_devices(backend: Backend, devices: list[str] | None, *, hide_other_gpus: bool) -> None:
     """Assigns GPUs early, by local rank, for backends whose first message starts TensorFlow."""
     if backend.local_rank_and_size is None:
         return
@@ -65,11 +65,16 @@ def prepare_devices(backend: Backend, devices: list[str] | None) -> None:
     if _has_own_gpus(processes):
         _claim(devices, 0, 1)
     else:
-        _claim(devices, local_rank, processes)
+        _claim(devices, local_rank, processes, hide_other_gpus=hide_other_gpus)
 
 
 def agree_on_devices(
-    connected: Communicator, coordinator: Coordinator, devices: list[str] | None, *, pipelined: bool
+    connected: Communicator,
+    coordinator: Coordinator,
+    devices: list[str] | None,
+    *,
+    pipelined: bool,
+    hide_other_gpus: bool,
 ) -> Devices:
     """Finds the devices of all ranks, and checks that they match.
 
@@ -81,7 +86,8 @@ def agree_on_devices(
     hosts = control.all_gather_host_names()
     prepare_tensorflow(hosts.count(hosts[control.rank]))
     is_shared = not backend.is_elastic and names_same_gpu(control, hosts, devices)
-    names = _claim(devices, *place_among_sharers(control, hosts, is_elastic=backend.is_elastic))
+    sharer_index, sharers = place_among_sharers(control, hosts, is_elastic=backend.is_elastic)
+    names = _claim(devices, sharer_index, sharers, hide_other_gpus=hide_other_gpus)
     on_gpus = isinstance(names, list | tuple) and any("GPU" in name.upper() for name in names)
     check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
     if not tf.config.list_physical_devices("GPU") and expects_gpus(os.environ):
@@ -179,7 +185,9 @@ def _has_own_gpus(processes: int) -> bool:
     return were_chosen and len(visible) < processes
 
 
-def _claim(devices: list[str] | None, sharer_index: int, sharers: int) -> list[str]:
+def _claim(
+    devices: list[str] | None, sharer_index: int, sharers: int, *, hide_other_gpus: bool = True
+) -> list[str]:
     """Returns the devices that the user named, or this process's share of the GPUs, if any."""
     if not tf.config.get_visible_devices("GPU") or not isinstance(devices, list | tuple | None):
         return [] if devices is None else devices
@@ -193,7 +201,7 @@ def _claim(devices: list[str] | None, sharer_index: int, sharers: int) -> list[s
             sharers = 1
         names = [f"GPU:{index}" for index in share_gpus(sharer_index, sharers)]
     else:
-        names = claim_gpus(devices, hides_others=sharers > 1)
+        names = claim_gpus(devices, hides_others=hide_other_gpus and sharers > 1)
     if tf.config.get_visible_devices("GPU") != visible:
         _claimed[key] = names
     return names

@@ -13,6 +13,7 @@ from types import FrameType
 from typing import NamedTuple
 
 _WAITS = re.compile(r"tfdist/(comm/(backends/|reducers/|health/|coordinator)|sync/policies/)")
+_CALLBACK_LIST = re.compile(r"keras/src/callbacks(/callback_list)?\.py$")
 _LIBRARY = re.compile(r"/lib(64)?/python3")
 
 
@@ -49,6 +50,16 @@ def running_function(thread: int) -> FrameType | None:
     if frame and frame.f_code.co_name == "quick_execute":
         return frame
     return None
+
+
+def is_in_callback(thread: int) -> bool:
+    """Returns whether a thread runs a Keras callback, or waits for one in another thread."""
+    frame = current_frames().get(thread)
+    while frame is not None:
+        if _CALLBACK_LIST.search(frame.f_code.co_filename):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def find_activity(training_thread: int) -> tuple[Activity, str]:

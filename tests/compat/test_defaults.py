@@ -1,0 +1,45 @@
+"""A default yields to the arguments that it would contradict."""
+
+import keras
+import pytest
+
+from tests.harness import Layout, on_ranks
+from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit, fit_plain
+from tests.training import some_data
+from tfdist.cli.start import Job
+from tfdist.mixed_precision import LossScaleOptimizer
+from tfdist.optimizers import DGC
+from tfdist.pipeline import PipelineModel
+
+
+@pytest.mark.parametrize(
+    ("sparsity", "rampup"),
+    [(0, ()), (0.75, ()), (0.9, (0.75,)), (0.999, (0.75, 0.9375, 0.984375, 0.996))],
+)
+def test_the_rampup_stays_below_the_sparsity(sparsity, rampup):
+    assert DGC.from_config(DGC(sparsity=sparsity).get_config()).rampup == rampup
+
+
+@pytest.mark.parametrize(("initial_scale", "min_scale"), [(0.25, 0.25), (8.0, 1.0)])
+def test_the_minimum_loss_scale_is_not_above_the_first(initial_scale, min_scale):
+    optimizer = LossScaleOptimizer(keras.optimizers.SGD(), initial_scale)
+    assert optimizer.get_config()["min_scale"] == min_scale
+
+
+def test_a_local_job_starts_its_minimum_of_processes():
+    assert Job(0, (), ("x.py",), min_processes=2).size == 2
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 4))
+def test_a_pipeline_follows_its_balance_and_its_optimizer():
+    model = compiled(PipelineModel(chain(2), balance=[1, 1]), "rmsprop")
+    assert model.get_config()["devices"] == ["CPU:0", "CPU:1"]
+    assert model.schedule == "stash"
+
+    # With one batch in an epoch, no weights are stale.
+    fit(model, some_data(4))
+    plain = fit_plain("default schedule", lambda: compiled(chain(2), "rmsprop"), some_data(4))
+    assert_close(model.get_weights(), plain.get_weights())
+    assert compiled(model, DGC()).schedule == "stash"
+    assert compiled(model, "adam").schedule == "spectrain"
