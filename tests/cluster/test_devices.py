@@ -237,7 +237,7 @@ def test_gpus_are_shared_before_tensorflow_is_initialized(backend):
         import tfdist
         from tensorflow.python.eager import context
         from tfdist.strategy import devices as own_devices
-        def claim(names, *arguments):
+        def claim(names, *arguments, **options):
             print(arguments, context.context()._context_handle is None)
             return []
         own_devices._claim = claim

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras, KERAS_3
@@ -27,7 +28,7 @@ def registering_custom_objects(model: keras.Model) -> Iterator[None]:
             for attribute, function in _custom_functions(layer).items():
                 name = f"tfdist_function_{len(objects)}"
                 objects[name] = function
-                vars(layer)[attribute] = _alias(function, name)
+                vars(layer)[attribute] = _alias(layer, function, name)
                 cleanup.callback(vars(layer).update, {attribute: function})
 
         for name, value in objects.items():
@@ -57,8 +58,7 @@ def _custom_functions(layer: keras.layers.Layer) -> dict[str, Callable[..., obje
     if user_classes(layer):
         return {}
     attributes = ["activation", "recurrent_activation"]
-    # Keras 2 stores the bytecode of these.
-    if KERAS_3 and isinstance(layer, keras.layers.Lambda):
+    if isinstance(layer, keras.layers.Lambda):
         attributes += ["function", "mask", "_output_shape"]
 
     functions = {}
@@ -72,9 +72,16 @@ def _custom_functions(layer: keras.layers.Layer) -> dict[str, Callable[..., obje
     return functions
 
 
-def _alias(function: Callable[..., object], name: str) -> Callable[..., object]:
+def _alias(
+    layer: keras.layers.Layer, function: Callable[..., object], name: str
+) -> Callable[..., object]:
+    """Wraps a function so that the layer's config refers to it as `name`."""
+
     def alias(*args: object, **kwargs: object) -> object:
         return function(*args, **kwargs)
 
     alias.__name__ = name
+    if not KERAS_3 and isinstance(layer, keras.layers.Lambda):
+        # It stores the bytecode of a plain function, and the name of any other callable.
+        return functools.update_wrapper(functools.partial(alias), alias)
     return alias
