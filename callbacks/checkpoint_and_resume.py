@@ -12,7 +12,7 @@ from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
-from tfdist.arguments import check_number
+from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.resumption import (
     best_weights,
@@ -73,6 +73,9 @@ class CheckpointAndResume(ControlCallback):
         every_steps: The number of steps between checkpoints within an epoch, 1 or more; delayed
             while gradients are accumulated, and skipped before the last step. On resuming, consumed
             batches are read and discarded. Defaults to `None`: never.
+        background: Whether training continues while a checkpoint is written. Defaults to `True`.
+        handle_signals: Whether SIGTERM and SIGUSR1 save a checkpoint and exit with code 75. With
+            `False` they act as they do without this callback. Defaults to `True`.
 
     Raises:
         ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
@@ -103,6 +106,9 @@ class CheckpointAndResume(ControlCallback):
         every_epochs: int = 1,
         keep: int = 2,
         every_steps: int | None = None,
+        *,
+        background: bool = True,
+        handle_signals: bool = True,
     ) -> None:
         super().__init__()
         check_number(
@@ -119,6 +125,10 @@ class CheckpointAndResume(ControlCallback):
         self.every_epochs = every_epochs
         self.keep = keep
         self.every_steps = every_steps
+        check_known("background", background, (True, False))
+        check_known("handle_signals", handle_signals, (True, False))
+        self.background = background
+        self.handle_signals = handle_signals
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
         self._shuffles: ShuffleState | None = None
@@ -267,7 +277,10 @@ class CheckpointAndResume(ControlCallback):
         return True
 
     def get_config(self) -> dict[str, object]:
+        # Defaults are left out, so that older checkpoints record the same settings.
+        switches = {"background": self.background, "handle_signals": self.handle_signals}
         return {
+            **{name: value for name, value in switches.items() if not value},
             "every_epochs": self.every_epochs,
             "keep": self.keep,
             "every_steps": self.every_steps,
@@ -308,7 +321,7 @@ class CheckpointAndResume(ControlCallback):
     def _save(self, position: TrainingPosition, *, waits: bool = False) -> None:
         self._about = self._describe(position)
         # A `fit` that began before it was patched calls no `on_fit_exit`.
-        self._write(waits=waits or not is_running())
+        self._write(waits=waits or not self.background or not is_running())
 
     def _describe(self, position: TrainingPosition) -> About:
         about: About = {"place": position._asdict()}

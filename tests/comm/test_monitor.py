@@ -4,6 +4,7 @@ import contextlib
 import threading
 import time
 
+import keras
 import numpy as np
 import pytest
 
@@ -100,6 +101,30 @@ def test_a_long_callback_on_all_ranks_is_a_stall_only_if_one_call_hangs(run, num
 
     run(work)
     assert run.aborted.is_set() == (num_calls == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("timeout", "num_calls", "aborts"), [("", 50, False), ("", 1, True), ("0.3", 50, True)]
+)
+def test_a_callback_ends_the_job_only_by_a_hanging_call_or_an_explicit_limit(
+    run, monkeypatch, timeout, num_calls, aborts
+):
+    def compute(logs):
+        for _ in range(num_calls):
+            quick_execute(1.5 / num_calls)
+
+    def work(coordinator, rank):
+        with fit(coordinator):
+            coordinator.barrier("step")
+            if rank == 0:
+                callback = keras.callbacks.LambdaCallback(on_train_begin=compute)
+                keras.callbacks.CallbackList([callback]).on_train_begin()
+            coordinator.barrier("step")
+
+    monkeypatch.setenv(STALL_TIMEOUT, timeout)
+    run(work)
+    assert run.aborted.is_set() == aborts
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import typer
 
 from tfdist.cli.follow import follow
 from tfdist.cli.host_pool import first_hosts
-from tfdist.cli.hosts import read_hostfile, read_hosts
+from tfdist.cli.hosts import are_same_hosts, read_hostfile, read_hosts
 from tfdist.cli.signals import GRACE_PERIOD_S
 from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
 from tfdist.cli.text import decode
@@ -227,17 +227,17 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
     names = read_hosts(hosts)
     if hostfile is None:
         return names
-    if names:
+    listed = read_hostfile(decode(hostfile.read_bytes()), str(hostfile))
+    if names and not are_same_hosts(names, listed):
         raise InvalidArgumentError(
             "Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile)
         )
-    names = read_hostfile(decode(hostfile.read_bytes()), str(hostfile))
-    if not names:
+    if not listed:
         raise InvalidArgumentError(
             "The host file names no host: write one per line, such as: a slots=2.",
             hostfile=str(hostfile),
         )
-    return names
+    return listed
 
 
 def job_command(

@@ -75,6 +75,7 @@ class Departures:
         if self._mesh.patience_s == math.inf:
             self._limits_stalls = True
             self._mesh.patience_s = self._coordinator.monitor.timeout_s
+            self._coordinator.monitor.heartbeat = self._mesh.send_heartbeat
 
     def end_fit(self, *, completed: bool) -> None:
         self._has_trained = completed
@@ -82,6 +83,7 @@ class Departures:
         if self._limits_stalls:
             self._limits_stalls = False
             self._mesh.patience_s = math.inf
+            self._coordinator.monitor.heartbeat = None
         if completed:
             self.record()
         else:

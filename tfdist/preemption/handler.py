@@ -76,7 +76,7 @@ class PreemptionHandler:
         self._savers = [
             callback.on_preemption
             for callback in self._call.callbacks.callbacks
-            if hasattr(callback, "on_preemption")
+            if hasattr(callback, "on_preemption") and getattr(callback, "handle_signals", True)
         ]
         self._is_active = bool(self._savers) or self._coordinator.is_elastic
         if self._is_active:

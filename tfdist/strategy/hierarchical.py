@@ -84,6 +84,10 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         global_randomness: Whether dropout and other seeded random operations draw what one process
             draws. Each replica then generates the numbers of the global batch, and keeps its shard.
             Defaults to `False`: each replica has a stream of its own.
+        shard_embeddings: Whether `shard_optimizer` also splits `Embedding` tables of 16 MiB or more
+            by rows. Defaults to `True`.
+        hide_other_gpus: Whether a process that shares its host hides the GPUs that `devices` does
+            not name, which renumbers the rest from 0. Defaults to `True`.
         partition_steps: Whether custom layers and steps describe the global batch. If `False`,
             they run on each replica's samples with rescaled losses, and nothing is gathered. That
             is right only if they treat samples separately. Defaults to `True`.
@@ -118,6 +122,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         shard_weights: bool | Literal["hosts"] = False,
         sync_batch_norm: bool = False,
         global_randomness: bool = False,
+        shard_embeddings: bool = True,
+        hide_other_gpus: bool = True,
         partition_steps: bool = True,
     ) -> None:
         check_backend()
@@ -136,6 +142,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             shard_weights,
             sync_batch_norm,
             global_randomness,
+            shard_embeddings,
+            hide_other_gpus,
             partition_steps,
         )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
@@ -304,7 +312,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def _run(
         self, fn: Callable[..., object], args: Batch, kwargs: Keywords, options: RunOptions
     ) -> object:
-        check_keras_package()
+        if self.extended.group.global_world.has_other_replicas:
+            check_keras_package()
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs

@@ -20,6 +20,7 @@ from tfdist.comm.health.activity import (
     Activity,
     current_frames,
     find_activity,
+    is_in_callback,
     running_function,
     stalled_ranks,
     Status,
@@ -89,6 +90,7 @@ class Monitor:
         aborts_on_lost_rank: Whether TensorFlow's collectives are in use, which do not notice that a
             rank has died.
         unwinding: The ranks that have failed but are still in `fit`, as to finish a checkpoint.
+        heartbeat: Is called from time to time while this rank works in a long callback.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class Monitor:
         self.stop_vote = StopVote(self)
         self.graphs_can_block = True
         self.unwinding = set[int]()
+        self.heartbeat: Callable[[], None] | None = None
         self.aborts_on_lost_rank = False
         self._lost_ranks: list[int] = []
         self._blocked_frame: FrameType | None = None
@@ -291,6 +294,7 @@ class Monitor:
         while self._poll():
             self._check_failures()
             self._check_lost_ranks()
+            self._note_callback()
             self._check_stall()
 
     def _poll(self) -> bool:
@@ -406,6 +410,28 @@ class Monitor:
                 f"Rank {self._lost_ranks[0]} has died or is unreachable while the others wait in "
                 "a step; aborting the job."
             )
+
+    def _note_callback(self) -> None:
+        """Counts time in a callback as progress, unless the user has set a time-out."""
+        if self._is_explicit or not self._method or self.waiting is not None:
+            return
+        # Stacks are inspected late, so that steps pay nothing.
+        if self._idle_s < self.timeout_s / 8 or not is_in_callback(self._training_thread):
+            return
+        activity = self._status().activity
+        if activity == Activity.WAITING:
+            return
+        if activity == Activity.GRAPH and self.graphs_can_block:
+            # A single call that never returns may hang in a collective.
+            previous = self._function
+            self._note_calls()
+            if previous is None or previous is self._function:
+                return
+
+        self._note_progress()
+        heartbeat = self.heartbeat
+        if heartbeat is not None:
+            heartbeat()
 
     def _check_stall(self) -> None:
         wait = self.waiting
