@@ -26,6 +26,14 @@ from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.losses.gradients import patch_optimizers
+from tfdist.integration.outside.other_strategies import patch_mixed_strategies
+from tfdist.integration.outside.primary import (
+    is_on_primary,
+    patch_xla_functions,
+    update_primary,
+    uses_primary_only,
+)
+from tfdist.integration.outside.saved_models import patch_loaded_functions
 from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
 from tfdist.step.analysis.replica_count_reads import user_frame
@@ -74,6 +82,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self._default_device = None
         patch_replica_context()
         patch_cond()
+        patch_loaded_functions()
+        patch_mixed_strategies()
+        if len(devices) > 1:
+            patch_xla_functions()
         count_iterators()
 
     @property
@@ -305,13 +317,36 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         gathered = tf.transpose(gathered, tf.math.invert_permutation(order))
         return cross_device_ops.simple_broadcast(gathered, destinations, always_mirrored=True)
 
+    def _update(
+        self,
+        var: tf.Variable,
+        fn: Callable[..., object],
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        group: bool,
+    ) -> object:
+        if uses_primary_only(self._container_strategy()):
+            return update_primary(var, fn, args, kwargs, group)
+        return super()._update(var, fn, args, kwargs, group)
+
+    def colocate_vars_with(
+        self, colocate_with_variable: tf.Variable
+    ) -> contextlib.AbstractContextManager[None]:
+        is_distributed = isinstance(colocate_with_variable, tf.distribute.DistributedValues)
+        if is_on_primary() and not is_distributed:
+            # An undistributed loop may train variables that predate the strategy.
+            return contextlib.nullcontext()
+        return super().colocate_vars_with(colocate_with_variable)
+
     def _create_variable(
         self, next_creator: Callable[..., tf.Variable], **kwargs: object
     ) -> tf.Variable:
         # `tf.function` initializes variables only after tracing. That is too late for metric state,
         # which is read below, and never happens for a global trace that is discarded.
         is_metric_state = kwargs.get("aggregation") == tf.VariableAggregation.SUM
-        is_early = is_metric_state or is_tracing_globally()
+        # Nor can an XLA function initialize the copies of other devices.
+        is_primary_only = uses_primary_only(self._container_strategy())
+        is_early = is_metric_state or is_tracing_globally() or is_primary_only
         can_be_early = not tf.is_symbolic_tensor(kwargs.get("initial_value"))
         with tf.init_scope() if is_early and can_be_early else contextlib.nullcontext():
             variable = super()._create_variable(next_creator, **kwargs)
@@ -327,17 +362,21 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self.runner.initial_values.add(variable)
         self.runner.state.track(variable)
         if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:
-            self._initialize_summed_variable(variable)
+            is_loaded = kwargs.get("initial_value") is None
+            self._initialize_summed_variable(variable, is_loaded=is_loaded)
         for component in self.runner.components:
             component.on_variable_created(variable)
         return variable
 
-    def _initialize_summed_variable(self, variable: OnReadVariable) -> None:
+    def _initialize_summed_variable(self, variable: OnReadVariable, *, is_loaded: bool) -> None:
         """Declares a variable as metric state, and makes its copies sum to its initial value."""
         for copy in variable.values:
             declare_metric_state(copy.handle)
         with tf.init_scope(), tf.device("CPU:0"):
-            start = variable.values[0].read_value()
+            if is_loaded:  # A SavedModel restores the value later.
+                start = tf.zeros(variable.shape, variable.dtype)
+            else:
+                start = variable.values[0].read_value()
             if self._world.has_peers:
                 variable.tfdist_total = variable_on(
                     self.group.device or "CPU:0", start, variable.dtype

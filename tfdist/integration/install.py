@@ -24,6 +24,8 @@ from tfdist.integration.losses.scaling import (
 )
 from tfdist.integration.optimizers.adoption import patch_nadam
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
+from tfdist.integration.outside.losses import patch_undistributed_losses
+from tfdist.integration.outside.optimizers import patch_undistributed_updates
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
 from tfdist.integration.saving import patch_downloads, patch_model_saving
 
@@ -48,6 +50,9 @@ def patch_keras() -> None:
     patch_batch_normalization()
     patch_layer_statistics()
     patch_layer_build()
+
+    patch_undistributed_losses()
+    patch_undistributed_updates()
 
     if KERAS_3:
         patch_seeds()

@@ -7,6 +7,7 @@ from tensorflow.python.distribute import values, values_util
 
 from tfdist._compat.variables import depends_on_samples, upstream_ops
 from tfdist.errors import UsageError
+from tfdist.integration.outside.primary import is_outside_step, mirror, uses_primary_only
 from tfdist.state.placement import Owned, Placement, REPLICATED
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import corrector
@@ -14,7 +15,7 @@ from tfdist.step.step import Step
 
 
 class _Replicated:
-    """Adds `int()` and `float()`, which TensorFlow's distributed variables lack.
+    """Adds what an ordinary variable has, and TensorFlow's distributed variables lack.
 
     Our attributes have class defaults: TensorFlow looks up a missing one in a copy, which takes 0.1
     ms.
@@ -28,6 +29,36 @@ class _Replicated:
 
     def __float__(self: tf.Variable) -> float:
         return float(self.numpy())
+
+    def __tf_tracing_type__(self, context: object) -> tf.types.experimental.TraceType:
+        # A trace captures a distributed variable that is passed to it, yet TensorFlow would reuse
+        # that trace for any other variable of the same shape.
+        trace_type = values.DistributedVariableTraceType(self)
+        trace_type.components += (id(self),)
+        return trace_type
+
+    @property
+    def primary_copy(self: tf.Variable) -> tf.Variable:
+        """The ordinary variable that stands for this one outside of steps."""
+        return self.values[0] if self.tfdist_total is None else self.tfdist_total
+
+    @property
+    def handle(self: tf.Variable) -> tf.Tensor:
+        """The handle of the calling replica's copy; outside of steps, that of the first."""
+        if is_outside_step(self._distribute_strategy):
+            return self.values[0].handle
+        return values.DistributedVariable.handle.fget(self)
+
+    def refresh_primary(self) -> None:
+        """Makes the primary copy hold the variable's value, as that of a mirrored one does."""
+
+    def mirror_primary(self: tf.Variable) -> None:
+        """Updates this rank's other copies after the primary one was written."""
+        primary, *others = self.values
+        for copy in others:
+            value = primary.read_value()
+            with tf.device(copy.device):
+                copy.assign(value)
 
 
 class OnReadVariable(_Replicated, values.SyncOnReadVariable):
@@ -51,7 +82,24 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             step.written.setdefault(id(self), self)
         return _update_unless_empty(step, copy, update_fn, value, **kwargs)
 
+    def refresh_primary(self) -> None:
+        if not self._distribute_strategy.extended.group.active_world.has_peers:
+            self.assign(self._get_cross_replica())
+
+    def mirror_primary(self) -> None:
+        if self._aggregation == tf.VariableAggregation.SUM:
+            self.distribute_total(self.primary_copy.read_value())
+        else:
+            super().mirror_primary()
+
+    def _use_primary(self) -> tf.Variable:
+        """Returns the primary copy, and has it refreshed and mirrored around the XLA function."""
+        mirror([self])
+        return self.primary_copy
+
     def _get_cross_replica(self) -> tf.Tensor:
+        if uses_primary_only(self._distribute_strategy):
+            return self._use_primary().read_value()
         has_peers = self._distribute_strategy.extended.group.active_world.has_peers
         if has_peers and self._aggregation == tf.VariableAggregation.SUM:
             return tf.identity(self.tfdist_total)
@@ -64,7 +112,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         return super()._get_cross_replica()
 
     def assign(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
-        if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
+        if uses_primary_only(self._distribute_strategy):
+            return self._use_primary().assign(value, *args, **kwargs)
+        if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
             return super().assign(value, *args, **kwargs)
         value = tf.cast(tf.convert_to_tensor(value), self.dtype)
         result = super().assign(value, *args, **kwargs)
@@ -72,13 +122,17 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         return result
 
     def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+        if uses_primary_only(self._distribute_strategy):
+            return self._use_primary().assign_add(value, *args, **kwargs)
         # Keras 2's metrics call this, also in a loop outside of replicas.
-        if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
+        if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
             return super().assign_add(value, *args, **kwargs)
         return self.assign(self._get_cross_replica() + tf.cast(value, self.dtype), *args, **kwargs)
 
     def assign_sub(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
-        if self._aggregation != tf.VariableAggregation.SUM or self._is_in_replica():
+        if uses_primary_only(self._distribute_strategy):
+            return self._use_primary().assign_sub(value, *args, **kwargs)
+        if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
             return super().assign_sub(value, *args, **kwargs)
         return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
 
@@ -100,7 +154,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             for key in super()._gather_saveables_for_checkpoint()
         }
 
-    def _is_in_replica(self) -> bool:
+    def _writes_one_copy(self) -> bool:
+        if values_util.is_saving_non_distributed():  # An exported function has no other.
+            return True
         context = tf.distribute.get_replica_context()
         return values_util.in_replica_update_context() or (
             context is not None and context.strategy is self._distribute_strategy
@@ -130,6 +186,36 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
                 variable=self.name,
             )
         return super()._get()
+
+    def _get_on_device_or_primary(self) -> tf.Variable:
+        # Under any `tf.device`, a tape must see the copy that `handle` names.
+        if self.trainable and is_outside_step(self._distribute_strategy):
+            return self.values[0]
+        return super()._get_on_device_or_primary()
+
+    def __getitem__(self, index: object) -> tf.Tensor:
+        def assign(value: tf.Tensor, name: str | None = None) -> object:
+            return self._update(lambda copy, new: copy[index].assign(new, name), value)
+
+        sliced = super().__getitem__(index)
+        if is_outside_step(self._distribute_strategy):
+            sliced.assign = assign
+        return sliced
+
+    def scatter_nd_update(
+        self, indices: tf.Tensor, updates: tf.Tensor, name: str | None = None
+    ) -> object:
+        return self.assign(tf.tensor_scatter_nd_update(self, indices, updates), name=name)
+
+    def scatter_nd_add(
+        self, indices: tf.Tensor, updates: tf.Tensor, name: str | None = None
+    ) -> object:
+        return self.assign(tf.tensor_scatter_nd_add(self, indices, updates), name=name)
+
+    def scatter_nd_sub(
+        self, indices: tf.Tensor, updates: tf.Tensor, name: str | None = None
+    ) -> object:
+        return self.assign(tf.tensor_scatter_nd_sub(self, indices, updates), name=name)
 
     def _update_replica(
         self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object

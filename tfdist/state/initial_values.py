@@ -34,11 +34,69 @@ _LARGE = 2**15  # elements; sending fewer is as fast as checking them
 _COMPARED = 1024
 
 
+class UndistributedUpdates:
+    """Tracks the weights that this rank has trained outside of steps, until ranks compare them.
+
+    No method communicates, since other ranks may not run the same loop.
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+        self._has_warned = False
+        # Each variable and its first copy, by the copy's id. The copy outlives a deleted model
+        # until its checksum is taken.
+        self._updated: dict[int, tuple[weakref.ref[tf.Variable], tf.Variable]] = {}
+        self._checksum_of_deleted = 0
+
+    def record(self, variables: list[tf.Variable]) -> None:
+        """Notes that an optimizer is about to update variables, and warns the first time."""
+        world = self._group.global_world
+        if world.has_other_replicas and world.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "An optimizer was applied outside of a distributed step: each rank that runs this "
+                "code computes the full batch on one device, and no gradients are exchanged. To "
+                "distribute a training loop, decorate its step with @tfdist.data_parallel."
+            )
+        if world.has_peers:
+            self._release_deleted()
+            for variable in replicated(variables):
+                copy = first_copy(variable)
+                self._updated[id(copy)] = (weakref.ref(variable), copy)
+
+    def forget(self, variables: list[tf.Variable]) -> list[tf.Variable]:
+        """Stops tracking variables that ranks will make equal; returns those that were tracked."""
+        if not self._updated:
+            return []
+        self._release_deleted()
+        tracked = [variable for variable in variables if id(first_copy(variable)) in self._updated]
+        for variable in tracked:
+            self._updated.pop(id(first_copy(variable)), None)
+        return tracked
+
+    def checksum(self) -> int:
+        """Returns a 32-bit checksum of the tracked weights; 0 if there are none."""
+        tracked = [copy for _, copy in self._updated.values()]
+        return (self._checksum_of_deleted + _checksum(tracked)) % 2**32
+
+    def _release_deleted(self) -> None:
+        for key, (reference, copy) in list(self._updated.items()):
+            if reference() is None:
+                self._checksum_of_deleted += _checksum([copy])
+                del self._updated[key]
+
+
+def _checksum(variables: list[tf.Variable]) -> int:
+    """Returns a checksum that does not depend on the order of the variables."""
+    return sum(fingerprint(first_copy(variable), 0, is_thorough=True) for variable in variables)
+
+
 class InitialValues:
     """Tracks new variables until rank 0's values of them have been broadcast."""
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
+        self.undistributed = UndistributedUpdates(group)
         self._new: list[weakref.ref[tf.Variable]] = []
 
     def add(self, variable: tf.Variable) -> None:
@@ -69,7 +127,16 @@ class InitialValues:
                 alive = [variable for variable in alive if id(variable) in used]
             chosen = {id(variable) for variable in alive}
             self._new = [ref for ref in self._new if ref() is not None and id(ref()) not in chosen]
+            trained = self.undistributed.forget(alive)
+            checksum = _checksum(trained)
             self.broadcast(alive)
+            if _checksum(trained) != checksum:
+                _log.warning(
+                    "Rank %d continues with rank 0's weights: its own differed after an "
+                    "undistributed training loop. Decorate the loop's step with "
+                    "@tfdist.data_parallel.",
+                    self._group.rank,
+                )
 
     def compare(self, model: keras.Model, *, is_thorough: bool) -> None:
         """Broadcasts rank 0's weights if the ranks' differ, as after only rank 0 has loaded a file.
@@ -78,6 +145,7 @@ class InitialValues:
         each are compared.
         """
         variables = training_variables_of(model)
+        self.undistributed.forget(variables)
         optimizer = getattr(model, "optimizer", None)
         rate = None
         if optimizer is not None and has_rate_variable(optimizer):
@@ -140,6 +208,7 @@ class InitialValues:
 
     def broadcast(self, variables: list[tf.Variable]) -> None:
         """Broadcasts rank 0's values; all ranks must pass the same variables."""
+        self.undistributed.forget(variables)
         variables = replicated(variables)
         if self._group.active_world.size == 1 or not variables:
             return

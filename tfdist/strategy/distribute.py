@@ -8,6 +8,8 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import is_ours
+from tfdist.integration.outside.other_strategies import leftover_strategy_error
 from tfdist.strategy.hierarchical import HierarchicalStrategy
 
 
@@ -29,7 +31,8 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
         The `HierarchicalStrategy`.
 
     Raises:
-        RuntimeError: If it is called inside the scope of another strategy.
+        UsageError: If it is called inside the scope of one of TensorFlow's strategies.
+        RuntimeError: If it is called inside the scope of a `HierarchicalStrategy`.
 
     Example:
         >>> strategy = tfdist.distribute()
@@ -44,7 +47,12 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     if getattr(current, "distributes_with", None) == (args, kwargs):
         return current
     # The new strategy's own variables must not belong to the previous one.
-    tf.distribute.experimental_set_strategy(None)
+    try:
+        tf.distribute.experimental_set_strategy(None)
+    except RuntimeError:
+        if is_ours(current):
+            raise
+        raise leftover_strategy_error(current) from None
     strategy = HierarchicalStrategy(*args, **kwargs)
     strategy.distributes_with = (args, kwargs)
     tf.distribute.experimental_set_strategy(strategy)

@@ -13,6 +13,7 @@ from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UnsupportedStepError
+from tfdist.integration.outside.optimizers import allow_outside_steps
 from tfdist.step.components import Pairs
 
 KerasLossScaleOptimizer: Any
@@ -76,6 +77,7 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
 
     if not KERAS_3:
 
+        @allow_outside_steps
         def apply_gradients(
             self, grads_and_vars: Pairs, skip_gradients_aggregation: bool = False, **kwargs: object
         ) -> None:

@@ -8,6 +8,7 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves
 from tfdist.integration.optimizers.reduction import exchange_to_owners
+from tfdist.integration.outside.primary import is_on_primary
 from tfdist.step.components import Pairs
 from tfdist.step.runner import runner_of
 
@@ -39,7 +40,7 @@ def _hook(inner: keras.optimizers.Optimizer, name: str) -> None:
         distribution: tf.distribute.Strategy, grads_and_vars: Pairs, *args: object, **kwargs: object
     ) -> object:
         pairs = list(grads_and_vars)
-        if current_call() is None:
+        if current_call() is None or is_on_primary():
             return update(distribution, pairs, *args, **kwargs)
         return runner_of(distribution).update(
             inner, pairs, lambda owned: update(distribution, owned, *args, **kwargs)

@@ -14,6 +14,7 @@ from tfdist._compat.optimizers.slots import Slots
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
+from tfdist.integration.outside.optimizers import allow_outside_steps
 from tfdist.step.components import Pairs
 
 
@@ -59,6 +60,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
         build(self.inner_optimizer, list(variables))
 
     @tf.autograph.experimental.do_not_convert
+    @allow_outside_steps
     def apply(self, grads: Gradients, trainable_variables: Variables | None = None) -> None:
         if trainable_variables is None:
             variables = list(self._trainable_variables)
@@ -71,6 +73,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         @tf.autograph.experimental.do_not_convert
+        @allow_outside_steps
         def apply_gradients(
             self, grads_and_vars: Pairs, name: str | None = None, **kwargs: object
         ) -> tf.Variable:

@@ -1,0 +1,189 @@
+"""Code outside `fit` gives the values of plain Keras, and needs no other rank."""
+
+import gc
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.errors import refused
+from tests.harness import Layout, on_ranks, run_on_ranks
+from tests.programs import outside_fit as programs
+from tests.programs.outside_fit import after_each_batch, check, create_model, fit, step_of, X, Y
+from tfdist.errors import UnsupportedError, UsageError
+from tfdist.state.placement import is_sharded
+
+UNDISTRIBUTED = "outside of a distributed step"
+DIFFERENT_AT_EXIT = "end with different weights"
+
+
+def sgd():
+    return keras.optimizers.SGD(0.1, momentum=0.9)
+
+
+def run_equal_loops():
+    tfdist.distribute()
+    check(programs.plain_variables, "eager")
+    check(programs.stateful_saved_model)
+    unseeded = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2)])
+    step_of(unseeded, sgd())()
+
+
+@pytest.mark.essential
+def test_equal_loops_warn_once():
+    output = run_on_ranks(run_equal_loops, Layout(2, 2, "tensorflow"), 120)
+    assert output.count(UNDISTRIBUTED) == 1
+    assert "@tfdist.data_parallel" in output
+    assert DIFFERENT_AT_EXIT not in output
+
+
+def run_different_loops():
+    rank = tfdist.distribute().rank
+    model = create_model()
+    step = tf.function(step_of(model, sgd()))
+    step(tf.constant(X + rank))
+    model.predict(X, verbose=0)
+    step(tf.constant(X + rank))
+    # The difference is reported even if the model is gone by then.
+    del model, step
+    gc.collect()
+    step_of(create_model(), sgd())()
+
+
+@pytest.mark.slow
+def test_ranks_learn_that_their_weights_differ():
+    output = run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
+    assert output.count("Rank 1 continues with rank 0's weights") == 1
+    assert output.count(DIFFERENT_AT_EXIT) == 1
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1), Layout(1, 2), Layout(2, 2, "mpi"))
+def test_programs_on_one_rank_alone():
+    """The first and the last rank run different programs, so a hidden collective would fail."""
+    strategy = tfdist.distribute()
+    if strategy.is_chief:
+        for mode in programs.MODES:
+            check(programs.stateful_layers, mode)
+            check(programs.plain_variables, mode)
+            check(programs.tapes, mode)
+    if strategy.rank == strategy.size - 1:
+        check(programs.optimizer_options, "eager")
+        check(programs.optimizer_options, "xla")
+        check(programs.watched_variables)
+        check(programs.mixed_precision)
+        check(programs.exported_model)
+        check(programs.stateful_saved_model)
+    check(programs.around_fit, "xla")
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 2, "mpi"))
+def test_our_optimizers():
+    def create():
+        return [
+            tfdist.optimizers.LARS(0.1),
+            tfdist.optimizers.GradientAccumulation(sgd(), 2),
+            tfdist.optimizers.DGC(0.1, sparsity=0.75, rampup=(), dense_below=0),
+            tfdist.mixed_precision.LossScaleOptimizer(sgd(), initial_scale=2.0),
+        ]
+
+    strategy = tfdist.HierarchicalStrategy()
+    mode = ("eager", "graph")[strategy.rank]
+    expected = programs.values_of(programs.train_with(create(), "eager"))
+    with strategy.scope():
+        programs.assert_results(programs.train_with(create(), mode), expected)
+
+        model = create_model()
+        with refused(UnsupportedError, optimizer="KFAC"):
+            step_of(model, tfdist.optimizers.KFAC(0.1))()
+        model.compile(tfdist.optimizers.GradientAccumulation(sgd(), 3), "mse")
+        fit(model)
+        with refused(UsageError, optimizer="GradientAccumulation"):
+            step_of(model, model.optimizer)()
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_sharded_optimizer_state():
+    strategy = tfdist.distribute(shard_optimizer=True)
+    check(programs.around_fit, "eager", shares_optimizer=False)
+
+    model = create_model()
+    model.compile(sgd(), "mse")
+    traced = tf.function(step_of(model, model.optimizer))
+    traced()
+
+    def try_steps():
+        for step in (traced, traced.python_function):
+            with refused(UsageError, optimizer="SGD", variable=...):
+                step()
+
+    fit(model, callbacks=[after_each_batch(lambda: try_steps() if strategy.is_chief else None)])
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_sharded_weights():
+    with mock.patch("tfdist.plans.shards.min_sharded_bytes", return_value=0):
+        strategy = tfdist.distribute(shard_weights=True)
+        for mode in ("eager", "xla"):
+            check(programs.around_fit, mode)
+
+        model = create_model()
+        model.compile(sgd(), "mse")
+        fit(model)
+        assert is_sharded(model.weights[0])
+        if strategy.is_chief:
+            loss = step_of(model, model.optimizer)()
+            assert step_of(model, model.optimizer)() < loss
+            check(programs.exported_model)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_scopes_and_other_strategies():
+    early_model = create_model()
+    early_optimizer = sgd()
+    reference = create_model()
+    step_of(reference, sgd())()
+    mirrored = tf.distribute.MirroredStrategy(["CPU:0"])
+    with mirrored.scope(), refused(UsageError, strategy="MirroredStrategy"):
+        tfdist.distribute()
+
+    strategy = tfdist.distribute()
+    with refused(UsageError, strategy="MirroredStrategy"), tf.distribute.MirroredStrategy().scope():
+        pass
+    with refused(UsageError, strategy="MultiWorkerMirroredStrategy"):
+        with tf.distribute.MultiWorkerMirroredStrategy().scope():
+            pass
+
+    for model, optimizer in ((early_model, sgd()), (create_model(), early_optimizer)):
+        step_of(model, optimizer)()
+        programs.assert_results(model.weights, reference.get_weights())
+
+    # Replicas see what an XLA function has written earlier in the same graph.
+    counter = tf.Variable(0.0)
+    increment = tf.function(lambda: counter.assign_add(1.0), jit_compile=True)
+
+    @tf.function
+    def increment_and_read():
+        increment()
+        return strategy.run(counter.read_value).values
+
+    np.testing.assert_array_equal(increment_and_read(), [1, 1])
+
+    # The first call may create all variables.
+    for jit_compile in (False, True):
+        unbuilt = keras.Sequential([programs.dense(6, activation="tanh"), programs.dense(2)])
+        tf.function(step_of(unbuilt, sgd()), jit_compile=jit_compile)(X, Y)
+        programs.assert_results(unbuilt.weights, reference.get_weights())
+
+    model = create_model()
+    optimizer = sgd()
+    tf.distribute.experimental_set_strategy(None)
+    step_of(model, optimizer)()
+    programs.assert_results(model.weights, reference.get_weights())
