@@ -72,6 +72,8 @@ class Coordinator:
         is_interrupted: Whether this rank has deferred a SIGINT.
         is_any_interrupted: Whether any rank had, as of the last barrier.
         were_all_interrupted: Whether Ctrl-C has ended the last Keras method on all ranks together.
+        weights_checksum: Returns a checksum of the weights that were trained outside of steps,
+            which ranks compare when they leave.
         monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each
             rank; empty for none.
@@ -93,6 +95,7 @@ class Coordinator:
         self.were_all_interrupted = False
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
+        self.weights_checksum: Callable[[], int] = lambda: 0
         self.data = DataReport(
             str,
             lambda fingerprints, _: (
@@ -191,10 +194,24 @@ class Coordinator:
             return
         self._is_closed = True
         try:
-            self._exchange(reason, leaves=True)
+            self._leave_and_compare(reason)
         except RankMismatchError as error:
             if not self._failure:  # else the traceback has shown the reason
                 _log.error("%s", error)
+
+    def _leave_and_compare(self, reason: str) -> None:
+        """Enters the last barrier, and warns if undistributed loops have left different weights."""
+        if self._failure or self.is_elastic or self.monitor.interrupt.reason:
+            self._exchange(reason, leaves=True)
+            return
+        checksum = self.weights_checksum()
+        total = self._exchange(reason, checksum, leaves=True)
+        if self._control.rank == 0 and total != checksum * self._control.size:
+            _log.warning(
+                "The ranks end with different weights: an undistributed training loop ran on some "
+                "of them only, or with different data, initial values or rounding. To train one "
+                "model on all ranks, decorate the loop's step with @tfdist.data_parallel."
+            )
 
     def reconfigure(self) -> None:
         """Continues with the remaining ranks."""

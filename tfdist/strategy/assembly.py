@@ -222,6 +222,7 @@ def assemble(options: Options) -> Assembly:
         options.partition_steps,
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
+    coordinator.weights_checksum = runner.initial_values.undistributed.checksum
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
     if options.shard_weights:
