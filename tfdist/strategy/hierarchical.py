@@ -140,11 +140,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             shard_optimizer,
             loss_reduction,
             shard_weights,
-            sync_batch_norm,
-            global_randomness,
-            shard_embeddings,
-            hide_other_gpus,
-            partition_steps,
+            sync_batch_norm=sync_batch_norm,
+            global_randomness=global_randomness,
+            shard_embeddings=shard_embeddings,
+            hide_other_gpus=hide_other_gpus,
+            partition_steps=partition_steps,
         )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own

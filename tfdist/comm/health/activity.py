@@ -3,18 +3,21 @@
 The activity is read from the stacks, so that steps pay nothing.
 """
 
+import contextlib
 import enum
 import gc
 import re
 import sys
+import threading
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import NamedTuple
 
 _WAITS = re.compile(r"tfdist/(comm/(backends/|reducers/|health/|coordinator)|sync/policies/)")
 _CALLBACK_LIST = re.compile(r"keras/src/callbacks(/callback_list)?\.py$")
 _LIBRARY = re.compile(r"/lib(64)?/python3")
+_frames_lock = threading.RLock()
 
 
 class Activity(enum.IntEnum):
@@ -34,14 +37,27 @@ class Status(NamedTuple):
     idle_s: float  # since its last step or barrier
 
 
+@contextlib.contextmanager
+def _reading_frames() -> Iterator[None]:
+    """Pauses the garbage collector.
+
+    Python 3.11 creates frame objects on demand. A collection at that moment can deadlock, or let
+    the other thread return from the frame that is being read.
+    """
+    with _frames_lock:
+        collects = gc.isenabled()
+        gc.disable()
+        try:
+            yield
+        finally:
+            if collects:
+                gc.enable()
+
+
+@_reading_frames()
 def current_frames() -> dict[int, FrameType]:
     """Returns the innermost frame of each thread."""
-    collects = gc.isenabled()
-    gc.disable()  # a collection within the next call can deadlock Python 3.11
-    frames = sys._current_frames()
-    if collects:
-        gc.enable()
-    return frames
+    return sys._current_frames()
 
 
 def running_function(thread: int) -> FrameType | None:
@@ -52,6 +68,7 @@ def running_function(thread: int) -> FrameType | None:
     return None
 
 
+@_reading_frames()
 def is_in_callback(thread: int) -> bool:
     """Returns whether a thread runs a Keras callback, or waits for one in another thread."""
     frame = current_frames().get(thread)
@@ -62,6 +79,7 @@ def is_in_callback(thread: int) -> bool:
     return False
 
 
+@_reading_frames()
 def find_activity(training_thread: int) -> tuple[Activity, str]:
     """Returns the training thread's activity and a description of it.
 

@@ -28,8 +28,7 @@ def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
         )
     return RankMismatchError(
         "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with "
-        "the same data and epochs, and pass callbacks that stop training, such as EarlyStopping, "
-        "on all ranks.",
+        "the same data and epochs.",
         ranks="; ".join(gone + present),
     )
 
