@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tfdist.cluster.run_function import run as run
     from tfdist.cluster.topology import Topology as Topology
     from tfdist.errors import RankMismatchError as RankMismatchError
+    from tfdist.integration.rank_zero import rank_zero_only as rank_zero_only
     from tfdist.step.global_batch.per_sample import per_sample as per_sample
     from tfdist.strategy import HierarchicalStrategy as HierarchicalStrategy
     from tfdist.strategy.data_parallel import data_parallel as data_parallel
@@ -48,6 +49,7 @@ else:
         "data_parallel": "strategy.data_parallel",
         "distribute": "strategy.distribute",
         "per_sample": "step.global_batch.per_sample",
+        "rank_zero_only": "integration.rank_zero",
         "run": "cluster.run_function",
     }
 

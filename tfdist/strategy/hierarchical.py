@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
-from typing import Literal, TypeAlias
+from typing import cast, Literal, TextIO, TypeAlias, TypeVar
 
 import tensorflow as tf
 
@@ -14,23 +14,36 @@ from tfdist._compat.keras_version import choice, is_keras_module, keras
 from tfdist._compat.unsupported import check_backend, check_keras_package
 from tfdist._compat.user_code import calling_module
 from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
+from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
 from tfdist.compression import compression_of, PowerSGD
 from tfdist.data.datasets.global_input import explain_dataset, InputCheck
+from tfdist.errors import UsageError
 from tfdist.integration.extended import HierarchicalExtended
 from tfdist.integration.fit.logs import global_metrics
 from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt
+from tfdist.integration.rank_zero import register_group
+from tfdist.integration.trackers.install import track_on_rank_zero
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.step.analysis.tracing import Batch
 from tfdist.step.global_batch.tracing import record_replica_use
 from tfdist.step.runner import Keywords
 from tfdist.strategy.assembly import assemble, Options
+from tfdist.strategy.object_collectives import ObjectCollectives
 from tfdist.strategy.preflight import Preflight
+from tfdist.strategy.reductions import (
+    EXTREMA,
+    is_host_number,
+    is_large,
+    reduce_extremum,
+    reduce_host_number,
+)
 from tfdist.sync.base import Sync
 
+_Value = TypeVar("_Value")
 RunOptions: TypeAlias = tf.distribute.RunOptions | None
 InputOptions: TypeAlias = tf.distribute.InputOptions | None
 DatasetFn: TypeAlias = Callable[[tf.distribute.InputContext], tf.data.Dataset]
@@ -154,6 +167,10 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
         self._final_results: dict[int, tf.Tensor] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
+        self._objects = ObjectCollectives(runner, self._coordinator)
+        register_group(runner.group)
+        if runner.group.global_world.has_peers:
+            track_on_rank_zero()
         # The parent class makes Keras average metrics over processes; its constructor would start
         # TensorFlow's cluster.
         tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, assigned.replicas, runner))
@@ -183,6 +200,17 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def size(self) -> int:
         """The number of processes."""
         return self._world.size
+
+    @property
+    def local_rank(self) -> int:
+        """This process's index among those of its host, from 0."""
+        return self.topology.local_rank(self.rank)
+
+    @property
+    def local_size(self) -> int:
+        """The number of processes on this host."""
+        host = self.topology.hosts[self.rank]
+        return len(self.topology.ranks_on(host))
 
     @property
     def is_chief(self) -> bool:
@@ -251,6 +279,63 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         yield
         for _ in range(2 - turn):
             self._coordinator.barrier("take turns in chief_first")
+
+    def barrier(self) -> None:
+        """Waits until all ranks have called it, for example until rank 0 has written a file.
+
+        This is a collective: every rank must call it, outside of steps and `tf.function`.
+
+        Example:
+            >>> HierarchicalStrategy().barrier()
+        """
+        self._objects.barrier()
+
+    def broadcast_object(self, obj: _Value, root_rank: int = 0) -> _Value:
+        """Returns a copy of one rank's Python value on every rank.
+
+        This is a collective: every rank must call it, outside of steps and `tf.function`.
+
+        Args:
+            obj: None, a number, string, bytes, path, `datetime`, NumPy array or tensor, or Python's
+                containers of them. Nothing is pickled. What other ranks pass is ignored.
+            root_rank: The rank that has the value. Defaults to 0.
+
+        Raises:
+            UnsupportedError: On all ranks, if the value has another type.
+
+        Example:
+            >>> HierarchicalStrategy().broadcast_object({"units": 32})
+            {'units': 32}
+        """
+        return cast(_Value, self._objects.broadcast(obj, root_rank))
+
+    def all_gather_object(self, obj: _Value) -> list[_Value]:
+        """Returns the Python values of all ranks, by rank; see `broadcast_object` for the types.
+
+        This is a collective: every rank must call it, outside of steps and `tf.function`.
+
+        Example:
+            >>> HierarchicalStrategy().all_gather_object("a.png")
+            ['a.png']
+        """
+        return cast(list[_Value], self._objects.all_gather(obj, "all_gather_object"))
+
+    def print(
+        self,
+        *values: object,
+        sep: str = " ",
+        end: str = "\n",
+        file: TextIO | None = None,
+        flush: bool = False,
+    ) -> None:
+        """Calls Python's `print` on rank 0, and does nothing on other ranks.
+
+        Example:
+            >>> HierarchicalStrategy().print("loss:", 0.5)
+            loss: 0.5
+        """
+        if self.extended.group.global_world.rank == 0:
+            print(*values, sep=sep, end=end, file=file, flush=flush)
 
     def broadcast(self, model: keras.Model, *optimizers: keras.optimizers.Optimizer) -> None:
         """Broadcasts rank 0's current weights and optimizer state to all ranks.
@@ -328,9 +413,25 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @tf.autograph.experimental.do_not_convert
     def reduce(
-        self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None
+        self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None = None
     ) -> tf.Tensor:
-        """Reduces `value` over all replicas; see `tf.distribute.Strategy.reduce`."""
+        """Reduces `value` over all replicas; see `tf.distribute.Strategy.reduce`.
+
+        This is a collective: every rank must call it.
+
+        Args:
+            reduce_op: "SUM", "MEAN", "MIN" or "MAX".
+            value: A result of `run`; a Python number or NumPy array, which counts once for each
+                rank; or a list, tuple or dictionary of these.
+            axis: An axis to reduce as well, whose length may differ by rank. Defaults to `None`.
+
+        Returns:
+            A tensor for each value. As in TensorFlow, the mean of a Python number is a number.
+
+        Example:
+            >>> float(HierarchicalStrategy().reduce("MAX", 0.25))
+            0.25
+        """
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.reduce(reduce_op, part, axis), value)
         if id(value) in self._final_results:
@@ -342,6 +443,26 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             for part in self.experimental_local_results(value)
         ):
             axis = None
+
+        operation = str(getattr(reduce_op, "value", reduce_op)).upper()
+        check_known("reduce_op", operation, ("SUM", "MEAN", *EXTREMA))
+        group = self.extended.group
+        if operation in EXTREMA:
+            if self.extended.runner.context.step is not None:
+                raise UsageError(
+                    "Call `reduce` on the result of `run`, not within a step.", reduce_op=operation
+                )
+            copies = self.experimental_local_results(value)
+            return reduce_extremum(operation, copies, axis, group, self._objects)
+
+        if is_host_number(value) and not group.in_local_step:
+            has_peers = self._world.has_peers
+            is_all_reduced = has_peers and axis is None and is_large(value)
+            is_between_steps = tf.executing_eagerly() and self.extended.runner.context.step is None
+            if is_between_steps and not is_all_reduced:
+                return reduce_host_number(operation, value, axis, self._objects)
+            if has_peers:
+                value = tf.convert_to_tensor(value)
         return super().reduce(reduce_op, value, axis)
 
     @tf.autograph.experimental.do_not_convert

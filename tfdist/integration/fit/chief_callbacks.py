@@ -56,13 +56,16 @@ class ChiefCallbacks:
     ) -> list[keras.callbacks.Callback]:
         """Returns this rank's callbacks.
 
-        In an elastic job, rank 0 runs the backup and the progress bar, and the others stand by.
+        In an elastic job, rank 0 runs the backup, the progress bar and `RankZeroOnly` callbacks,
+        and the others stand by.
         """
         if self._group.rank and self._group.global_world.may_be_chief:
             callbacks = list(callbacks)
             for index, callback in enumerate(callbacks):
                 if type(callback) is keras.callbacks.BackupAndRestore:
                     callbacks[index] = self._standby(callback)
+                elif hasattr(callback, "is_rank_zero_only"):
+                    callbacks[index] = self._standby(callback.callback)
             if call.is_silenced:
                 callbacks.append(self._standby(keras.callbacks.ProgbarLogger(), verbose=1))
         return self._recovery.wrap_callbacks(callbacks, self._take_over)
@@ -187,12 +190,12 @@ class _StandbyCallback(keras.callbacks.Callback):
             callback.append = True
         # `BackupAndRestore.on_train_begin` would restore the backup.
         if not isinstance(callback, keras.callbacks.BackupAndRestore):
-            callback.on_train_begin()
+            callback.on_train_begin({})
         committed, args, kwargs = self._last_epoch_end
         if committed == self._num_committed() and not _has_written(callback, args[0]):
             callback.on_epoch_end(*args, **kwargs)  # the lost rank may not have finished it
         if self._epoch is not None:
-            callback.on_epoch_begin(self._epoch)
+            callback.on_epoch_begin(self._epoch, {})
 
 
 def _has_written(callback: keras.callbacks.Callback, epoch: int) -> bool:

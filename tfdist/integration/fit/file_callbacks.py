@@ -13,6 +13,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, hash_paths, LOGGERS, StandbySaver
+from tfdist.integration.rank_zero import is_rank_zero
 from tfdist.step.runner import runner_of
 
 _CHECKPOINT = keras.callbacks.ModelCheckpoint
@@ -25,6 +26,7 @@ def file_callbacks_once(call: Call) -> Iterator[None]:
 
     Callbacks cannot wait for these themselves, since Keras calls none after an error.
     """
+    _unwrap_rank_zero_callbacks(call)
     try:
         with _assigning_writers(call):
             yield
@@ -33,6 +35,15 @@ def file_callbacks_once(call: Call) -> Iterator[None]:
             for callback in getattr(call.callbacks, "callbacks", ()):
                 if hasattr(callback, "on_fit_exit"):
                     callback.on_fit_exit()
+
+
+def _unwrap_rank_zero_callbacks(call: Call) -> None:
+    """Replaces each `RankZeroOnly` by its callback on rank 0. On other ranks it does nothing."""
+    callbacks = tf.nest.flatten(call.arguments.get("callbacks"))
+    for index, callback in enumerate(callbacks):
+        if hasattr(callback, "is_rank_zero_only") and is_rank_zero():
+            callbacks[index] = callback.callback
+            call.arguments["callbacks"] = callbacks
 
 
 @contextlib.contextmanager

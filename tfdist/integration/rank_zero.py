@@ -1,0 +1,60 @@
+"""Tells code that has no strategy at hand whether it runs on rank 0."""
+
+import functools
+import os
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+from tfdist.cluster.launch import read_launch
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import ArgumentTypeError
+from tfdist.step.global_batch.tracing import record_replica_use
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+# The job's group is process-wide, since a strategy's scope ends and other threads do not see it.
+_groups: list[ProcessGroup] = []
+
+
+def register_group(group: ProcessGroup) -> None:
+    """Records a new strategy's group; a single-process one does not replace the job's."""
+    if not _groups or group.global_world.size > 1 or group.global_world.is_elastic:
+        _groups[:] = [group]
+
+
+def is_rank_zero() -> bool:
+    """Returns whether this process is rank 0 now; before the first strategy, the launcher says."""
+    if _groups:
+        return _groups[0].global_world.rank == 0
+    launch = read_launch(os.environ)
+    return launch is None or launch.rank == 0
+
+
+def rank_zero_only(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result | None]:
+    """Decorates a function so that it runs on rank 0, and returns None on other ranks.
+
+    The rank is read at each call, so another rank takes over when an elastic job loses rank 0. No
+    rank waits for the function. It must not call `fit`, `evaluate`, `predict` or a collective.
+
+    Example:
+        >>> @tfdist.rank_zero_only
+        ... def report(loss):
+        ...     print("loss:", loss)
+        >>> report(0.5)
+        loss: 0.5
+    """
+    if not callable(function):
+        raise ArgumentTypeError(
+            "`rank_zero_only` takes a function. For a callback, use "
+            "`tfdist.callbacks.RankZeroOnly`.",
+            type=type(function).__name__,
+        )
+
+    @functools.wraps(function)
+    def run_on_rank_zero(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result | None:
+        record_replica_use("reads its rank")
+        if not is_rank_zero():
+            return None
+        return function(*args, **kwargs)
+
+    return run_on_rank_zero

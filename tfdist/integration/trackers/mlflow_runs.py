@@ -1,0 +1,217 @@
+"""Keeps the MLflow runs and models of all ranks but rank 0 out of the user's store.
+
+They go to a temporary store, so that a script can read back its run or model on any rank.
+Everything else, such as experiments and earlier runs, is read from the user's store.
+"""
+
+import contextlib
+import functools
+import importlib
+import inspect
+import logging
+import os
+import random
+import shutil
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator
+
+from tfdist._compat.patches import Patch, patch
+from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
+
+_log = logging.getLogger(__name__)
+_ALLOW_FILE_STORE = "MLFLOW_ALLOW_FILE_STORE"
+_RUN_WRITES = (
+    "delete_tag",
+    "log_batch",
+    "log_inputs",
+    "log_metric",
+    "log_outputs",
+    "log_param",
+    "record_logged_model",
+    "set_tag",
+)
+_SYNCHRONOUS_FORMS = {
+    "log_batch_async": "log_batch",
+    "log_metric_async": "log_metric",
+    "log_param_async": "log_param",
+    "set_tag_async": "set_tag",
+}
+_REGISTRY_WRITES = ("copy_", "delete_", "rename_", "set_", "transition_", "update_")
+
+
+@patch("MLflow knows no ranks: each would record a run, and register a version of the model.")
+def patch_mlflow(patch: Patch) -> None:
+    """Routes the calls of MLflow's tracking stores, and leaves its model registry to rank 0."""
+    if is_rank_zero():
+        # It stays rank 0 for as long as it lives.
+        return
+    stores = importlib.import_module("mlflow.tracking._tracking_service.registry")
+    get_store = stores.TrackingStoreRegistry.get_store
+    temporary = _TemporaryStore()
+
+    @functools.wraps(get_store)
+    def get_routed_store(*args: object, **kwargs: object) -> object:
+        return _RoutedStore(get_store(*args, **kwargs), temporary)
+
+    patch.set(stores.TrackingStoreRegistry, "get_store", get_routed_store)
+    _patch_model_registry(patch, temporary)
+
+
+class _TemporaryStore:
+    """A file store that is deleted when the process exits.
+
+    Attributes:
+        ids: The ids of its runs and models.
+    """
+
+    def __init__(self) -> None:
+        self.ids: set[str] = set()
+        self._experiment_ids = {"0"}
+
+    @functools.cached_property
+    def _files(self) -> object:
+        from mlflow.store.tracking.file_store import FileStore
+
+        folder = tempfile.mkdtemp(prefix="tfdist-mlflow-")
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        # MLflow's other stores need a database package, which mlflow-skinny lacks.
+        previous = os.environ.get(_ALLOW_FILE_STORE)
+        os.environ[_ALLOW_FILE_STORE] = "true"
+        try:
+            return FileStore(os.path.join(folder, "runs"))
+        finally:
+            if previous is None:
+                del os.environ[_ALLOW_FILE_STORE]
+            else:
+                os.environ[_ALLOW_FILE_STORE] = previous
+
+    def call(self, method: str, /, *args: object, **kwargs: object) -> object:
+        """Calls a method of the file store."""
+        return getattr(self._files, method)(*args, **kwargs)
+
+    def create(self, method: str, /, experiment_id: object, **kwargs: object) -> object:
+        """Creates a run or a model, in an experiment with the id of the user's."""
+        experiment = str(experiment_id or "0")
+        if experiment not in self._experiment_ids:
+            self.call("_create_experiment_with_id", experiment, experiment, None, None)
+            self._experiment_ids.add(experiment)
+        created = getattr(self._files, method)(experiment_id=experiment, **kwargs)
+        self.ids.add(created.info.run_id if method == "create_run" else created.model_id)
+        return created
+
+    def is_named_in(self, *arguments: object) -> bool:
+        """Returns whether any argument is the id of one of its runs or models."""
+        return any(isinstance(argument, str) and argument in self.ids for argument in arguments)
+
+
+class _RoutedStore:
+    """Stands in for the user's store on a rank that did not start as rank 0."""
+
+    def __init__(self, store: object, temporary: _TemporaryStore) -> None:
+        self._store = store
+        self._temporary = temporary
+
+    def __getattr__(self, name: str) -> object:
+        attribute = getattr(self._store, name)
+        if not inspect.ismethod(attribute):
+            return attribute
+        return functools.partial(self._route, name)
+
+    def _route(self, method: str, /, *args: object, **kwargs: object) -> object:
+        if method in _SYNCHRONOUS_FORMS:
+            from mlflow.utils.async_logging.run_operations import RunOperations
+
+            # MLflow would never flush the temporary store's queue.
+            self._route(_SYNCHRONOUS_FORMS[method], *args, **kwargs)
+            return RunOperations([])
+
+        is_temporary = self._temporary.is_named_in(*args, *kwargs.values())
+        if is_rank_zero() and not is_temporary:
+            return getattr(self._store, method)(*args, **kwargs)
+        if is_rank_zero():
+            _warn_of_lost_run()
+
+        if method in ("create_run", "create_logged_model"):
+            return self._create(method, *args, **kwargs)
+        if is_temporary:
+            return self._temporary.call(method, *args, **kwargs)
+        if method in _RUN_WRITES:
+            # All ranks have resumed this run, and rank 0 writes to it.
+            return None
+
+        result = getattr(self._store, method)(*args, **kwargs)
+        if method == "search_logged_models" and self._temporary.ids and not result.token:
+            # MLflow resolves "runs:/ID/model" by a search for experiments and a filter.
+            result.extend(self._temporary.call(method, *args[:2]))
+        return result
+
+    def _create(self, method: str, /, *args: object, **kwargs: object) -> object:
+        # A store draws names from Python's generator, which must stay the same on all ranks. With
+        # a tracking server, rank 0 draws nothing.
+        state = random.getstate()
+        created = self._temporary.create(method, *args, **kwargs)
+        if hasattr(self._store, "get_host_creds"):
+            random.setstate(state)
+        return created
+
+
+@functools.cache
+def _warn_of_lost_run() -> None:
+    _log.warning(
+        "The rank that recorded this MLflow run was lost, so the rest is not recorded. To let "
+        "another rank take over, pass the same `run_id` to `mlflow.start_run` on all ranks."
+    )
+
+
+def _patch_model_registry(patch: Patch, temporary: _TemporaryStore) -> None:
+    """Skips changes of registered models. MLflow reads what it creates, so that gets a stand-in."""
+    entities = importlib.import_module("mlflow.entities.model_registry")
+    client = importlib.import_module("mlflow.tracking._model_registry.client").ModelRegistryClient
+
+    def skip_creation(method: str, stand_in: Callable[[str], object]) -> None:
+        create = getattr(client, method)
+
+        @functools.wraps(create)
+        def create_on_rank_zero(self: object, name: str, *args: object, **kwargs: object) -> object:
+            if is_rank_zero() and not temporary.is_named_in(*args, *kwargs.values()):
+                return create(self, name, *args, **kwargs)
+            return stand_in(name)
+
+        patch.set(client, method, create_on_rank_zero)
+
+    skip_creation("create_registered_model", entities.RegisteredModel)
+    # Versions count from 1, so this one cannot be mistaken for a real one.
+    skip_creation("create_model_version", lambda name: entities.ModelVersion(name, "0", 0))
+
+    # The public client looks a model up before it changes it, and rank 0 may have yet to create it.
+    public_client = importlib.import_module("mlflow").MlflowClient
+    for name in dir(public_client):
+        is_of_registry = "registered_model" in name or "model_version" in name
+        if is_of_registry and name.startswith(_REGISTRY_WRITES):
+            patch.set(public_client, name, rank_zero_only(getattr(public_client, name)))
+
+
+@contextlib.contextmanager
+def autolog_suspended() -> Iterator[None]:
+    """Takes MLflow's wrapper off `fit` while tfdist installs its own, and then puts it on top.
+
+    Each call of `autolog` restores the `fit` that MLflow found, which would remove a later wrapper.
+    """
+    utils = sys.modules.get("mlflow.utils.autologging_utils")
+    configs = getattr(utils, "AUTOLOGGING_INTEGRATIONS", {})
+    suspended = []
+    for flavor in ("keras", "tensorflow"):
+        config = configs.get(flavor)
+        if config and not config.get("disable"):
+            autolog = importlib.import_module(f"mlflow.{flavor}").autolog
+            autolog(disable=True)
+            suspended.append((flavor, autolog, config))
+    try:
+        yield
+    finally:
+        for flavor, autolog, config in suspended:
+            parameters = inspect.signature(autolog).parameters
+            autolog(**{name: value for name, value in config.items() if name in parameters})
+            configs[flavor] = config

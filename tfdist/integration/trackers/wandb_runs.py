@@ -1,0 +1,46 @@
+"""Disables the runs of Weights & Biases on all ranks but rank 0."""
+
+import functools
+import importlib
+import os
+
+from tfdist._compat.patches import Patch, patch
+from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
+
+
+@patch("`wandb.init` would start a run on each rank, and W&B's callbacks refuse to exist without.")
+def patch_wandb(patch: Patch) -> None:
+    """Gives other ranks a disabled run, which has the config and ignores what is logged."""
+    wandb = importlib.import_module("wandb")
+    init = wandb.init
+
+    @functools.wraps(init)
+    def init_on_rank_zero(*args: object, **kwargs: object) -> object:
+        # In the shared mode, a script attaches all ranks to one run on purpose.
+        if not is_rank_zero() and _requested_mode(kwargs) != "shared":
+            kwargs["mode"] = "disabled"
+        return init(*args, **kwargs)
+
+    patch.set(wandb, "init", init_on_rank_zero)
+
+
+def _requested_mode(arguments: dict[str, object]) -> object:
+    settings = arguments.get("settings")
+    if isinstance(settings, dict):
+        mode = settings.get("mode")
+    else:
+        mode = getattr(settings, "mode", None)
+    return arguments.get("mode") or mode or os.environ.get("WANDB_MODE")
+
+
+@patch("W&B's callbacks would log the same metrics and model from each rank that has a run.")
+def patch_wandb_callbacks(patch: Patch) -> None:
+    """Logs metrics and uploads checkpoints on rank 0. All ranks save, as sharding requires."""
+    callbacks = importlib.import_module("wandb.integration.keras")
+    for owner, name in (
+        (callbacks.WandbMetricsLogger, "on_epoch_end"),
+        (callbacks.WandbMetricsLogger, "on_batch_end"),
+        (callbacks.WandbModelCheckpoint, "_log_ckpt_as_artifact"),
+    ):
+        if hasattr(owner, name):
+            patch.set(owner, name, rank_zero_only(getattr(owner, name)))
