@@ -37,6 +37,8 @@ def first_block(page):
 def test_block_runs(page, block, tmp_path, monkeypatch):
     if "PyDataset" in block and not hasattr(keras.utils, "PyDataset"):
         pytest.skip("Keras 2 calls it Sequence")
+    if re.search(r"^import (mlflow|wandb|optuna|keras_tuner)", block, re.MULTILINE):
+        pytest.skip("tests/integration/trackers.py runs it, without a network")
     if page == "keras_hub.md":
         pytest.skip("tests/hub/test_scripts.py runs it, without the download")
     monkeypatch.chdir(tmp_path)

@@ -25,6 +25,8 @@ OTHERS = set(
         " _class _output_shapes _gradient_op_type _factor"
     ).split()
 )
+# Of MLflow and W&B, which only tests/integration/trackers.py imports.
+OTHERS |= {"_create_experiment_with_id", "_log_ckpt_as_artifact"}
 
 
 @pytest.mark.every_stack

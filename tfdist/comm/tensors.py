@@ -104,6 +104,9 @@ def check_numbers(value: object) -> None:
 
 def mean(total: Gradient, count: int) -> Gradient:
     """Divides a sum by its count; integers give a float, as in TensorFlow on one process."""
+    if total.dtype == tf.float64:
+        # TensorFlow would round a Python factor to float32.
+        return scale(total, tf.constant(1 / count, tf.float64))
     if isinstance(total, tf.IndexedSlices) or total.dtype.is_floating:
         return scale(total, 1 / count)
     return total / count

@@ -21,6 +21,7 @@ from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.stop_hooks import patch_stopping
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
+from tfdist.integration.trackers.mlflow_runs import autolog_suspended
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopper_of
 from tfdist.step.runner import runner_of
@@ -33,8 +34,9 @@ from tfdist.xla.compiler import is_compiler_failure
 )
 def patch_model_methods(patch: Patch) -> None:
     """Lets `current_call` know what runs, with its callbacks and its epoch iterator."""
-    for name in METHODS:
-        patch.set(keras.Model, name, _wrapped(getattr(keras.Model, name)))
+    with autolog_suspended():
+        for name in METHODS:
+            patch.set(keras.Model, name, _wrapped(getattr(keras.Model, name)))
     create = keras.callbacks.CallbackList.__init__
 
     @functools.wraps(create)
