@@ -129,17 +129,29 @@ def passes_whole_batch(call: Call | None) -> bool:
     return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
+def is_torch_loader(data: object) -> bool:
+    """Returns whether the input of a Keras method is a PyTorch `DataLoader`."""
+    return any(
+        cls.__name__ == "DataLoader" and cls.__module__.startswith("torch.")
+        for cls in type(data).__mro__
+    )
+
+
 def forbids_reading_ahead(call: Call | None) -> bool:
     """Returns whether prefetching would lose batches, as it would from a Python iterator.
 
     The same holds for a `PyDataset` that continues across epochs: its workers are stopped between
-    two, and must not be read.
+    two, and must not be read. A PyTorch `DataLoader` that is read in part would leave its random
+    generators in another state on each rank.
     """
     if call is None:
         return False
     arguments = call.arguments
     py_dataset = getattr(keras.utils, "PyDataset", keras.utils.Sequence)
     x = arguments.get("x")
+    if is_torch_loader(x) or is_torch_loader(arguments.get("validation_data")):
+        if any(arguments.get(name) for name in ("steps", "steps_per_epoch", "validation_steps")):
+            return True
     if isinstance(x, py_dataset):
         is_continued = arguments.get("steps_per_epoch") or getattr(x, "num_batches", 0) is None
         if is_continued:

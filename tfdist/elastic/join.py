@@ -59,6 +59,7 @@ class JoinCallback(keras.callbacks.Callback):
         with self.model.distribute_strategy.scope():
             build_optimizer(self.model)
         self._call.epochs.try_step(self.model)
+        self._call.epochs.torch_input.end_pass()
         self._recovery.join(self.model)
         set_random_state(random)  # the job may have shuffled with it at the end of each epoch
         self._resume(self._received["position"], self._received["validated"])
@@ -88,7 +89,9 @@ class JoinCallback(keras.callbacks.Callback):
         self._batch = batch
         self._stage = "step"
         if self._received:
-            skip_to(self._received["position"])
+            position = self._received["position"]
+            self._call.epochs.torch_input.set_state(self._received["torch"], position.read)
+            skip_to(position)
             # These counters tell callbacks not to save or measure now, as the job already has.
             callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
 
@@ -130,6 +133,7 @@ class JoinCallback(keras.callbacks.Callback):
             "position": position,
             "validated": self._validated,
             "random": random_state(),
+            "torch": self._call.epochs.torch_input.get_state(),
         }
 
     def save(self) -> bool:

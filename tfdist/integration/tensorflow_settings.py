@@ -22,6 +22,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
 from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
 
@@ -63,6 +64,7 @@ def synchronize_process_settings(
         # A script may split its data at random: each rank would train on samples that another one
         # validates on.
         set_random_state(control.broadcast_array(random_state()))
+        set_torch_state(control.broadcast_bytes(torch_state()))
 
 
 def disable_arithmetic_optimizer() -> None:

@@ -13,12 +13,13 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.torch_generator import set_torch_state, torch_state
 
 _log = logging.getLogger(__name__)
 
 
 def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
-    """Broadcasts rank 0's random state: Python's generator, NumPy's and TensorFlow's seed.
+    """Broadcasts rank 0's generators of Python, NumPy and PyTorch, and TensorFlow's seed.
 
     They shuffle the data, so ranks that have drawn more numbers, or set their own seeds, would read
     different samples.
@@ -39,15 +40,17 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
 
 def get_seed_state() -> bytes:
     """Returns this process's random state, with the `_rng` that seeds unseeded operations."""
-    return dumps(
-        (random_state(), context.global_seed(), context.context()._rng.getstate()), TENSOR_CODECS
-    )
+    op_seeds = context.context()._rng.getstate()
+    return dumps((random_state(), context.global_seed(), op_seeds, torch_state()), TENSOR_CODECS)
 
 
 def set_seed_state(seeds: bytes) -> None:
     """Loads the random state of another process."""
-    numbers, seed, state = cast(tuple[np.ndarray, int | None, object], loads(seeds, TENSOR_CODECS))
+    numbers, seed, state, torch = cast(
+        tuple[np.ndarray, int | None, object, bytes], loads(seeds, TENSOR_CODECS)
+    )
     set_random_state(numbers)
+    set_torch_state(torch)
     if seed != context.global_seed():
         tf.random.set_seed(seed)
     context.context()._rng.setstate(state)

@@ -1,0 +1,252 @@
+"""Keeps the order of PyTorch's `DataLoader` equal on all ranks, and over a restart."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import itertools
+import json
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, TypeAlias, TypedDict
+
+import numpy as np
+
+from tfdist._compat.calls import Call, is_torch_loader
+from tfdist._compat.keras_version import keras
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.errors import UnsupportedError
+from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.torch_generator import imported_torch, set_torch_state, torch_state
+
+if TYPE_CHECKING:
+    from torch import Generator
+    from torch.utils.data import DataLoader
+
+GeneratorStates: TypeAlias = dict[str, str]
+"""States in base64: "torch", "global" for Python and NumPy, and "0", "1" ... for loaders' own."""
+
+
+class PassState(TypedDict):
+    """One pass over a loader. The field names are checkpoint keys."""
+
+    initial: GeneratorStates
+    sampler_epoch: int | None
+    loaded: int  # batches, including those that were read ahead
+
+
+class TorchState(TypedDict):
+    """The PyTorch data of a `fit`. The field names are checkpoint keys."""
+
+    generators: GeneratorStates
+    has_validated: bool
+    open_pass: PassState | None
+
+
+class TorchInput:
+    """The random state behind the input `x` of one epoch iterator.
+
+    If `x` is a `DataLoader`, Keras's adapter iterates this object in its place, in a thread of
+    tf.data that reads ahead. A loader cannot seek, so a pass resumes by loading its batches again
+    from the generators' states at its start. Of other inputs only PyTorch's default generator is
+    saved, which their transforms may use.
+    """
+
+    def __init__(self, x: object, call: Call | None, group: ProcessGroup) -> None:
+        self._loader: DataLoader | None = x if is_torch_loader(x) else None
+        self._group = group
+        self._is_per_rank = is_per_rank(x)
+        validation = call.arguments.get("validation_data") if call else None
+        self._loaders: list[DataLoader] = list(filter(is_torch_loader, (x, validation)))
+        self._lock = threading.Lock()  # held while a batch is loaded
+        self._pass: PassState | None = None
+        self._num_ended = 0
+        self._resumed_pass: PassState | None = None
+        self._num_skipped = 0
+        self._has_validated = False
+
+    @property
+    def is_loader(self) -> bool:
+        return self._loader is not None
+
+    @property
+    def sampler(self) -> object:
+        """The loader's sampler, on which Keras calls `set_epoch`."""
+        return self._loaders[0].sampler
+
+    @contextlib.contextmanager
+    def inspecting(self, training: TorchInput | None) -> Iterator[None]:
+        """Returns the context in which Keras loads a few batches to learn their shapes.
+
+        `training` is the input of the `fit` that this input validates, if any. With a loader, this
+        is a collective: every rank must enter it.
+        """
+        if self._loader is not None and self._group.global_world.has_peers:
+            _check_same_on_all_ranks(self._loader)
+        self.share()
+        with contextlib.ExitStack() as stack:
+            if training is not None:
+                # An uninterrupted `fit` inspects its validation data only once.
+                if training._has_validated and self.is_loader:
+                    stack.callback(_load_states, self._loaders, _save_states(self._loaders))
+                training._has_validated = True
+            yield
+
+    def attach(self, adapter: keras.src.trainers.data_adapters.DataAdapter) -> None:
+        """Makes Keras's adapter read its loader through this object."""
+        if self.is_loader:
+            adapter._dataloader = self
+
+    def share(self) -> None:
+        """Gives all ranks rank 0's generators, since one may have drawn numbers alone.
+
+        With a loader, this is a collective: every rank must call it.
+        """
+        # A worker that joins gets here alone, and receives the states with the position.
+        if not self.is_loader or self._group.size == 1 or self._group.global_world.is_elastic:
+            return
+        message = self._group.broadcast_bytes(json.dumps(_save_states(self._loaders)).encode())
+        if self._group.rank:
+            _load_states(self._loaders, json.loads(message))
+
+    def __iter__(self) -> Iterator[object]:
+        num_ended = self._num_ended
+        batches = self._read_pass()
+        while True:
+            with self._lock:
+                if num_ended != self._num_ended:
+                    return
+                try:
+                    batch = next(batches)
+                except StopIteration:
+                    return
+            yield batch
+
+    def end_pass(self) -> None:
+        """Stops reading ahead, which would draw a different amount of numbers on each rank."""
+        with self._lock:
+            self._pass = None
+            self._num_ended += 1
+
+    def get_state(self) -> TorchState | None:
+        """Returns what a resumed run or a joining worker needs; None without PyTorch."""
+        if imported_torch() is None or self._is_per_rank:
+            return None
+        with self._lock:
+            return {
+                "generators": _save_states(self._loaders),
+                "has_validated": self._has_validated,
+                "open_pass": self._pass.copy() if self._pass else None,
+            }
+
+    def set_state(self, state: TorchState | None, num_read: int) -> None:
+        """Loads what `get_state` returned. The caller then skips `num_read` batches."""
+        if state is None or self._is_per_rank:
+            return
+        with self._lock:
+            _load_states(self._loaders, state["generators"])
+            self._has_validated = state["has_validated"]
+            self._resumed_pass = state["open_pass"]
+            self._num_skipped = num_read
+
+    def _read_pass(self) -> Iterator[object]:
+        resumed = self._resumed_pass
+        self._resumed_pass = None
+        batches = self._load_batches()
+        if resumed is not None:
+            current = _save_states(self._loaders)
+            _load_states(self._loaders, resumed["initial"])
+            if resumed["sampler_epoch"] is not None and hasattr(self.sampler, "set_epoch"):
+                self.sampler.set_epoch(resumed["sampler_epoch"])
+
+            # Catch up before the last skipped batch is handed out. Until then the training thread
+            # waits, so no callback draws from the rewound generators.
+            num_streamed = max(0, min(self._num_skipped, resumed["loaded"]) - 1)
+            yield from itertools.islice(batches, num_streamed)
+            read_ahead = list(itertools.islice(batches, resumed["loaded"] - num_streamed))
+            _load_states(self._loaders, current)
+            yield from read_ahead
+        yield from batches
+
+    def _load_batches(self) -> Iterator[object]:
+        loader = self._loaders[0]
+        epoch = getattr(loader.sampler, "epoch", None)
+        state: PassState = {
+            "initial": _save_states(self._loaders),
+            "sampler_epoch": epoch if isinstance(epoch, int) else None,
+            "loaded": 0,
+        }
+        self._pass = state
+        length = len(loader) if hasattr(loader.dataset, "__len__") else None
+
+        batches = iter(loader)
+        for batch in batches:
+            state["loaded"] += 1
+            surplus = []
+            if state["loaded"] == length:
+                # A sampler draws once more as it ends. Keras stops at the last batch, so that
+                # would depend on how far each rank has read ahead.
+                surplus = list(itertools.islice(batches, 1))
+            yield batch
+            yield from surplus
+
+
+def _check_same_on_all_ranks(loader: DataLoader) -> None:
+    """Refuses a loader that gives each rank other batches, whatever its generators are."""
+    distributed_sampler = sys.modules["torch"].utils.data.DistributedSampler
+    for sampler in _samplers_of(loader):
+        if isinstance(sampler, distributed_sampler) and sampler.num_replicas > 1:
+            raise UnsupportedError(
+                "Remove the DistributedSampler: every rank reads the global batch, and tfdist "
+                "shards it. Use DataLoader(shuffle=True) with the global batch size.",
+                num_replicas=sampler.num_replicas,
+            )
+    if loader.num_workers > 1 and not getattr(loader, "in_order", True):
+        raise UnsupportedError(
+            "All ranks must read the same batches in the same order: remove `in_order=False` "
+            "from the DataLoader.",
+            in_order=False,
+        )
+
+
+def _samplers_of(loader: DataLoader) -> list[object]:
+    """Returns a loader's samplers, and those that they wrap."""
+    samplers: dict[int, object] = {}
+    for sampler in (loader.sampler, loader.batch_sampler):
+        while sampler is not None and id(sampler) not in samplers:
+            samplers[id(sampler)] = sampler
+            sampler = getattr(sampler, "sampler", None)
+    return list(samplers.values())
+
+
+def _own_generators(loaders: Sequence[DataLoader]) -> list[Generator]:
+    """Returns each `torch.Generator` that is an attribute of a loader, sampler or dataset."""
+    generators = {}
+    for loader in loaders:
+        for owner in (loader, *_samplers_of(loader), loader.dataset):
+            for value in list(getattr(owner, "__dict__", {}).values()):
+                if isinstance(value, sys.modules["torch"].Generator):
+                    generators[id(value)] = value
+    return list(generators.values())
+
+
+def _save_states(loaders: Sequence[DataLoader]) -> GeneratorStates:
+    states = {"torch": torch_state()}
+    if loaders:
+        states["global"] = random_state().tobytes()
+    for index, generator in enumerate(_own_generators(loaders)):
+        states[str(index)] = bytes(generator.get_state().numpy())
+    return {name: base64.b64encode(state).decode() for name, state in states.items()}
+
+
+def _load_states(loaders: Sequence[DataLoader], encoded: GeneratorStates) -> None:
+    states = {name: base64.b64decode(state) for name, state in encoded.items()}
+    set_torch_state(states["torch"])
+    if "global" in states:
+        set_random_state(np.frombuffer(states["global"], np.float64))
+    for index, generator in enumerate(_own_generators(loaders)):
+        if str(index) in states:
+            state = np.frombuffer(states[str(index)], np.uint8).copy()
+            generator.set_state(sys.modules["torch"].from_numpy(state))
