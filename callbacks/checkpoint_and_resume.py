@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from typing import cast
 
 import numpy as np
 
@@ -14,6 +15,8 @@ from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
+from tfdist.callbacks._parts.ema_weights import EmaWeights
+from tfdist.callbacks._parts.epoch_logs import EpochLogs, fill_history, plain_logs
 from tfdist.callbacks._parts.resumption import (
     best_weights,
     callbacks_of,
@@ -21,6 +24,7 @@ from tfdist.callbacks._parts.resumption import (
     Resumption,
 )
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
+from tfdist.elastic.join import JoinCallback
 from tfdist.integration.fit.loop import clear_resume_epoch, first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
@@ -47,13 +51,14 @@ class CheckpointAndResume(ControlCallback):
                                  fit resumes from there
     after an epoch or n steps:   each rank copies its shards, and writes them in the background;
                                  rank 0 commits
+    a callback stops training:   the step is saved, and a rerun continues after it
     fit returns or raises:       the last checkpoint is committed
     ```
 
     A checkpoint holds the weights, the state of the model's optimizers, per-rank state (such as the
-    residuals of `DGC`), the random states of Python, NumPy and Keras's layers, the dataset's
-    shuffle state and position, and the state of metrics and callbacks. A run that is killed and
-    restarted ends with the same weights as an uninterrupted one. Put it first in the list of
+    residuals of `DGC`), the random states of Python, NumPy, PyTorch and Keras's layers, the
+    data's shuffle state and position, and the state of metrics and callbacks. A run that is killed
+    and restarted ends with the same weights as an uninterrupted one. Put it first in the list of
     callbacks. A state with NaN or infinity is not written, so the last good one stays.
 
     A custom callback is saved if it defines `get_state()`, which returns a dictionary of plain
@@ -76,6 +81,8 @@ class CheckpointAndResume(ControlCallback):
         background: Whether training continues while a checkpoint is written. Defaults to `True`.
         handle_signals: Whether SIGTERM and SIGUSR1 save a checkpoint and exit with code 75. With
             `False` they act as they do without this callback. Defaults to `True`.
+        restore_history: Whether the `History` that `fit` returns includes the epochs of earlier
+            runs. Defaults to `False`: it starts at the interrupted epoch.
 
     Raises:
         ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
@@ -109,6 +116,7 @@ class CheckpointAndResume(ControlCallback):
         *,
         background: bool = True,
         handle_signals: bool = True,
+        restore_history: bool = False,
     ) -> None:
         super().__init__()
         check_number(
@@ -129,6 +137,11 @@ class CheckpointAndResume(ControlCallback):
         check_known("handle_signals", handle_signals, (True, False))
         self.background = background
         self.handle_signals = handle_signals
+        self.restore_history = restore_history
+        self._history: list[EpochLogs] = []
+        self._after_others: keras.callbacks.Callback | None = None
+        self._ema: EmaWeights | None = None
+        self._has_stopped_within_epoch = False
         self._resumed: Resumption | None = None
         self._writer: CheckpointWriter | None = None
         self._shuffles: ShuffleState | None = None
@@ -153,6 +166,11 @@ class CheckpointAndResume(ControlCallback):
         self._begun_at = -1
         self._resumed = None
         self._about = {}
+        self._history = []
+        self._saved = -1
+        self._ended = 0
+        self._next_step = 0
+        self._has_stopped_within_epoch = False
         discard(self.model)
         # Grappler could otherwise order a step's arithmetic differently in the process that
         # resumes.
@@ -161,13 +179,13 @@ class CheckpointAndResume(ControlCallback):
         self._writer = CheckpointWriter(storage, runner.group, self.keep)
 
         shuffles = self._shuffles = ShuffleState(running_fit())
-        after_others = keras.callbacks.LambdaCallback(
-            on_train_begin=lambda logs: self._before_first_epoch(shuffles),
-            on_train_batch_end=self._end_resumption,
-            on_epoch_end=lambda epoch, logs: shuffles.record(epoch + 1),
-            on_train_end=self._save_final_weights,
-        )
-        running_fit().callbacks.callbacks.append(after_others)
+        self._ema = EmaWeights(self.model)
+        self._surround_other_callbacks(shuffles)
+        if callbacks_of(keras.callbacks.BackupAndRestore) and runner.group.rank == 0:
+            _log.warning(
+                "Remove BackupAndRestore: it restores less than CheckpointAndResume, and can "
+                "replace the state that training resumes from."
+            )
 
         if runner.group.is_joining:
             return
@@ -186,6 +204,9 @@ class CheckpointAndResume(ControlCallback):
         self._epoch = epoch
         self._saved_step = 0
         self._common_steps = 0
+        self._has_stopped_within_epoch = False
+        if self._ema is not None:
+            self._ema.shards.clear()  # the step would copy each variable whose value is held
         if self._begun_at < 0:
             self._begun_at = epoch
             if self._resumed is not None:
@@ -217,18 +238,41 @@ class CheckpointAndResume(ControlCallback):
         self._resumed = None
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
-        if self._ended > self._saved and not self._runner().group.is_joining:
+        if self._resumed is not None:
+            self._resumed.restore_final_weights()
+        # A callback that clears the flag in `on_epoch_end` has only shortened the epoch.
+        is_partial = self._has_stopped_within_epoch and self.model.stop_training
+        if self._ended > self._saved and not is_partial and not self._runner().group.is_joining:
             position = running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
             self.save_now(position)
             self._final_weights = self._weights()
         record_trained(str(self.directory), self.model)
         clear_resume_epoch(self.model)
 
+    def on_stop_training(self) -> None:
+        """Saves the step after which a callback has set `stop_training`.
+
+        Keras goes on to validate and to call `on_epoch_end`, as if the epoch were complete, so the
+        state after that is not saved. This is a collective: every rank must call it.
+        """
+        # Federated ranks take different numbers of steps, and the stop ends their round.
+        if self._runner().sync.has_client_data or not self._next_step:
+            return
+        epochs = running_fit().epochs
+        if epochs.execution()[1]:
+            epochs.finish_steps()
+            return
+        self._has_stopped_within_epoch = True
+        self._save_progress()
+
     def on_preemption(self) -> None:
         """Saves the current position, and returns once that is committed.
 
         This is a collective: every rank must call it, after a step or an epoch.
         """
+        self._save_progress()
+
+    def _save_progress(self) -> None:
         self._end_resumption()
         epochs = running_fit().epochs
         position = epochs.position_between_epochs(self._ended, has_begun=False)
@@ -254,6 +298,9 @@ class CheckpointAndResume(ControlCallback):
         self._resumed = None
         self._shuffles = None
         self._final_weights = []
+        if self._ema is not None:
+            self._ema.close()
+        self._ema = None
         if writer is not None:
             writer.close()
 
@@ -286,6 +333,45 @@ class CheckpointAndResume(ControlCallback):
             "every_steps": self.every_steps,
         }
 
+    def get_state(self) -> dict[str, object]:
+        """Returns the state to save in a checkpoint: the logs of the finished epochs."""
+        return {"history": list(self._history)}
+
+    def set_state(self, state: dict[str, object]) -> None:
+        """Restores the result of `get_state`; releases up to 1.1.0 saved no logs."""
+        self._history = list(cast(list[EpochLogs], state.get("history", [])))
+
+    def _surround_other_callbacks(self, shuffles: ShuffleState) -> None:
+        """Moves this callback before the others, and adds hooks that run after them.
+
+        A checkpoint must not hold the effect of a hook that the resumed run calls again. Keras is
+        iterating over the list; the callbacks that it has yet to call keep their indices.
+        """
+        callbacks = running_fit().callbacks.callbacks
+        if self._after_others in callbacks:  # a `CallbackList` that is used again
+            callbacks.remove(self._after_others)
+        if self in callbacks:
+            # The callback by which workers join sets this one's counters, so it stays first.
+            first = 1 if isinstance(callbacks[0], JoinCallback) else 0
+            callbacks.remove(self)
+            callbacks.insert(first, self)
+
+        self._after_others = keras.callbacks.LambdaCallback(
+            on_train_begin=lambda logs: self._before_first_epoch(shuffles),
+            on_train_batch_end=self._end_resumption,
+            on_epoch_end=lambda epoch, logs: self._after_epoch(epoch, logs, shuffles),
+            on_train_end=self._save_final_weights,
+        )
+        callbacks.append(self._after_others)
+
+    def _after_epoch(self, epoch: int, logs: dict[str, float], shuffles: ShuffleState) -> None:
+        shuffles.record(epoch + 1)
+        # Arrays, such as confusion matrices, could outgrow the weights.
+        saved_logs = plain_logs(logs or {}, keeps_arrays=self.restore_history)
+        self._history.append({"epoch": epoch, "logs": saved_logs})
+        if self._ema is not None:
+            self._ema.keep_weights()
+
     def _runner(self) -> StepRunner:
         return runner_of(self.model.distribute_strategy)
 
@@ -308,9 +394,11 @@ class CheckpointAndResume(ControlCallback):
         return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
-        # A `CallbackList` may hold the hooks of an earlier `fit`.
-        if self._resumed is not None and shuffles is self._shuffles:
+        if self._resumed is not None:
             self._resumed.before_first_epoch()
+            if self.restore_history:
+                for history in callbacks_of(keras.callbacks.History):
+                    fill_history(history, self._history)
         shuffles.record(first_epoch())
 
     def _end_resumption(self, batch: int = 0, logs: object = None) -> None:
@@ -336,6 +424,7 @@ class CheckpointAndResume(ControlCallback):
             "model": signature(self.model),
             "script": self._script,
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
+            "torch": running_fit().epochs.torch_input.get_state(),
             "callbacks": callback_states.collect(fit_callbacks()),
             "stopped": any(
                 getattr(stopping, "stopped_epoch", 0) > 0
@@ -358,6 +447,8 @@ class CheckpointAndResume(ControlCallback):
             state = runner.state.state_dict(self.model) | best_weights(runner.group)
             if overrides:
                 state.update(overrides)
+            if self._ema is not None:
+                state.update(self._ema.shards)
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             writer.prepare(state, self._about)

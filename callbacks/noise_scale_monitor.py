@@ -100,7 +100,7 @@ class NoiseScaleMonitor(ControlCallback):
             return {}
         return {
             name: float(getattr(self._meter, name).numpy())
-            for name in ("noise", "signal", "updates")
+            for name in ("noise", "signal", "updates", "batches")
         }
 
     def set_state(self, state: dict[str, Any]) -> None:

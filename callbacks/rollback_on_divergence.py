@@ -200,12 +200,15 @@ class RollbackOnDivergence(RateFactor):
             **super().get_state(),
             "rollbacks": self.rollbacks,
             "divergence": self._divergence.state,
+            "running_mean": [self._first, self._seen, self._mean],
         }
 
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
         self.rollbacks = int(state["rollbacks"])
         self._divergence.state = state["divergence"]
+        if "running_mean" in state:  # 1.1.0 did not save it
+            self._first, self._seen, self._mean = state["running_mean"]
 
     def _loss_of_batch(self, batch: float, logs: dict[str, float]) -> float:
         """Returns the mean loss of the batches since the last call."""

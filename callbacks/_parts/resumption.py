@@ -12,8 +12,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.learning_rate import has_rate_variable
 from tfdist._compat.variables import unwrap
+from tfdist.callbacks._parts.ema_weights import ema_swaps, uses_ema
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
+from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
@@ -24,6 +27,8 @@ from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.metric_state import metric_results, restore_metrics
 from tfdist.state.position import TrainingPosition
+from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.store import Snapshot
 from tfdist.state.training_state import build_optimizers, load_variable, training_variables
 from tfdist.step.runner import runner_of
 
@@ -59,11 +64,8 @@ class Resumption:
         self._is_over = self._is_stopped or self.position.epoch >= self._epochs
         build_optimizers(model, checkpoint)
         self._runner.updater.release(model.optimizer)
+        initial_random_state = random_state()
         self._state = self._runner.state.load_state_dict(model, checkpoint)
-        if self._is_over and "last0" in checkpoint.shapes:
-            # These are the weights that `EarlyStopping` restored when training ended.
-            for number, weight in enumerate(model.weights):
-                load_variable(unwrap(weight), checkpoint, self._runner.group, f"last{number}")
         if self.position.step:
             self._values = self._runner.state.snapshot(training_variables(model))
         else:
@@ -71,7 +73,7 @@ class Resumption:
 
         if getattr(self._runner.sync, "repeats_round", False):
             self.position = self._start = self.position._replace(step=0, read=0)
-        running_fit().epochs.resume_at(model, self._start)
+        self._fast_forward(initial_random_state)
         shuffles.on_fast_forward()
         if self._is_stopped:
             running_fit().epochs.start_at(model, self._epochs)
@@ -80,6 +82,38 @@ class Resumption:
         # Once now, since the batch size is read before the first epoch; again then, since
         # `on_train_begin` resets other callbacks.
         self.restore_callbacks()
+        self._has_final_weights = "last0" in checkpoint.shapes
+        self._final_weights: Snapshot = []
+        if self._is_over:
+            self._load_final_weights(checkpoint)
+
+    def _fast_forward(self, initial_random_state: np.ndarray) -> None:
+        """Replays the data's earlier epochs, in which it may have drawn from global generators."""
+        saved_random_state = random_state()
+        set_random_state(initial_random_state)
+        running_fit().epochs.resume_at(self._model, self._start)
+        set_random_state(saved_random_state)
+
+    def _load_final_weights(self, checkpoint: Checkpoint) -> None:
+        """Repeats what the end of a finished run did to the weights."""
+        for swap in ema_swaps():
+            if swap._ema_weights_in_model and self.position.epoch >= self._epochs:
+                swap._finalize_ema_values()
+        if not self._has_final_weights:
+            return
+
+        # These are the weights that a callback, such as `EarlyStopping`, set in `on_train_end`.
+        weights = [unwrap(weight) for weight in self._model.weights]
+        for number, weight in enumerate(weights):
+            load_variable(weight, checkpoint, self._runner.group, f"last{number}")
+        if uses_ema(self._model):
+            self._final_weights = self._runner.state.snapshot(weights)
+
+    def restore_final_weights(self) -> None:
+        """Restores a finished run's weights, after Keras has assigned their moving averages."""
+        if self._final_weights:
+            self._runner.weights.reshard(training_variables(self._model))
+            self._runner.state.restore(self._final_weights)
 
     def report(self, directory: str, name: str, script: dict[str, object]) -> None:
         """Logs where training resumes, and which settings of the script have changed."""
@@ -96,6 +130,8 @@ class Resumption:
         message = describe_resume(
             self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
         )
+        if not self._is_over:
+            message += describe_rate(changed, self._model.optimizer)
         notice(_log, "%s", message)
 
     def restore_callbacks(self) -> None:
@@ -115,14 +151,31 @@ class Resumption:
                 stopping.best_weights = weights
 
     def before_first_epoch(self) -> None:
-        """Restores the shuffle state; called after all `on_train_begin` hooks."""
+        """Restores the state of the data; called after all `on_train_begin` hooks."""
+        if self._is_over and not self._has_final_weights:
+            # The run may have been preempted before `EarlyStopping` restored its best weights.
+            self.restore_callbacks()
+        for ramp in callbacks_of(BatchSizeRamp):
+            ramp._apply(self.position.epoch)  # it may have begun before the load
+        self._restore_torch_input()
         self._shuffles.restore_epoch(self._counts)
 
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
-        skip_to(self._start)
+        # Skipping may draw random numbers, so it comes first. A `DataLoader` undoes its own draws,
+        # and then reads ahead, so it needs the restored generators.
+        is_loader = running_fit().epochs.torch_input.is_loader
+        if not is_loader:
+            skip_to(self._start)
         if self._about["place"]["step"]:
             self._restore(has_metrics=bool(KERAS_3 and self.position.step))
+            self._restore_torch_input()
+        if is_loader:
+            skip_to(self._start)
+
+        for swap in ema_swaps():
+            if swap._ema_weights_in_model:  # an elastic job can save during validation
+                swap.on_test_end()
         if self._start == self.position:
             self._shuffles.restore_step(self._counts if self.position.step else {})
             self._values = []  # the step would copy each variable whose value is held
@@ -141,6 +194,9 @@ class Resumption:
         if self._start != self.position:
             self._restore(has_metrics=True)
             self._shuffles.restore_step(self._counts)
+
+    def _restore_torch_input(self) -> None:
+        running_fit().epochs.torch_input.set_state(self._about.get("torch"), self._start.read)
 
     def _restore(self, *, has_metrics: bool) -> None:
         # Reshard first, or values that a callback has assigned would replace the shards.
@@ -208,6 +264,13 @@ def describe_resume(
         line = f"Training resumes in epoch {position.epoch + 1} of {epochs}{within}, from {file}."
     if changed:
         line += f" Since that checkpoint, the script has changed: {'; '.join(changed)}."
-    if any("learning_rate" in change for change in changed):
-        line += " The checkpoint's learning rate is kept; use a LearningRateScheduler to change it."
     return line
+
+
+def describe_rate(changed: Sequence[str], optimizer: keras.optimizers.Optimizer) -> str:
+    """Returns a sentence on which learning rate applies, if the script has changed it."""
+    if not any(change.startswith("optimizer.") and "learning_rate" in change for change in changed):
+        return ""
+    if has_rate_variable(optimizer):
+        return " The checkpoint's learning rate is kept; use a LearningRateScheduler to change it."
+    return " The new learning rate schedule is used, from the checkpoint's step on."

@@ -17,6 +17,9 @@ _Callback = TypeVar("_Callback", bound="keras.callbacks.Callback")
 _PLAIN = (bool, int, float, type(None))
 # The state of Keras's built-in callbacks; their other attributes are arguments of this run.
 _KERAS_STATE = (
+    "_batches_seen_since_last_saving",
+    "_ema_weights_in_model",
+    "_last_batch_seen",
     "best",
     "best_epoch",
     "cooldown_counter",
@@ -123,13 +126,19 @@ def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None
 def _state(callback: keras.callbacks.Callback) -> dict[str, object] | None:
     if hasattr(callback, "get_state"):
         return callback.get_state()
-    if _package(callback) != keras.__name__:
+    if not _extends_built_in(callback):
         return None
     state: dict[str, object] = {}
     for name, value in vars(callback).items():
         if name in _KERAS_STATE and isinstance(value, (*_PLAIN, np.number)):
             state[name] = value.item() if isinstance(value, np.number) else value
     return state
+
+
+def _extends_built_in(callback: keras.callbacks.Callback) -> bool:
+    """Returns whether a callback is one of Keras's, or of a subclass of one."""
+    classes = set(type(callback).__mro__) - set(keras.callbacks.Callback.__mro__)
+    return any(cls.__module__.partition(".")[0] == keras.__name__ for cls in classes)
 
 
 def _package(callback: keras.callbacks.Callback) -> str:
