@@ -92,7 +92,12 @@ class Resumption:
         saved_random_state = random_state()
         set_random_state(initial_random_state)
         running_fit().epochs.resume_at(self._model, self._start)
-        set_random_state(saved_random_state)
+
+        # Keras 2 reshuffles a `Sequence` after the callbacks, so the state that was saved at the
+        # end of an epoch may lack those draws.
+        has_drawn = not np.array_equal(random_state(), initial_random_state, equal_nan=True)
+        if KERAS_3 or self.position.step or not has_drawn:
+            set_random_state(saved_random_state)
 
     def _load_final_weights(self, checkpoint: Checkpoint) -> None:
         """Repeats what the end of a finished run did to the weights."""
