@@ -144,7 +144,7 @@ system-slurm: .venv/ready
 
 system-torch: .venv-torch/tested
 	.venv-torch/bin/python -m pytest -q tests/scripts -k third_party
-	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py -k torch
+	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py tests/data/test_torch_loaders.py -k torch
 
 system-trackers: .venv-torch/tested
 	.venv-torch/bin/python -m pip install --quiet --no-compile -e '.[trackers]'
@@ -155,9 +155,10 @@ system-pretrained: .venv-hub/ready
 
 # ---- make soak KIND=...
 
-# Kill training at 24 moments, on three layouts; about 9 minutes.
+# Kill training at 24 moments, on three layouts, and interrupt random callbacks 100 times; about 12 minutes.
 soak-checkpoint: .venv/tested
 	.venv/bin/python tests/killing.py
+	TFDIST_TEST_INTERRUPTIONS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/callbacks/test_interruptions.py -k random
 
 # Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes.
 soak-elastic: .venv/tested

@@ -14,6 +14,7 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.fast_forward import fast_forward
+from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -66,6 +67,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             steps = int(self._dataset.cardinality)
             self.set_steps(steps if steps >= 0 else None)
+        group = group_of(tf.distribute.get_strategy())
+        self.torch_input = TorchInput(arguments.get("x"), None, group)
         record_epoch_iterator(self)
 
     def _configure_dataset_and_inferred_steps(

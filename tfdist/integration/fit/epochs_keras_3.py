@@ -14,10 +14,12 @@ from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import group_of
 from tfdist.data.batch_order import BatchOrder
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.fast_forward import fast_forward
+from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -33,7 +35,15 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object
     ) -> None:
         arguments = with_local_shards(kwargs, distribute_strategy)
-        super().__init__(distribute_strategy, **arguments)
+        call = current_call()
+        self.torch_input = TorchInput(arguments.get("x"), call, group_of(distribute_strategy))
+        training_input = None
+        if call is not None and isinstance(call.epochs, Epochs):  # this is the validation data
+            training_input = call.epochs.torch_input
+        with self.torch_input.inspecting(training_input):
+            super().__init__(distribute_strategy, **arguments)
+        self.torch_input.attach(self.data_adapter)
+
         reread = getattr(arguments.get("x"), "tfdist_reread", None)
         self._distributed_dataset: tf.data.Dataset = for_elastic_steps(
             self._distributed_dataset, distribute_strategy, reread
@@ -100,6 +110,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
                 self.data_adapter.py_dataset.on_epoch_end()
                 if hasattr(self.data_adapter, "_epoch"):  # since Keras 3.16
                     self.data_adapter._epoch += 1
+        if self.torch_input.is_loader and hasattr(self.data_adapter, "_epoch"):
+            self.data_adapter._epoch += epochs  # for a sampler's `set_epoch`
         fast_forward(self._distributed_dataset, running_fit(), position.epoch, position.iterators)
 
     @property
@@ -124,6 +136,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
 
         It is skipped only for arrays, where it does not change the order.
         """
+        self.torch_input.end_pass()
         is_unread = self._is_reading and self.steps_per_epoch is None
         self._is_reading = True
         if (
@@ -141,6 +154,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         wrap_steps = runner_of(call.model.distribute_strategy).recovery.wrap_steps if call else None
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()
+        self.torch_input.share()
         for step in self.with_hooks(self._from_position(super()._enumerate_iterator())):
             if call and wrap_steps:  # a callback may have replaced a step function
                 wrap_steps(call.model)

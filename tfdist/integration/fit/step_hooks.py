@@ -9,6 +9,7 @@ from typing import TypeVar
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
+from tfdist.data.torch_loaders import TorchInput
 from tfdist.preemption.handler import current_handler
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
@@ -29,6 +30,10 @@ def _interruptible(steps: Iterator[_Step]) -> Iterator[_Step]:
 class StepHooks:
     """A mixin for Keras's epoch iterators, which reports the progress of `fit` to the strategy."""
 
+    torch_input: TorchInput
+    _steps: Iterator[object]
+    _is_in_step = False
+
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
         """Yields the steps of an epoch, with hooks before the first and around each.
 
@@ -47,6 +52,7 @@ class StepHooks:
             preemption.begin_epoch()
         if is_ours(strategy) and not runner.sync.has_local_steps:
             runner.compare_weights(model)
+        self._steps = steps
         num_steps = runner.sync.begin_epoch(model)  # may differ by rank
         if num_steps is not None:
             self.set_steps(num_steps)  # type: ignore[attr-defined]
@@ -54,7 +60,9 @@ class StepHooks:
             if monitor:
                 monitor.begin_step()
             runner.sync.begin_steps(model)
+            self._is_in_step = True
             yield step
+            self._is_in_step = False
             runner.sync.end_steps()
             if preemption:
                 preemption.end_steps()
@@ -62,17 +70,39 @@ class StepHooks:
     @contextlib.contextmanager
     def catch_stop_iteration(self) -> Iterator[None]:
         """Extends Keras's context around all steps of an epoch; metrics are read after it."""
+        has_stopped = False
         with super().catch_stop_iteration():  # type: ignore[misc]
             yield
+            # Keras has left its loop early. Unlike `stop_training`, which a thread may set at any
+            # time, this is the same on all ranks.
+            has_stopped = self._is_in_step
+        self._is_in_step = False
         model = self._fitted_model()
         if model is not None:
             stopper = stopper_of(model)
             if stopper:
                 stopper.end_train_batches()
+            if has_stopped:
+                self._report_stop()
+            if self.continued_iterator() is None:  # type: ignore[attr-defined]
+                self.torch_input.end_pass()
             runner_of(model.distribute_strategy).sync.end_epoch()
             # Pipeline models define this hook.
             if hasattr(model, "tfdist_end_epoch"):
                 model.tfdist_end_epoch()
+
+    def finish_steps(self) -> None:
+        """Reshuffles the data as after any epoch; Keras skips that if the last step has stopped."""
+        next(self._steps, None)
+
+    def _report_stop(self) -> None:
+        """Lets callbacks save before Keras ends an epoch that `stop_training` has cut short."""
+        call = current_call()
+        if call is None or call.callbacks is None:
+            return
+        for callback in call.callbacks.callbacks:
+            if hasattr(callback, "on_stop_training"):
+                callback.on_stop_training()
 
     def _fitted_model(self) -> keras.Model | None:
         """Returns the model that is trained; None in `evaluate` and `predict`."""
