@@ -1,18 +1,26 @@
 """Fingerprints of batches, by which ranks check that they have read the same data.
 
-All are int64 scalars.
+All are int64 scalars. Those that reach a barrier have these bits:
+
+```
+0-19           the number of the batch
+20-39, 56-61   a hash, which must be equal on all ranks
+40-55          the norm of floats that the hash leaves out, which must only be close
+62             `EVEN`
+```
 """
 
 from typing import Literal
 
 import tensorflow as tf
 
+from tfdist.comm.comparison import NORM_MASK
 from tfdist.comm.process_group import EVEN
 from tfdist.data.diagnosis import NUMBER_BITS
 
 _SAMPLE_BYTES = 4096
 _NUMBER = 2**NUMBER_BITS - 1
-_NOT_NUMBER = EVEN - 1 - _NUMBER
+_HASH = EVEN - 1 - _NUMBER - NORM_MASK
 _ABOVE_FOLDER = r"^/([^/\x00]*/)*([^/\x00]*/)"
 _FOLDER = r"^/([^/\x00]*/)*"
 
@@ -40,6 +48,34 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
     if not tensors:
         return tf.constant(0, tf.int64)
     return _hash([tensor if covers == "all" else _start_of_samples(tensor) for tensor in tensors])
+
+
+def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start") -> tf.Tensor:
+    """Stores the norm of the first sample's floats in a fingerprint whose hash leaves them out."""
+    tensors = _components(batch)
+    floats = [tensor for tensor in tensors if tensor.dtype.is_floating and tensor.shape.rank]
+    are_hashed = covers != "labels" and not any(map(_is_exact, tensors))
+    if are_hashed or not floats:
+        return _without_norm(fingerprint)
+
+    norms = [tf.math.reduce_euclidean_norm(tf.cast(tensor[:1], tf.float64)) for tensor in floats]
+    # The mask selects 4 bits of the exponent, and the 12 most significant bits of the fraction.
+    return _without_norm(fingerprint) + _norm(tf.bitcast(tf.add_n(norms), tf.int64))
+
+
+def zipped(fingerprints: list[tf.Tensor]) -> tf.Tensor:
+    """Combines the fingerprints of the parts of a batch, and their norms."""
+    checksum = joined(list(map(_without_norm, fingerprints)))
+    total = tf.add_n(list(map(_norm, fingerprints)))
+    return _without_norm(checksum) + _norm(total)
+
+
+def _norm(fingerprint: tf.Tensor) -> tf.Tensor:
+    return tf.bitwise.bitwise_and(fingerprint, NORM_MASK)
+
+
+def _without_norm(fingerprint: tf.Tensor) -> tf.Tensor:
+    return tf.bitwise.bitwise_and(fingerprint, ~NORM_MASK)
 
 
 def has_labels(spec: object) -> bool:
@@ -71,10 +107,10 @@ def with_evenness(fingerprint: tf.Tensor, is_even: tf.Tensor) -> tf.Tensor:
 def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
     """Puts the number of a batch into the low bits of a fingerprint.
 
-    The result is positive, and not `EVEN`.
+    The result is positive, has no norm, and is not `EVEN`.
     """
     number = tf.bitwise.bitwise_and(tf.cast(number, tf.int64), _NUMBER)
-    return tf.bitwise.bitwise_or(tf.bitwise.bitwise_and(fingerprint, _NOT_NUMBER), number)
+    return tf.bitwise.bitwise_or(tf.bitwise.bitwise_and(fingerprint, _HASH), number)
 
 
 def accumulate(
@@ -85,10 +121,12 @@ def accumulate(
     Returns the fingerprint of all that was read so far, and an element of "fingerprinted shards".
     """
     number = tf.bitwise.bitwise_and(before, _NUMBER) + 1
-    running = numbered(joined([before, of_batch]), number) + tf.bitwise.bitwise_and(of_batch, EVEN)
+    running = numbered(joined([before, _without_norm(of_batch)]), number)
+    compared = running + tf.bitwise.bitwise_and(of_batch, EVEN | NORM_MASK)
     if check == "off":
-        running = tf.zeros_like(running)
-    compared = tf.where(number == 1, running, 0) if check == "first" else running
+        compared = tf.zeros_like(compared)
+    elif check == "first":
+        compared = tf.where(number == 1, compared, 0)
     return running, (compared, shards if len(shards) > 1 else shards[0])
 
 

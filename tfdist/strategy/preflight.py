@@ -111,6 +111,7 @@ class Preflight:
                 # Rank 0 broadcasts it, with the rest of its state.
                 settings["optimizer"].pop("learning_rate", None)
         self._coordinator.compare(call.method if call else "training", settings)
+        self._compare_input(dataset)
         if not self._reduction_checked:
             self._reduction_checked = True
             if not runner.group.is_joining:  # the others have done so
@@ -126,6 +127,14 @@ class Preflight:
                 call.model, is_thorough=call.method == "fit" and runner.sync.has_local_steps
             )
             finalize_layers(call.model)
+
+    def _compare_input(self, dataset: tf.data.Dataset | None) -> None:
+        """Has the next step compare the floats of a dataset that all ranks should have."""
+        runner = self._runner
+        if dataset is None or is_per_rank(dataset) or runner.sync.has_client_data:
+            return
+        if runner.compares_values and tf.executing_eagerly():
+            runner.agreement.add_dataset(dataset)
 
     def _prepare_model(
         self, call: Call, dataset: tf.data.Dataset | None, batch_size: int | None

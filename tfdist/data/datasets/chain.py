@@ -87,6 +87,23 @@ def has_state(dataset: tf.data.Dataset) -> bool:
     return any(why_not_pure(graph) for inner in sources(dataset) for graph in _graphs(inner))
 
 
+def has_random_ops(dataset: tf.data.Dataset) -> bool:
+    """Returns whether functions in a pipeline use TensorFlow's or Keras's random generators."""
+    for source in sources(dataset):
+        for reason in map(why_not_pure, _graphs(source)):
+            if "random" in reason or "modifies state" in reason:
+                return True
+    return False
+
+
+def source_arrays(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the arrays in memory from which a pipeline reads."""
+    arrays: list[tf.Tensor] = []
+    for source in sources(dataset):
+        arrays.extend(tensor for tensor in getattr(source, "_tensors", []) if tensor.shape.rank)
+    return arrays
+
+
 def is_unordered(dataset: tf.data.Dataset) -> bool:
     """Returns whether a transformation was given `deterministic=False`."""
     if "ParallelInterleave" not in type(dataset).__name__:
@@ -323,9 +340,8 @@ def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
     """Returns the facts from which `explain_difference` infers why ranks read different data."""
     chain = sources(dataset)
     reasons = [(source, why_not_pure(graph)) for source in chain for graph in _graphs(source)]
-    seeds = [
-        [int(source._seed), int(source._seed2)] for source in chain if hasattr(source, "_seed2")
-    ]
+    shuffles = [source for source in map(original_of, chain) if hasattr(source, "_seed2")]
+    seeds = [[int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles]
     facts: dict[str, object] = {
         "elements": int(dataset.cardinality()),
         "shuffle seeds": seeds[:_MAX_FACTS],
@@ -342,7 +358,7 @@ def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
     }
     if any(map(_depends_on_cores, chain)):
         facts["cores"] = os.cpu_count()
-    facts.update(_source_facts(chain))
+    facts.update(_source_facts(source_arrays(dataset)))
     for source in chain:
         if hasattr(source, "tfdist_facts"):
             facts.update(source.tfdist_facts)
@@ -364,15 +380,11 @@ def _depends_on_cores(dataset: tf.data.Dataset) -> bool:
     return length is not None and int(length) == tf.data.AUTOTUNE
 
 
-def _source_facts(chain: list[tf.data.Dataset]) -> dict[str, int]:
+def _source_facts(arrays: list[tf.Tensor]) -> dict[str, int]:
     """Fingerprints the file names, both as listed and sorted.
 
     Without files, it fingerprints the first samples of the source arrays.
     """
-    arrays: list[tf.Tensor] = []
-    for dataset in chain:
-        arrays.extend(tensor for tensor in getattr(dataset, "_tensors", []) if tensor.shape.rank)
-
     for names in arrays:
         if names.dtype == tf.string and names.shape.rank == 1:
             return {

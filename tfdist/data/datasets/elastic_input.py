@@ -34,7 +34,7 @@ from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 from tfdist.data.datasets.sharded_map import cached_on_dataset
 from tfdist.data.diagnosis import NUMBER_BITS
-from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, numbered
+from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, numbered, with_norm
 from tfdist.data.local_shards import layout_of, PendingBatch
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
 from tfdist.data.sharding_plan import ShardingPlan
@@ -147,7 +147,7 @@ class _Pipeline:
         self.layout = host_variable([0, num_local, 1], tf.int64)
 
         def tag(before: tf.Tensor, batch: object) -> tuple[tf.Tensor, object]:
-            fingerprint = fingerprint_of(batch, coverage) % EVEN
+            fingerprint = with_norm(fingerprint_of(batch, coverage), batch, coverage) % EVEN
             return accumulate(before, fingerprint, (batch, self.layout.read_value()), check)
 
         def shard(batch: tf.Tensor, layout: tf.Tensor) -> tf.data.Dataset:

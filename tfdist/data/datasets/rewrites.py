@@ -9,6 +9,16 @@ from tensorflow.python.data.ops import dataset_ops
 from tensorflow.python.data.util import nest
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.data.datasets.cache_files import (
+    agree_on_file,
+    avoid_shared_write,
+    copy_cache,
+    current_file,
+    is_cache,
+    is_redirected,
+    redirect,
+    requested_file,
+)
 from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.iteration_count import count_iterators
@@ -20,7 +30,8 @@ from tfdist.errors import UnsupportedError
 _log = logging.getLogger(__name__)
 _OTHER_CACHE = (
     "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its order and random "
-    "values may differ from those of `fit` and `predict`. Use `cache()` in memory."
+    "values may differ from those of `fit` and `predict`. Use `cache()` in memory. If the dataset "
+    "is older than the strategy, create the strategy first."
 )
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
 """Takes a user's cache and its rebuilt input.
@@ -53,17 +64,22 @@ def rewrite_for_ranks(
             "The data is read in order despite deterministic=False: all ranks must read the same "
             "samples."
         )
-    for cache in filter(_is_cache, sources(dataset)):
-        file = _file_of(cache)
-        if not file or _has_rank_file(cache):
-            continue
-        is_complete = tf.io.gfile.exists(f"{file}.index")
-        if not is_repeatable(cache):
-            # A file that only some hosts have would give them another order than the others.
-            is_complete = on_all_ranks(is_complete)
-        if not is_complete:
-            cache.tfdist_rank_file = f"{file}.rank{rank}"
+    for cache in filter(is_cache, sources(dataset)):
+        if requested_file(cache):
+            best_file = agree_on_file(cache, rank, on_all_ranks)
+            _redirect_if_possible(dataset, cache, best_file)
     return _rewritten(dataset)
+
+
+def _redirect_if_possible(dataset: tf.data.Dataset, cache: tf.data.Dataset, file: str) -> None:
+    previous = current_file(cache)
+    if file == previous:
+        return
+    redirect(cache, file)
+    try:
+        _rewritten(dataset)
+    except UnsupportedError:
+        redirect(cache, previous)
 
 
 @patch(
@@ -97,17 +113,19 @@ def _redirected(read: Callable[..., object]) -> Callable[..., object]:
 @no_autograph
 def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Returns a dataset that reads and fills the caches of this one as `fit` does."""
-    caches = list(filter(_is_cache, sources(dataset)))
+    caches = list(filter(is_cache, sources(dataset)))
     if not caches:
         return dataset
     if tf.is_symbolic_tensor(dataset._variant_tensor):
-        if any(map(_has_rank_file, caches)):
+        if any(map(is_redirected, caches)):
             _log.warning(_OTHER_CACHE, "tf.function")
         return dataset
 
     with tf.init_scope():  # a `tf.function` may have captured the dataset
+        for cache in caches:
+            avoid_shared_write(cache)
         rewritten = [cache for cache in caches if any(map(_needs_rewrite, sources(cache)))]
-        if not all(map(is_repeatable, rewritten)):
+        if any(map(is_redirected, caches)) or not all(map(is_repeatable, rewritten)):
             try:
                 dataset = _rewritten(dataset)
             except UnsupportedError as error:
@@ -127,11 +145,11 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
         # The next `fit` finds them filled.
         replacements = vars(cache).setdefault("tfdist_shard_caches", {})
         if suffix not in replacements:
-            file = _file_of(cache)
-            replacements[suffix] = upstream.cache(file + suffix if file else "")
+            file = requested_file(cache)
+            replacements[suffix] = copy_cache(cache, upstream, file + suffix if file else "")
         return replacements[suffix]
 
-    rebuilt = _rebuild(read_chain(dataset), _is_cache, recache)
+    rebuilt = _rebuild(read_chain(dataset), is_cache, recache)
     if not isinstance(rebuilt, Node):
         return rebuilt
     _log.warning(
@@ -146,7 +164,8 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
 def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
     if not any(map(_needs_rewrite, sources(dataset))):
         return dataset
-    files = tuple(_file_of(cache) for cache in sources(dataset) if _has_rank_file(cache))
+    caches = list(filter(is_redirected, sources(dataset)))
+    files = tuple(map(current_file, caches))
     versions = vars(dataset).setdefault("tfdist_rewritten", {})
     if files not in versions:
         versions[files] = _rebuild(read_chain(dataset), _needs_rewrite, _same_cache)
@@ -155,32 +174,19 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
         raise UnsupportedError(
             "Each rank needs its own cache file, which cannot be arranged before this "
             "transformation: use `cache()` in memory, or cache after it.",
-            cache=files[0] if files else "",
+            cache=requested_file(caches[0]) if caches else "",
             transformation=rebuilt.kind,
         )
     return rebuilt
 
 
-def _is_cache(dataset: tf.data.Dataset) -> bool:
-    return type(dataset).__name__ == "CacheDataset"
-
-
-def _file_of(cache: tf.data.Dataset) -> str:
-    return cache._filename.numpy().decode()
-
-
-def _has_rank_file(dataset: tf.data.Dataset) -> bool:
-    return hasattr(dataset, "tfdist_rank_file")
-
-
 def _needs_rewrite(dataset: tf.data.Dataset) -> bool:
-    return is_unordered(dataset) or _has_rank_file(dataset)
+    return is_unordered(dataset) or is_redirected(dataset)
 
 
 def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset | None:
-    file = _file_of(cache)
-    if file:
-        return upstream.cache(getattr(cache, "tfdist_rank_file", file))
+    if requested_file(cache):
+        return copy_cache(cache, upstream, current_file(cache))
     if resource_of(cache) is None:
         return None
     return _SharedCacheDataset(upstream, cache)
@@ -221,7 +227,7 @@ def _rebuild(
     rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else _apply(node, inputs)
     if rebuilt is not None:
         return rebuilt
-    return node if any(map(_is_cache, changing)) else node.dataset
+    return node if any(map(is_cache, changing)) else node.dataset
 
 
 def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:

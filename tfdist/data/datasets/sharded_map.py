@@ -28,8 +28,9 @@ from tfdist.data.fingerprint import (
     Coverage,
     fingerprint_of,
     fingerprint_of_sample,
-    joined,
     with_evenness,
+    with_norm,
+    zipped,
 )
 from tfdist.data.sharding_plan import BATCHES, Node, ShardingPlan
 
@@ -114,9 +115,8 @@ class ShardedMap:
     def _fingerprint(self, batch: object) -> tf.Tensor:
         if self.check == "off":
             return tf.constant(0, tf.int64)
-        return with_evenness(
-            fingerprint_of(batch, self.coverage), divides_evenly(batch, self.world.num_replicas)
-        )
+        fingerprint = with_norm(fingerprint_of(batch, self.coverage), batch, self.coverage)
+        return with_evenness(fingerprint, divides_evenly(batch, self.world.num_replicas))
 
     def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:
         """Selects this rank's samples of each global batch, maps them, and batches them again.
@@ -169,7 +169,7 @@ class ShardedMap:
 
 def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     fingerprints, shards = zip(*elements, strict=True)
-    fingerprint = with_evenness(joined(list(fingerprints)), tf.reduce_min(fingerprints) >= EVEN)
+    fingerprint = with_evenness(zipped(list(fingerprints)), tf.reduce_min(fingerprints) >= EVEN)
     return fingerprint, tuple(
         nest.pack_sequence_as(dataset._datasets, components)
         for components in zip(*shards, strict=True)

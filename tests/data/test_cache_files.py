@@ -1,0 +1,52 @@
+"""Ranks never write the same cache file, whoever reads the dataset."""
+
+import glob
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.data.random_chains import identity_model
+from tests.harness import Layout, on_ranks
+
+Dataset = tf.data.Dataset
+VALUES = np.arange(8, dtype="float32")[:, None]
+
+
+def cached(file, values=VALUES):
+    return Dataset.from_tensor_slices(values).cache(file)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_ranks_fill_file_caches_at_the_same_time():
+    older = cached("older").batch(4)
+    strategy = tfdist.distribute()
+    rank = strategy.rank
+    model = identity_model()
+
+    # tfdist cannot rebuild `padded_batch`.
+    for dataset in (older, cached("newer").padded_batch(4), cached(tf.constant("named")).batch(4)):
+        iterator = iter(dataset)
+        first = next(iterator)
+        strategy.extended.group.barrier(lambda: "hold the lock files")
+        np.testing.assert_array_equal(np.concatenate([first, *iterator]), VALUES)
+        np.testing.assert_array_equal(model.predict(dataset, verbose=0), VALUES)
+
+    layer = keras.layers.Normalization()
+    layer.adapt(cached("adapted").batch(4))
+    np.testing.assert_allclose(layer.mean, [[3.5]])
+
+    for _ in range(2):
+        np.testing.assert_array_equal(list(cached("shards", VALUES[rank::2])), VALUES[rank::2])
+        strategy.extended.group.barrier(lambda: "complete the files")
+
+    # What rank 0 has prepared is not computed again.
+    prepared = cached("prepared", VALUES + 100 * rank).batch(4)
+    if rank == 0:
+        list(prepared)
+    np.testing.assert_array_equal(model.predict(prepared, verbose=0), VALUES)
+    np.testing.assert_array_equal(np.concatenate(list(prepared)), VALUES)
+    assert not glob.glob("prepared.rank1*")

@@ -1,0 +1,59 @@
+"""Scripts see the samples of a plain process, before and after `fit` and `predict`.
+
+TFDIST_TEST_CHAINS sets the number of scripts, and TFDIST_TEST_FIRST_CHAIN the first seed.
+"""
+
+import functools
+import os
+
+import numpy as np
+import pytest
+
+import tfdist
+from tests.data.random_chains import identity_model, run_plain_scripts, run_script
+from tests.harness import Layout, on_ranks
+from tests.references import plain_reference
+from tfdist.errors import RankMismatchError
+
+NUM_CHAINS = int(os.environ.get("TFDIST_TEST_CHAINS", "12"))
+FIRST_SEED = int(os.environ.get("TFDIST_TEST_FIRST_CHAIN", "0"))
+
+
+def first_difference(actual, expected):
+    for index, (ours, plain) in enumerate(zip(actual, expected, strict=True)):
+        if len(ours) != len(plain) or not np.allclose(ours, plain, rtol=1e-5):
+            return f"pass {index} read {ours[:5]}, not {plain[:5]}"
+    return ""
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"), timeout_s=120 + 3 * NUM_CHAINS)
+def test_random_chains_yield_the_samples_of_a_plain_process():
+    rank = tfdist.distribute().rank
+    references = {}
+    # Each rank computes one half, and then finds the other in the cache.
+    for half in (rank, 1 - rank):
+        seeds = range(FIRST_SEED + half, FIRST_SEED + NUM_CHAINS, 2)
+        compute = functools.partial(run_plain_scripts, seeds)
+        references |= plain_reference(("random chains", seeds), compute)
+    assert len(references) >= 0.8 * NUM_CHAINS
+
+    model = identity_model()
+    failures = []
+    for seed, (description, expected) in sorted(references.items()):
+        try:
+            _, actual = run_script(seed, model, os.environ["TMPDIR"])
+            difference = first_difference(actual, expected)
+        except RankMismatchError as error:
+            difference = str(error)[:60]
+        if difference:
+            failures.append(f"{description}: {difference}")
+        print(
+            rank,
+            len(references),
+            __import__("time").strftime("%T"),
+            description if difference else seed,
+            difference,
+            file=open("/tmp/w/agree.fz", "a"),
+        )  # DEBUG
+    assert not failures, "\n".join(failures)

@@ -1,0 +1,49 @@
+"""Comparisons between ranks that a step's barrier runs on demand."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from tfdist.comm.coordinator import Coordinator
+
+NORM_SHIFT = 40
+NORM_RANGE = 2**16
+NORM_MASK = (NORM_RANGE - 1) << NORM_SHIFT
+"""The bits of a fingerprint that hold the rounded norm of a sample; barriers let them differ."""
+# A barrier sums the batch sizes. The bits above them count the ranks that ask for a comparison.
+_DUE = 2**44
+
+GatherTexts = Callable[[str], list[str]]
+
+
+class Comparison(Protocol):
+    """A check that needs its own messages, and so runs only when some rank asks for it."""
+
+    def is_due(self, norm: int) -> bool:
+        """Returns whether this rank asks for it. It is called once before each barrier."""
+
+    def run(self, norm: int, gather: GatherTexts) -> None:
+        """Compares the ranks. This is a collective: every rank must call it."""
+
+
+def barrier_with_comparison(
+    coordinator: Coordinator,
+    purpose: str,
+    value: int,
+    fingerprint: int,
+    comparison: Comparison | None,
+) -> int:
+    """Runs `Coordinator.barrier`, and then the comparison if it is due on any rank.
+
+    This is a collective: every rank must call it, either all or none with a comparison.
+    """
+    checksum = fingerprint & ~NORM_MASK
+    if comparison is None:
+        return coordinator.barrier(purpose, value, checksum)
+
+    norm = (fingerprint & NORM_MASK) >> NORM_SHIFT
+    if comparison.is_due(norm):
+        value += _DUE
+    num_due, total = divmod(coordinator.barrier(purpose, value, checksum), _DUE)
+    if num_due:
+        comparison.run(norm, coordinator.gather_texts)
+    return total

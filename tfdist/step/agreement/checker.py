@@ -1,0 +1,283 @@
+"""Compares the constants of steps and the floats of their input, and reports differences."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tfdist.comm.comparison import GatherTexts, NORM_RANGE
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays, sources
+from tfdist.data.tracker import InputTracker
+from tfdist.errors import RankMismatchError
+from tfdist.state.random_states import random_state
+from tfdist.step.agreement import rank_use
+from tfdist.step.agreement.constants import (
+    Constant,
+    constants_of,
+    Difference,
+    differences,
+    origin_of,
+    summarize_tensor,
+    Summary,
+)
+
+_log = logging.getLogger(__name__)
+_MAX_LINES = 5
+_NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
+_INTERVAL_GROWTH = 16
+_ADVICE = (
+    "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
+    "np.random.default_rng(0), or broadcast those of rank 0. If they differ on purpose, pass "
+    'check_input="off".'
+)
+_OTHER_SAMPLES = (
+    "Rank 0 and rank %d have read different floating-point values in the same batch. That is "
+    "harmless if your code augments samples at random. Otherwise some samples are skipped and "
+    "others repeated: sort the files that you list, and seed your generators identically on all "
+    "ranks."
+)
+
+
+class _Status(NamedTuple):
+    """What every rank sends in a comparison."""
+
+    step_checksum: int
+    input_checksum: int
+    norm: int
+    is_new_trace: bool
+
+
+class _Details(NamedTuple):
+    """The constants of a rank by location, which it sends only if checksums differ."""
+
+    constants: dict[str, list[Summary]]
+    batch_sizes: Sequence[int | None] = ()
+    may_differ: bool = True
+
+
+class AgreementChecker:
+    """The comparison of a strategy's input, and the warnings that it has logged.
+
+    Ranks may augment their input differently, so a difference there is never an error.
+    """
+
+    def __init__(self, group: ProcessGroup, inputs: InputTracker) -> None:
+        self._group = group
+        self._inputs = inputs
+        self._constants: list[Constant] = []
+        self._num_batches = 0
+        self._next_batch = 1
+        self._reported: set[str] = set()
+
+    @property
+    def rank(self) -> int:
+        return self._group.global_world.rank
+
+    def add_dataset(self, dataset: tf.data.Dataset) -> None:
+        """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
+        arrays = [array for array in source_arrays(dataset) if array.dtype.is_floating]
+        for number, array in enumerate(arrays, 1):
+            self._constants.append(Constant(summarize_tensor(array), name=f"float array {number}"))
+        for source in sources(dataset):
+            self._constants += constants_of(operations(source), with_integers=False)
+        self._num_batches = 0
+        self._next_batch = 1
+
+    def is_due(self, norm: int) -> bool:
+        """Counts a batch, and returns whether the input should be compared now."""
+        if norm:
+            self._num_batches += 1
+        if self._num_batches == self._next_batch:
+            self._next_batch *= _INTERVAL_GROWTH
+            return True
+        return bool(self._constants)
+
+    def checksum(self) -> int:
+        return _checksum(self._constants)
+
+    def compare(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
+        """Warns if the input differs. This is a collective: every rank must call it."""
+        constants = self._constants
+        self._constants = []
+        checksums = [status.input_checksum for status in statuses]
+        if len(set(checksums)) > 1:
+            located, _ = _locate(constants, with_layers=True)
+            details = _gather_details(_Details(located), checksums, self.rank, gather)
+            differing = _differences_from_rank_0(details)
+            if differing:
+                self.warn("The input", differing)
+                return
+        self._compare_norms([status.norm for status in statuses])
+
+    def _compare_norms(self, norms: Sequence[int]) -> None:
+        if self.rank != 0 or _OTHER_SAMPLES in self._reported or not norms[0]:
+            return
+        for rank, norm in enumerate(norms):
+            # Only the low bits of the exponent are sent, so norms wrap around.
+            distance = (norm - norms[0]) % NORM_RANGE
+            if not norm or min(distance, NORM_RANGE - distance) <= _NORM_TOLERANCE:
+                continue
+            if self._inputs.dataset is None or not has_random_ops(self._inputs.dataset):
+                self._reported.add(_OTHER_SAMPLES)
+                _log.warning(_OTHER_SAMPLES, rank)
+            return
+
+    def warn(self, subject: str, differing: Sequence[tuple[int, Difference]]) -> None:
+        """Logs differences on rank 0, once for each location."""
+        locations = {difference.location for _, difference in differing}
+        if self.rank == 0 and not locations <= self._reported:
+            self._reported |= locations
+            lines = "; ".join(_describe(differing))
+            _log.warning("%s has values that differ between ranks: %s. %s", subject, lines, _ADVICE)
+
+
+class StepComparison:
+    """The `Comparison` of one trace of a step, which is due when that trace first runs.
+
+    Args:
+        checker: The strategy's checker.
+        name: The step's name in messages.
+        may_differ: Whether the step need not mean what it means in one process.
+    """
+
+    def __init__(self, checker: AgreementChecker, name: str, *, may_differ: bool) -> None:
+        self._checker = checker
+        self._name = name
+        self._may_differ = may_differ
+        self._constants: list[Constant] = []
+        self._checksum = 0
+        self._batch_sizes: Sequence[int | None] = ()
+        self._files: set[str] = set()
+        self._is_new_trace = False
+        self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
+
+    def record(self, ops: Sequence[tf.Operation], batch_sizes: Sequence[int | None] = ()) -> None:
+        """Keeps the constants of the step's operations.
+
+        Args:
+            ops: What the step has traced.
+            batch_sizes: The static size of each local shard; empty for the global batch.
+        """
+        # On a shard, integers such as shapes and seeds differ by rank.
+        self._constants = constants_of(ops, with_integers=not batch_sizes)
+        self._checksum = _checksum(self._constants)
+        self._batch_sizes = list(dict.fromkeys(batch_sizes))
+        self._files = rank_use.calling_files()
+        self._is_new_trace = True
+        # Noise that Python draws within a step depends on how often each rank has traced it.
+        if random_state().tobytes() != self._random_state:
+            self._may_differ = True
+
+    def is_due(self, norm: int) -> bool:
+        return self._checker.is_due(norm) or self._is_new_trace
+
+    def run(self, norm: int, gather: GatherTexts) -> None:
+        """Compares the input and the constants. This is a collective: every rank must call it."""
+        own = _Status(self._checksum, self._checker.checksum(), norm, self._is_new_trace)
+        statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
+        self._checker.compare(statuses, gather)
+        if any(status.is_new_trace for status in statuses):
+            self._compare_constants(statuses, gather)
+        self._is_new_trace = False
+
+    def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
+        checksums = [status.step_checksum for status in statuses]
+        if len(set(checksums)) == 1:
+            return
+        located, files = _locate(self._constants, with_layers=not self._batch_sizes)
+        may_differ = self._may_differ or rank_use.may_compute_with_rank(self._files | files)
+        own = _Details(located, self._batch_sizes, may_differ)
+        details = _gather_details(own, checksums, self._checker.rank, gather)
+        differing = _differences_from_rank_0(details)
+
+        # A rank that traces alone, as one that has just joined does, must not end a running job.
+        is_start = all(status.is_new_trace for status in statuses)
+        is_allowed = any(detail.may_differ for detail in details.values())
+        is_certain = any(
+            difference.is_significant and details[rank].batch_sizes == details[0].batch_sizes
+            for rank, difference in differing
+        )
+        if is_start and is_certain and not is_allowed:
+            raise RankMismatchError(
+                f"All ranks must run {self._name} with the same constants. {_ADVICE}",
+                differences=_describe(differing),
+            )
+        self._checker.warn(self._name, differing)
+
+
+def _checksum(constants: Sequence[Constant]) -> int:
+    return zlib.crc32(json.dumps([constant.summary for constant in constants]).encode())
+
+
+def _locate(
+    constants: Sequence[Constant], *, with_layers: bool
+) -> tuple[dict[str, list[Summary]], set[str]]:
+    """Groups constants by name or source line; also returns the script's files among those."""
+    located: dict[str, list[Summary]] = {}
+    files = set()
+    for constant in constants:
+        location = constant.name
+        frame = origin_of(constant, with_layers=with_layers)
+        if frame is not None:
+            # Hosts may keep the script in different folders.
+            location = f"{os.path.basename(frame.filename)}:{frame.lineno}"
+            if not rank_use.is_installed(frame.filename):
+                files.add(frame.filename)
+        if location:
+            located.setdefault(location, []).append(constant.summary)
+    return located, files
+
+
+def _gather_details(
+    own: _Details, checksums: Sequence[int], rank: int, gather: GatherTexts
+) -> dict[int, _Details]:
+    """Returns the details of the first rank with each checksum.
+
+    This is a collective: every rank must call it.
+    """
+    is_first = checksums.index(checksums[rank]) == rank
+    details = {}
+    for sender, text in enumerate(gather(json.dumps(own) if is_first else "")):
+        if not text:
+            continue
+        located, batch_sizes, may_differ = json.loads(text)
+        for location, summaries in located.items():
+            located[location] = [Summary(*fields) for fields in summaries]
+        details[sender] = _Details(located, batch_sizes, may_differ)
+    return details
+
+
+def _differences_from_rank_0(details: dict[int, _Details]) -> list[tuple[int, Difference]]:
+    differing = []
+    for rank, detail in details.items():
+        for difference in differences(details[0].constants, detail.constants):
+            if not _follows_batch_size(difference, details[0].batch_sizes, detail.batch_sizes):
+                differing.append((rank, difference))
+    return differing
+
+
+def _follows_batch_size(
+    difference: Difference, first: Sequence[int | None], second: Sequence[int | None]
+) -> bool:
+    """Returns whether the sizes of two ranks' shards can explain a difference."""
+    if first == second:
+        return False
+    for one, other in itertools.product(first, second):
+        if not one or not other or difference.has_ratio(one / other):
+            return True
+    return False
+
+
+def _describe(differing: Sequence[tuple[int, Difference]]) -> list[str]:
+    lines: dict[str, str] = {}
+    for rank, (location, first, second) in differing:
+        lines.setdefault(location, f"{location}: {first} on rank 0, {second} on rank {rank}")
+    return list(lines.values())[:_MAX_LINES]

@@ -1,0 +1,211 @@
+"""Summarizes the constants of traced graphs, and finds those that differ between two ranks."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from traceback import FrameSummary
+from typing import NamedTuple
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.framework import op_def_registry
+
+from tfdist.spmd.graphs import called_graphs
+
+_MAX_ELEMENTS = 2**14
+_NUM_PROJECTIONS = 3
+# Relative differences: what rounding usually explains, and what it cannot explain even on GPUs.
+_ROUNDING = 1e-4
+_HALF_ROUNDING = 2e-2
+_SIGNIFICANT = 1e-2
+# A difference of nearly equal numbers, such as the mean of centered data, is all rounding error.
+_NOISE = 1e-6
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+_STANDARD_LIBRARY = os.path.dirname(os.__file__)
+# With a sharded optimizer, each rank runs these on other variables.
+_UPDATES = {"update_step", "_resource_apply_dense", "_resource_apply_sparse"}
+
+
+class Summary(NamedTuple):
+    """A few numbers that are close for two arrays if, and almost only if, the arrays are close."""
+
+    dtype: str
+    shape: list[int]
+    numbers: list[float]  # all elements of a tiny array, else random projections
+
+    def __str__(self) -> str:
+        if math.prod(self.shape) <= _NUM_PROJECTIONS:
+            return ", ".join(f"{number:.7g}" for number in self.numbers)
+        return f"an array of shape {tuple(self.shape)} with checksum {self.numbers[0]:.5g}"
+
+
+class Constant(NamedTuple):
+    """A constant, with its name or the stack that created it, which is slow to decode."""
+
+    summary: Summary
+    stack: Iterable[FrameSummary] = ()
+    name: str = ""
+
+
+class Difference(NamedTuple):
+    """A constant that has different values on two ranks."""
+
+    location: str
+    first: Summary
+    second: Summary
+
+    @property
+    def is_significant(self) -> bool:
+        """Whether neither rounding nor a seed, which is an integer, can explain it."""
+        if "float" not in self.first.dtype:
+            return False
+        return not _are_close(self.first, self.second, _SIGNIFICANT, _NOISE)
+
+    def has_ratio(self, ratio: float) -> bool:
+        """Returns whether either value is the other times `ratio`."""
+        for one, other in ((self.first, self.second), (self.second, self.first)):
+            scaled = one._replace(numbers=[number * ratio for number in one.numbers])
+            if _are_close(scaled, other, _tolerance(one)):
+                return True
+        return False
+
+
+def summarize(array: np.ndarray) -> Summary:
+    """Summarizes an array, from at most 16,384 elements that are spread over it."""
+    flat = array.reshape(-1)
+    positions, weights = _sampling()
+    if flat.size > _MAX_ELEMENTS:
+        flat = flat[(positions * flat.size).astype(np.int64)]
+    numbers = flat.astype(np.float64)
+    numbers[~np.isfinite(numbers)] = 0
+    if numbers.size > _NUM_PROJECTIONS:
+        numbers = (weights[:, : numbers.size] * numbers).sum(axis=1)
+    return Summary(array.dtype.name, list(array.shape), numbers.tolist())
+
+
+@functools.cache
+def _sampling() -> tuple[np.ndarray, np.ndarray]:
+    # Unlike `default_rng`, this generator draws the same numbers in every version of NumPy.
+    generator = np.random.RandomState(0)
+    positions = np.sort(generator.random_sample(_MAX_ELEMENTS))
+    return positions, generator.standard_normal((_NUM_PROJECTIONS, _MAX_ELEMENTS))
+
+
+def summarize_tensor(tensor: tf.Tensor) -> Summary:
+    """Summarizes an eager tensor, without a copy if it is in host memory."""
+    return summarize(np.asarray(tensor._numpy()))
+
+
+def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> list[Constant]:
+    """Returns the numbers with which operations, and the functions that they call, compute."""
+    constants = []
+    captures = functools.cache(_eager_captures)
+    for op in _with_nested(operations):
+        for attribute in _float_attributes(op.type):
+            constants.append(Constant(summarize(np.array(op.get_attr(attribute))), op.traceback))
+        if op.type not in ("Const", "Placeholder"):
+            continue
+
+        (tensor,) = op.outputs
+        is_compared = tensor.dtype.is_floating or (with_integers and tensor.dtype.is_integer)
+        if not is_compared or not _is_operand(tensor):
+            continue
+        if op.type == "Const":
+            summary = summarize(tf.make_ndarray(op.get_attr("value")))
+            constants.append(Constant(summary, op.traceback))
+        elif op in captures(op.graph):
+            constants.append(Constant(summarize_tensor(captures(op.graph)[op]), op.traceback))
+    return constants
+
+
+def _with_nested(operations: Iterable[tf.Operation]) -> list[tf.Operation]:
+    ops = list(operations)
+    visited = set()
+    for op in ops:
+        for graph in called_graphs(op):
+            if graph is not None and graph not in visited:
+                visited.add(graph)
+                ops.extend(graph.get_operations())
+    return ops
+
+
+def _eager_captures(graph: tf.Graph) -> dict[tf.Operation, tf.Tensor]:
+    return {
+        inner.op: outer
+        for outer, inner in getattr(graph, "captures", ())
+        if isinstance(outer, tf.__internal__.EagerTensor)
+    }
+
+
+@functools.cache
+def _float_attributes(op_type: str) -> list[str]:
+    definition = op_def_registry.get(op_type)
+    return [attr.name for attr in getattr(definition, "attr", ()) if attr.type == "float"]
+
+
+def _is_operand(tensor: tf.Tensor) -> bool:
+    """Returns False for a value that is only returned or logged, as the time of day may be."""
+    for op in tensor.consumers():
+        if op.type in ("Identity", "Cast"):
+            if _is_operand(op.outputs[0]):
+                return True
+        elif op.type not in ("StringFormat", "Assert") and "Summary" not in op.type:
+            return True
+    return False
+
+
+def origin_of(constant: Constant, *, with_layers: bool) -> FrameSummary | None:
+    """Returns the user's line that created a constant, or else the line in Keras's losses.
+
+    `with_layers` admits all of Keras. The result is None for tfdist's own constants.
+    """
+    frames = list(constant.stack or ())
+    if any(frame.name in _UPDATES for frame in frames):
+        return None
+    in_keras = None
+    for frame in reversed(frames):
+        path = frame.filename
+        if path.startswith(_PACKAGE):
+            break
+        if "keras/src/" in path:
+            if with_layers or "keras/src/losses" in path:
+                in_keras = in_keras or frame
+        elif "/tensorflow/python/" not in path and os.path.dirname(path) != _STANDARD_LIBRARY:
+            return frame
+    return in_keras
+
+
+def differences(
+    first: dict[str, list[Summary]], second: dict[str, list[Summary]]
+) -> Iterator[Difference]:
+    """Yields what differs by more than rounding, given two ranks' constants by location.
+
+    Code that only one rank has traced is not compared.
+    """
+    for location, ours in first.items():
+        for one, other in _pairs(ours, second.get(location, [])):
+            is_same_type = one.dtype == other.dtype and one.shape == other.shape
+            if is_same_type and not _are_close(one, other, _tolerance(one)):
+                yield Difference(location, one, other)
+
+
+def _pairs(first: Sequence[Summary], second: Sequence[Summary]) -> list[tuple[Summary, Summary]]:
+    if len(first) != len(second):
+        # A rank with more devices has traced the line more often.
+        first = list({repr(summary): summary for summary in first}.values())
+        second = list({repr(summary): summary for summary in second}.values())
+    if len(first) != len(second):
+        return []
+    return list(zip(first, second, strict=True))
+
+
+def _tolerance(summary: Summary) -> float:
+    return _HALF_ROUNDING if "float16" in summary.dtype else _ROUNDING
+
+
+def _are_close(one: Summary, other: Summary, relative: float, absolute: float = 0.0) -> bool:
+    scale = max(math.hypot(*one.numbers), math.hypot(*other.numbers))
+    return math.dist(one.numbers, other.numbers) <= relative * scale + absolute
