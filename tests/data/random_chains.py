@@ -6,11 +6,20 @@ import random
 import keras
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 Dataset = tf.data.Dataset
 KINDS = ("shuffle", "shuffle", "cache", "take", "skip", "zip", "map", "map")
 # AutoGraph would take longer than all the reading.
 unconverted = tf.autograph.experimental.do_not_convert
+
+
+def without_tuning():
+    """Returns options with which iterators start and end sooner."""
+    options = tf.data.Options()
+    options.autotune.enabled = False
+    options.experimental_optimization.apply_default_optimizations = False
+    return options
 
 
 class Chains:
@@ -21,7 +30,10 @@ class Chains:
         self.prefix = os.path.join(folder, f"chain{seed}")
         self.steps = []
         values = np.arange(self.draw.randint(20, 30), dtype="float32")[:, None]
-        common = self.extend(Dataset.from_tensor_slices((values, -values)), 4, is_batched=False)
+        source = Dataset.from_tensor_slices((values, -values))
+        if seed % 5:
+            source = source.with_options(without_tuning())
+        common = self.extend(source, 4, is_batched=False)
         self.datasets = [self.branch(common), self.branch(common)]
 
     def branch(self, data):
@@ -86,10 +98,15 @@ def read(reader, model, data):
 
 def run_script(seed, model, folder):
     """Returns a description of a script, and what each of its passes has read."""
-    keras.utils.set_random_seed(seed)
+    if context.global_seed() != 1:
+        tf.random.set_seed(1)
+    # This seeds unseeded shuffles. `set_seed` would also discard the compiled steps.
+    context.context()._rng.seed(seed)
     chains = Chains(seed, folder)
-    readers = chains.draw.sample(["loop", "loop", "fit", "predict"], 4)
-    passes = [(reader, chains.draw.randrange(2)) for reader in readers]
+    passes = [("loop", 0), ("loop", 1), ("fit", 0), ("predict", 1)]
+    if seed % 3 == 0:
+        passes.append(("predict", 0))
+    chains.draw.shuffle(passes)
     passes += [("loop", 0), ("loop", 1)]
     results = [read(reader, model, chains.datasets[index]) for reader, index in passes]
     return f"seed {seed}: {' '.join(chains.steps)} {passes}", results

@@ -1,6 +1,7 @@
 """Scripts see the samples of a plain process, before and after `fit` and `predict`.
 
-TFDIST_TEST_CHAINS sets the number of scripts, and TFDIST_TEST_FIRST_CHAIN the first seed.
+TFDIST_TEST_CHAINS sets the number of chains, of which a script has two, and
+TFDIST_TEST_FIRST_SEED the first script.
 """
 
 import functools
@@ -15,8 +16,8 @@ from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tfdist.errors import RankMismatchError
 
-NUM_CHAINS = int(os.environ.get("TFDIST_TEST_CHAINS", "12"))
-FIRST_SEED = int(os.environ.get("TFDIST_TEST_FIRST_CHAIN", "0"))
+NUM_SCRIPTS = int(os.environ.get("TFDIST_TEST_CHAINS", "20")) // 2
+FIRST_SEED = int(os.environ.get("TFDIST_TEST_FIRST_SEED", "0"))
 
 
 def first_difference(actual, expected):
@@ -27,16 +28,16 @@ def first_difference(actual, expected):
 
 
 @pytest.mark.slow
-@on_ranks(Layout(2, 1, "mpi"), timeout_s=120 + 3 * NUM_CHAINS)
+@on_ranks(Layout(2, 1, "mpi"), timeout_s=120 + 6 * NUM_SCRIPTS)
 def test_random_chains_yield_the_samples_of_a_plain_process():
     rank = tfdist.distribute().rank
     references = {}
     # Each rank computes one half, and then finds the other in the cache.
     for half in (rank, 1 - rank):
-        seeds = range(FIRST_SEED + half, FIRST_SEED + NUM_CHAINS, 2)
+        seeds = range(FIRST_SEED + half, FIRST_SEED + NUM_SCRIPTS, 2)
         compute = functools.partial(run_plain_scripts, seeds)
         references |= plain_reference(("random chains", seeds), compute)
-    assert len(references) >= 0.8 * NUM_CHAINS
+    assert len(references) >= 0.8 * NUM_SCRIPTS
 
     model = identity_model()
     failures = []

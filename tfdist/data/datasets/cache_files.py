@@ -47,6 +47,7 @@ def patch_cache(patch: Patch) -> None:
 
 
 def is_cache(dataset: tf.data.Dataset) -> bool:
+    """Returns whether the last transformation of a dataset is `cache`."""
     return type(dataset).__name__ == "CacheDataset"
 
 
