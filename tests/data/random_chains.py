@@ -113,12 +113,6 @@ def run_script(seed, model, folder):
 
 
 def run_plain_scripts(seeds):
-    """Returns the results by seed, without the scripts that TensorFlow itself refuses."""
+    """Returns the results by seed."""
     model = identity_model()
-    results = {}
-    for seed in seeds:
-        try:
-            results[seed] = run_script(seed, model, ".")
-        except tf.errors.AlreadyExistsError:  # two iterators write one cache file
-            continue
-    return results
+    return {seed: run_script(seed, model, ".") for seed in seeds}

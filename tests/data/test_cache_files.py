@@ -50,3 +50,10 @@ def test_ranks_fill_file_caches_at_the_same_time():
     np.testing.assert_array_equal(model.predict(prepared, verbose=0), VALUES)
     np.testing.assert_array_equal(np.concatenate(list(prepared)), VALUES)
     assert not glob.glob("prepared.rank1*")
+
+    outside = cached("outside").batch(4)
+    with strategy.chief_first():
+        list(outside)
+        list(cached("inside"))
+    np.testing.assert_array_equal(model.predict(outside, verbose=0), VALUES)
+    assert sorted(glob.glob("*side*.index")) == ["inside.index", "outside.index"]

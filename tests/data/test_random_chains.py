@@ -18,6 +18,9 @@ from tfdist.errors import RankMismatchError
 
 NUM_SCRIPTS = int(os.environ.get("TFDIST_TEST_CHAINS", "20")) // 2
 FIRST_SEED = int(os.environ.get("TFDIST_TEST_FIRST_SEED", "0"))
+# In these scripts, plain Keras stops reading just before a cache is complete.
+INCOMPLETE_CACHES = (3, 4, 22, 27, 83)
+SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + NUM_SCRIPTS), *INCOMPLETE_CACHES})
 
 
 def first_difference(actual, expected):
@@ -34,10 +37,9 @@ def test_random_chains_yield_the_samples_of_a_plain_process():
     references = {}
     # Each rank computes one half, and then finds the other in the cache.
     for half in (rank, 1 - rank):
-        seeds = range(FIRST_SEED + half, FIRST_SEED + NUM_SCRIPTS, 2)
+        seeds = SEEDS[half::2]
         compute = functools.partial(run_plain_scripts, seeds)
         references |= plain_reference(("random chains", seeds), compute)
-    assert len(references) >= 0.8 * NUM_SCRIPTS
 
     model = identity_model()
     failures = []
@@ -49,12 +51,4 @@ def test_random_chains_yield_the_samples_of_a_plain_process():
             difference = str(error)[:60]
         if difference:
             failures.append(f"{description}: {difference}")
-        print(
-            rank,
-            len(references),
-            __import__("time").strftime("%T"),
-            description if difference else seed,
-            difference,
-            file=open("/tmp/w/agree.fz", "a"),
-        )  # DEBUG
     assert not failures, "\n".join(failures)

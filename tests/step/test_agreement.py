@@ -12,6 +12,7 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tests.step import drawn_values
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError
 from tfdist.step.agreement import checker, rank_use
 from tfdist.step.agreement.constants import differences, summarize
@@ -156,3 +157,14 @@ def test_deliberate_uses_of_the_rank_are_recognized(source, computes, tmp_path):
     script = tmp_path / "script.py"
     script.write_text(source)
     assert rank_use.may_compute_with_rank([str(script)]) is computes
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_an_elastic_job_compares_constants():
+    rank = tfdist.distribute(elastic=True).rank
+    with hiding_this_file(), warns():
+        drawn_values.in_loss(3.0)
+        with pytest.raises(RankMismatchError, match="same constants"):
+            drawn_values.in_loss(3.0 + rank)

@@ -4,9 +4,11 @@ A cache that is created after the strategy gets its file at once, so every reade
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
 """
 
+import contextlib
+import contextvars
 import functools
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
@@ -16,12 +18,23 @@ from tfdist.data.datasets.chain import is_repeatable
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
+_takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
 
 
 def use_rank_files(group: ProcessGroup) -> None:
     """Makes file caches write a file for each rank from now on."""
     _groups[:] = [group]
     patch_cache()
+
+
+@contextlib.contextmanager
+def taking_turns() -> Iterator[None]:
+    """Lets caches use the files that the script has named, while ranks run one after another."""
+    token = _takes_turns.set(True)
+    try:
+        yield
+    finally:
+        _takes_turns.reset(token)
 
 
 @patch("Ranks that fill the same cache file collide on its lock file, also outside of `fit`.")
@@ -39,7 +52,7 @@ def patch_cache(patch: Patch) -> None:
             return create(self, filename, name)
 
         file = tf.compat.as_str(file)
-        cached = create(self, file if _is_complete(file) else _rank_file(file), name)
+        cached = create(self, file if _can_share(file) else _rank_file(file), name)
         cached.tfdist_requested_file = file
         return cached
 
@@ -76,8 +89,13 @@ def copy_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset, file: str) -> 
 def avoid_shared_write(cache: tf.data.Dataset) -> None:
     """Redirects a cache that all ranks would write, as one from before the strategy does."""
     file = requested_file(cache)
-    if _groups and file and current_file(cache) == file and not _is_complete(file):
+    if _groups and file and current_file(cache) == file and not _can_share(file):
         redirect(cache, _rank_file(file))
+
+
+def should_share(cache: tf.data.Dataset) -> bool:
+    """Returns whether a cache should return to the script's file, so that one rank fills it."""
+    return _takes_turns.get() and not _is_complete(current_file(cache))
 
 
 def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[bool], bool]) -> str:
@@ -118,6 +136,10 @@ def _initial_file(cache: tf.data.Dataset) -> str:
 
 def _is_complete(file: str) -> bool:
     return tf.io.gfile.exists(f"{file}.index")
+
+
+def _can_share(file: str) -> bool:
+    return _takes_turns.get() or _is_complete(file)
 
 
 def _rank_file(file: str) -> str:

@@ -22,7 +22,7 @@ from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
-from tfdist.data.datasets.rewrites import rewrite_for_ranks
+from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
 from tfdist.data.sharding_plan import with_advice
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import UsageError
@@ -71,6 +71,8 @@ def distribute_dataset(
 
     if world.has_peers:
         dataset = rewrite_for_ranks(dataset, world.rank, on_all_ranks)
+    if call is not None:
+        dataset = stop_at_last_batch(dataset)
     reads_ahead = world.size == 1 or not forbids_reading_ahead(call)
     shards_maps = policy != _POLICY.DATA
     source = GlobalInput(

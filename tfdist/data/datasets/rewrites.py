@@ -18,6 +18,7 @@ from tfdist.data.datasets.cache_files import (
     is_redirected,
     redirect,
     requested_file,
+    should_share,
 )
 from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
 from tfdist.data.datasets.global_input import in_order
@@ -124,6 +125,8 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
     with tf.init_scope():  # a `tf.function` may have captured the dataset
         for cache in caches:
             avoid_shared_write(cache)
+            if should_share(cache):
+                _redirect_if_possible(dataset, cache, requested_file(cache))
         rewritten = [cache for cache in caches if any(map(_needs_rewrite, sources(cache)))]
         if any(map(is_redirected, caches)) or not all(map(is_repeatable, rewritten)):
             try:
@@ -133,6 +136,35 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
         if dataset.options().deterministic is False:
             dataset = in_order(dataset)
     return dataset
+
+
+def stop_at_last_batch(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Keeps our prefetching from completing a cache that plain Keras would leave incomplete.
+
+    Keras does not read past the last batch of a dataset whose length it knows. Unless tf.data
+    prefetches, a cache may then never see the end of its input, and the next pass fills it anew.
+    """
+    caches = filter(is_cache, sources(dataset))
+    if _prefetches(dataset) or all(map(is_repeatable, caches)):
+        return dataset
+    num_batches = int(dataset.cardinality())
+    return dataset.take(num_batches) if num_batches > 0 else dataset
+
+
+def _prefetches(dataset: tf.data.Dataset) -> bool:
+    """Returns whether the script or tf.data's optimizations prefetch a dataset's batches."""
+    for source in sources(dataset):
+        if "Prefetch" in type(source).__name__:
+            return True
+        if hasattr(source, "_batch_size"):
+            break
+    options = dataset.options()
+    optimization = options.experimental_optimization
+    if options.autotune.enabled is False:
+        return False
+    if optimization.inject_prefetch is not None:
+        return bool(optimization.inject_prefetch)
+    return optimization.apply_default_optimizations is not False
 
 
 def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
