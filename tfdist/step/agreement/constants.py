@@ -166,10 +166,15 @@ def origin_of(constant: Constant, *, with_layers: bool) -> FrameSummary | None:
     if any(frame.name in _UPDATES for frame in frames):
         return None
     in_keras = None
+    callee = ""
     for frame in reversed(frames):
         path = frame.filename
         if path.startswith(_PACKAGE):
+            # tfdist hooks the creation of operations, also of the user's.
+            if callee == "_create_op_internal":
+                continue
             break
+        callee = frame.name
         if "keras/src/" in path:
             if with_layers or "keras/src/losses" in path:
                 in_keras = in_keras or frame
