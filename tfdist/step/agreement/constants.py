@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import os
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from traceback import FrameSummary
 from typing import NamedTuple
@@ -24,6 +25,7 @@ _SIGNIFICANT = 1e-2
 # A difference of nearly equal numbers, such as the mean of centered data, is all rounding error.
 _NOISE = 1e-6
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+_TENSORFLOW = re.compile("/tensorflow/(python|dtensor)/")
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # With a sharded optimizer, each rank runs these on other variables.
 _UPDATES = {"update_step", "_resource_apply_dense", "_resource_apply_sparse"}
@@ -178,7 +180,7 @@ def origin_of(constant: Constant, *, with_layers: bool) -> FrameSummary | None:
         if "keras/src/" in path:
             if with_layers or "keras/src/losses" in path:
                 in_keras = in_keras or frame
-        elif "/tensorflow/python/" not in path and os.path.dirname(path) != _STANDARD_LIBRARY:
+        elif not _TENSORFLOW.search(path) and os.path.dirname(path) != _STANDARD_LIBRARY:
             return frame
     return in_keras
 
