@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
+from tfdist.comm.comparison import barrier_with_comparison, Comparison
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import distinct, graph_state
 from tfdist.comm.local_devices import LocalDevices
@@ -72,6 +73,7 @@ class Sequencer:
         fingerprint: int | tf.Tensor = 0,
         *,
         maximum: bool = False,
+        comparison: Comparison | None = None,
     ) -> tf.Tensor:
         """Runs `Coordinator.barrier` before all else that this graph sends.
 
@@ -90,7 +92,9 @@ class Sequencer:
                     if maximum:
                         result = max(self._coordinator.gather(purpose(), int(number)))
                     else:
-                        result = self._coordinator.barrier(purpose(), int(number), int(checksum))
+                        result = barrier_with_comparison(
+                            self._coordinator, purpose(), int(number), int(checksum), comparison
+                        )
                     return np.array(result, np.int64)
                 except RankMismatchError as error:
                     self.mismatch = error

@@ -11,6 +11,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.local import connect
+from tfdist.comm.comparison import Comparison
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
@@ -72,12 +73,14 @@ class ProcessGroup:
         in_local_step: Whether the step runner is within a local step.
         has_constants: Whether `world`, `rank` or `size` was read while a graph was traced. When
             ranks change, recovery then has the steps traced again, and clears it.
+        round_comparison: What `round_barrier` compares, since local steps cannot.
         first_random_stream: The first stream of random numbers of this rank's replicas; it stays
             when ranks change.
     """
 
     in_local_step = False
     has_constants = False
+    round_comparison: Comparison | None = None
 
     def __init__(self, world: World, communicator: Communicator, executor: Executor) -> None:
         # The control plane sends host arrays, and the backend tensors in host memory. On GPUs, the
@@ -235,7 +238,12 @@ class ProcessGroup:
         return self._executor.barrier(lambda: purpose, value, maximum=True)
 
     def step_barrier(
-        self, purpose: Purpose, samples: tf.Tensor, *, is_last_read: bool
+        self,
+        purpose: Purpose,
+        samples: tf.Tensor,
+        *,
+        is_last_read: bool,
+        comparison: Comparison | None = None,
     ) -> tf.Tensor:
         """Runs the barrier of a step, which also compares the fingerprints of the batches.
 
@@ -248,7 +256,8 @@ class ProcessGroup:
             fingerprint = self._fingerprint.read_value()
             with tf.control_dependencies([fingerprint]):
                 self._fingerprint.assign(-tf.abs(fingerprint))
-            total = self._executor.barrier(purpose, samples, tf.maximum(fingerprint, 0) % EVEN)
+            unchecked = tf.maximum(fingerprint, 0) % EVEN
+            total = self._executor.barrier(purpose, samples, unchecked, comparison=comparison)
             # The executor adds a barrier of all ranks to a graph that has none before its first
             # collective. A local step must not wait for them, so it claims to have one.
             if self.in_local_step and not tf.executing_eagerly():
@@ -278,7 +287,10 @@ class ProcessGroup:
 
     def round_barrier(self, purpose: Purpose, samples: int) -> float:
         """Runs the barrier after local steps, and returns this rank's share of their samples."""
-        total = int(self._global_executor.barrier(purpose, samples, self.last_fingerprint))
+        summed = self._global_executor.barrier(
+            purpose, samples, self.last_fingerprint, comparison=self.round_comparison
+        )
+        total = int(summed)
         share = samples / total if total else 1 / self.global_world.size
         return self.ranks_per_model * share
 

@@ -12,7 +12,7 @@ from tfdist._compat.calls import current_call, is_running, passes_whole_batch
 from tfdist.comm.gather import Samples
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import count_samples, take_shard
-from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.fingerprint import fingerprint_of, numbered, with_norm
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.step.analysis.tracing import Batch
@@ -44,7 +44,7 @@ def shard_global_batch(
     with tf.device("CPU:0"):  # or the first GPU would get the samples of all ranks
         if not is_client and checks_input:
             tensors = tf.nest.map_structure(lambda x: x if isinstance(x, Samples) else None, batch)
-            group.record_fingerprint(numbered(fingerprint_of(tensors), 1))
+            group.record_fingerprint(with_norm(numbered(fingerprint_of(tensors), 1), tensors))
         # A client's batch is this rank's alone, also where ranks may change.
         world = group.active_world
         shards: Sequence[int | tf.Tensor]
@@ -72,7 +72,9 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
         if world.has_peers:
             # `predict` reads all batches of an execution first.
             is_last_read = is_running() and not step.is_prediction
-            total = group.step_barrier(step.enter_barrier, total, is_last_read=is_last_read)
+            total = group.step_barrier(
+                step.enter_barrier, total, is_last_read=is_last_read, comparison=step.comparison
+            )
         # A pipeline records its samples itself.
         if group.in_local_step and not hasattr(step.model, "tfdist_features"):
             sync.record_samples(total if is_known else 1)

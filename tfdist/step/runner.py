@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias, TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call, mentions_replicas
+from tfdist._compat.calls import Call, current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step, has_user_code, may_mix_samples
 from tfdist._compat.variables import training_variables_of
@@ -17,6 +17,7 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batches import is_batched, is_nonempty, static_count
+from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
@@ -25,6 +26,7 @@ from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.placement import placement_of
 from tfdist.state.store import StateStore
+from tfdist.step.agreement.checker import AgreementChecker, StepComparison
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, label_samples, run_analyzed
@@ -101,6 +103,7 @@ class StepRunner:
         options: The strategy's arguments that concern the step.
         context: The step that runs, and each replica's share of its batch.
         inputs: Tracks the dataset that is being read.
+        agreement: Compares the floats of that dataset between ranks.
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
         replica_count_reads: Tracks where the user's code has read the number of replicas.
@@ -124,6 +127,7 @@ class StepRunner:
             global_randomness=self.options.global_randomness,
         )
         self.inputs = InputTracker(group)
+        self.agreement = AgreementChecker(group, self.inputs)
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
         self.replica_count_reads = ReplicaCountReads()
@@ -200,6 +204,7 @@ class StepRunner:
             if not group.in_local_step:
                 self.sync.before_synchronous_step()
 
+            self._add_comparison(step, call, is_global=is_global)
             checks = self.options.checks_input
             if is_global and any(map(is_batched, tf.nest.flatten(batch))):
                 shards = shard_global_batch(batch, group, checks_input=checks)
@@ -259,6 +264,25 @@ class StepRunner:
             group.in_local_step = False
         return results
 
+    @property
+    def compares_values(self) -> bool:
+        """Whether ranks compare constants and floats; stages of a pipeline have different ones."""
+        has_peers = self.group.global_world.has_peers
+        return has_peers and self.options.checks_input and not self.inputs.first_stages
+
+    def _add_comparison(self, step: Step, call: Call | None, *, is_global: bool) -> None:
+        """Makes the step's barrier, or that of its round, compare the ranks' constants."""
+        if not self.compares_values or self.sync.has_client_data:
+            return
+        if call is None or not self.is_called_by_keras:
+            may_differ = not is_global
+        else:
+            data = call.arguments.get("x")
+            may_differ = is_per_rank(data) or type(data).__name__ == "DatasetCreator"
+        step.comparison = StepComparison(self.agreement, step.name, may_differ=may_differ)
+        if self.group.in_local_step:
+            self.group.round_comparison = step.comparison
+
     def _run_phases(
         self,
         fn: Callable[..., object],
@@ -284,7 +308,11 @@ class StepRunner:
             label_samples(list(filter(tf.is_symbolic_tensor, tf.nest.flatten(arguments))))
 
         # Compute. The optimizer calls `exchange` and `update` from in here.
+        graph = tf.compat.v1.get_default_graph()
+        num_earlier_ops = len(graph.get_operations())
         outputs = replicas(fn, shards, kwargs)
+        if step.comparison is not None and not tf.executing_eagerly():
+            step.comparison.record(graph.get_operations()[num_earlier_ops:], step.static_counts)
 
         publish_variables(step, self.context, self.all_reduce)
         if not averages_outputs:
@@ -306,6 +334,8 @@ class StepRunner:
         if planned is None:
             return per_replica()
 
+        if step.comparison is not None:
+            step.comparison.record(planned.trace.graph.get_operations())
         step.averages = False  # the replicas' gradients are terms of a sum
         self.has_global_outputs = True
         count_shards(step, arguments, self.group, self.sync)  # the step's barrier

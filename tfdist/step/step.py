@@ -9,6 +9,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.user_code import may_merge_slices
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.step.agreement.checker import StepComparison
 from tfdist.step.batch_shard import BatchShard
 
 _STEPS = {
@@ -44,6 +45,7 @@ class Step:
         assigned_weights: Trainable variables to which replicas assigned values that depend on their
             samples, by id.
         reducer_state: The compression residuals of the last exchange.
+        comparison: Compares its constants and input between ranks; None if that is turned off.
         before_barrier: Called each time the step runs, just before its barrier.
         on_success: Called once it has been traced, or has run eagerly, without an error.
     """
@@ -67,6 +69,7 @@ class Step:
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
         self.static_counts: list[int | None] = []
+        self.comparison: StepComparison | None = None
         self.before_barrier: Callable[[], None] = lambda: None
         self.on_success: list[Callable[[], None]] = []
         self.restart()

@@ -19,6 +19,7 @@ from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
 from tfdist.comm.reducers.selection import ALGORITHMS
 from tfdist.compatibility import check_compatible, Feature, Features
 from tfdist.compression import config_of, PowerSGD
+from tfdist.data.datasets.cache_files import use_rank_files
 from tfdist.data.datasets.global_input import InputCheck
 from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.diagnosis import explain_difference
@@ -32,6 +33,7 @@ from tfdist.sharding.redundant import RedundantSharding
 from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.stages import StageWeightSharding
 from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
+from tfdist.step.agreement.checker import StepComparison
 from tfdist.step.runner import StepOptions, StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
@@ -223,6 +225,8 @@ def assemble(options: Options) -> Assembly:
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.weights_checksum = runner.initial_values.undistributed.checksum
+    # A worker that joins may end a round before it has traced a step.
+    runner.group.round_comparison = StepComparison(runner.agreement, "The step", may_differ=True)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
 
     if options.shard_weights:
@@ -246,6 +250,7 @@ def assemble(options: Options) -> Assembly:
         )
     synchronize_process_settings(world, control, coordinator)
     if world.has_peers:
+        use_rank_files(runner.group)
         redirect_cached_reads()
     if isinstance(runner.recovery, ElasticRecovery):
         publish_backend(backend.name, runner.recovery.members, coordinator)

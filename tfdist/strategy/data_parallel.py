@@ -78,7 +78,13 @@ def data_parallel(step: _Step) -> _Step:
         traced = by_owner[owner]
         if tf.config.functions_run_eagerly():  # only a graph can be partitioned
             traced = traced.get_concrete_function(*args, **kwargs)  # type: ignore[attr-defined]
-        return traced(*args, **kwargs)
+        try:
+            return traced(*args, **kwargs)
+        except tf.errors.OpError as error:
+            mismatch = strategy.extended.group.mismatch_in(error.message)
+            if mismatch is None:
+                raise
+            raise mismatch.with_traceback(None) from None
 
     return cast(_Step, distributed)
 

@@ -19,6 +19,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
 from tfdist.compression import compression_of, PowerSGD
+from tfdist.data.datasets.cache_files import taking_turns
 from tfdist.data.datasets.global_input import explain_dataset, InputCheck
 from tfdist.errors import UsageError
 from tfdist.integration.extended import HierarchicalExtended
@@ -78,7 +79,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline
             spans; `True` for 1. Defaults to `False`: each device is a replica.
         check_input: How much of their input ranks compare: "auto" the start of each sample, "every"
-            all of it, "first" the first batch only, "off" nothing. Defaults to `"auto"`.
+            all of it, "first" the first batch only, "off" nothing, not even the constants of steps.
+            Defaults to `"auto"`.
         sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults
             to `None`.
         elastic: Whether `fit` continues after a rank is lost. Enabled by default under
@@ -276,7 +278,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         turn = self.topology.turn(self.rank)
         for _ in range(turn):
             self._coordinator.barrier("take turns in chief_first")
-        yield
+        with taking_turns():
+            yield
         for _ in range(2 - turn):
             self._coordinator.barrier("take turns in chief_first")
 
