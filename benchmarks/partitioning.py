@@ -6,6 +6,8 @@
 mlp, transformer, convnet, resnet50, gpt2   the working tree against release 1.1.0
 simclr                                      a step for one process against a manual `all_gather`
 sync_batch_norm, global_randomness          a convnet with the option against one without
+checks                                      an MLP of built-in layers, against a revision that
+                                            compared no floats and shared no `stop_training`
 
 Each side is a job that stays alive. In each round both build a new model and take its first step,
 and then take turns with the timed steps.
@@ -29,8 +31,10 @@ import quick
 RELEASE = "fb1bd22"
 MODELS = ("mlp", "transformer", "convnet", "resnet50", "gpt2")
 OPTIONS = ("sync_batch_norm", "global_randomness")
-CASES = (*MODELS, "simclr", *OPTIONS)
+CASES = (*MODELS, "simclr", *OPTIONS, "checks")
+REVISIONS = {**dict.fromkeys(MODELS, RELEASE), "checks": "53c1a98"}
 TURNS = 5
+MORE_TURNS = {"checks": 25}  # to resolve one percent
 TURN_S = 0.2
 
 
@@ -48,11 +52,12 @@ def main() -> None:
     results = json.loads(stored.read_text())["ratios"] if stored.exists() else {}
     with tempfile.TemporaryDirectory(prefix="tfdist-bench-") as folder:
         current = pathlib.Path(folder, "current")
-        release = pathlib.Path(folder, "release")
         quick.export(current, None)
-        quick.export(release, RELEASE)
         for case in options.cases:
-            trees = {"new": current, "baseline": release if case in MODELS else current}
+            baseline = pathlib.Path(folder, REVISIONS.get(case, "current"))
+            if not baseline.exists():
+                quick.export(baseline, REVISIONS[case])
+            trees = {"new": current, "baseline": baseline}
             results[case] = compare(case, trees, options.rounds)
             common.write("partitioning", {"ratios": results})
 
@@ -69,7 +74,7 @@ def compare(case, trees, rounds):
             first = {side: jobs[side]("build") for side in order}
             steps = max(1, round(TURN_S / max(jobs[side]("1") for side in order)))
             turns = []
-            for _ in range(TURNS):
+            for _ in range(MORE_TURNS.get(case, TURNS)):
                 times = {side: jobs[side](str(steps)) for side in order}
                 turns.append(times["new"] / times["baseline"])
                 order.reverse()
