@@ -16,7 +16,7 @@ from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
 from tfdist.step.runner import StepRunner
 from tfdist.xla.compiler import is_compiler_failure
-from tfdist.xla.placement import PlacedGraph
+from tfdist.xla.placement import Input, PlacedGraph
 from tfdist.xla.rewriting import LEADING_SEGMENT
 from tfdist.xla.scopes import outside_xla
 
@@ -138,6 +138,21 @@ def of_computed_shape(y_true, y_pred):
     return tf.reduce_sum(
         tf.square(y_pred) * tf.reduce_sum(tf.ones([tf.cast(10 * y_pred[0, 0], tf.int32), 2])), -1
     )
+
+
+@pytest.mark.slow
+def test_the_length_of_a_list_of_activations_is_no_computed_shape():
+    def computed_shapes(length_of):
+        def step(x):
+            rows = tf.TensorArray(tf.float32, tf.shape(x)[0], dynamic_size=True).unstack(x @ x)
+            return tf.range(length_of(rows))
+
+        graph = tf.function(step).get_concrete_function(tf.TensorSpec([None, None])).graph
+        placed = PlacedGraph(graph, [Input(None)], ["CPU:0"], "CPU:0")
+        return [op.type for op in placed.computed_shapes()]
+
+    assert computed_shapes(lambda rows: rows.size()) == []
+    assert computed_shapes(lambda rows: tf.cast(rows.read(0)[0], tf.int32)) == ["Range"]
 
 
 def test_a_failure_of_the_compiler_names_the_remedy(strategy):

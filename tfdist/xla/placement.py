@@ -33,7 +33,18 @@ _SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
 _STATIC_INPUTS = {**_SHAPE_INPUTS, "Fill": 0, "OneHot": 1, "Range": 1, "Reshape": 1, "Tile": 1}
 """An input whose value XLA must know when it compiles."""
 _LAYER_KERNELS = frozenset(("BatchMatMulV2", "BiasAdd", "Conv2D", "Conv3D", "Einsum", "MatMul"))
-_READS_SHAPE_ONLY = frozenset(("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike"))
+_READS_SHAPE_ONLY = frozenset(
+    (
+        "OnesLike",
+        "Rank",
+        "Shape",
+        "ShapeN",
+        "Size",
+        "TensorListElementShape",
+        "TensorListLength",
+        "ZerosLike",
+    )
+)
 
 
 class Input(NamedTuple):
