@@ -61,3 +61,26 @@ def test_a_function_that_reads_a_weight_of_the_original_is_refused():
     plain = keras.Sequential([keras.Input((6,)), first, tied, dense(1, 2)])
     with refused(UnsupportedError, weight=first.kernel.path):
         fit(compiled(PipelineModel(plain, 1, "gpipe", balance=[3])), some_data(4))
+
+
+class Residual(L.Layer):
+    def __init__(self, inner, **kwargs):
+        super().__init__(**kwargs)
+        self.inner = inner
+
+    def call(self, x):
+        return x + self.inner(x)
+
+    def get_config(self):
+        return {"name": self.name, "inner": self.inner}
+
+
+@pytest.mark.slow
+def test_a_sublayer_that_the_copy_shares_is_trained():
+    def build():
+        return keras.Sequential([keras.Input((6,)), Residual(dense(6, 1)), dense(1, 2)])
+
+    model = PipelineModel(build(), ["CPU:0"] * 2, "gpipe", balance=[1, 1])
+    fit(compiled(model), some_data(8))
+    plain = fit_plain("shared sublayer", lambda: compiled(build()), some_data(8))
+    assert_close(model.unpipelined().get_weights(), plain.get_weights())

@@ -119,7 +119,11 @@ class Stages:
 
     def _check_captures(self) -> None:
         """Refuses layers that read weights of the original model, which is not trained."""
+        trained = set(map(id, self._model.model.trainable_variables))
         for variable in self._model._hidden.source.trainable_variables:
+            # A copy shares a sublayer that its config holds unserialized, and trains it.
+            if id(variable) in trained:
+                continue
             # `handle` would gather a sharded variable.
             handle = getattr(first_copy(unwrap(variable)), "_handle", None)
             if any(id(handle) in stage.captured_ids for stage in self._compiled.values()):
