@@ -1,15 +1,20 @@
 """A default yields to the arguments that it would contradict."""
 
+import enum
+
 import keras
 import pytest
 
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit, fit_plain
 from tests.training import some_data
 from tfdist.cli.start import Job
+from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC
 from tfdist.pipeline import PipelineModel
+from tfdist.sync import DiLoCo
 
 
 @pytest.mark.parametrize(
@@ -24,6 +29,15 @@ def test_the_rampup_stays_below_the_sparsity(sparsity, rampup):
 def test_the_minimum_loss_scale_is_not_above_the_first(initial_scale, min_scale):
     optimizer = LossScaleOptimizer(keras.optimizers.SGD(), initial_scale)
     assert optimizer.get_config()["min_scale"] == min_scale
+
+
+def test_a_round_has_a_step_for_each_fragment():
+    assert DiLoCo(fragments=2).every_steps == 500
+    assert DiLoCo(fragments=600).every_steps == 600
+    with refused(InvalidArgumentError, fragments=600):
+        DiLoCo(500, fragments=600)
+    with refused(InvalidArgumentError, fragments="many"):
+        DiLoCo(fragments="many")
 
 
 def test_a_local_job_starts_its_minimum_of_processes():
@@ -43,3 +57,9 @@ def test_a_pipeline_follows_its_balance_and_its_optimizer():
     assert_close(model.get_weights(), plain.get_weights())
     assert compiled(model, DGC()).schedule == "stash"
     assert compiled(model, "adam").schedule == "spectrain"
+
+    model.schedule = "stale"
+    assert compiled(model, "adam").schedule == "stale"
+    # The `str` of such a member is not its value.
+    schedules = enum.Enum("Schedule", {"GPIPE": "gpipe"}, type=str)
+    assert PipelineModel(chain(2), 2, schedules.GPIPE, balance=[1, 1]).schedule == "gpipe"

@@ -145,7 +145,8 @@ class PipelineModel(keras.Model):
         strategy = tf.distribute.get_strategy()
         _check_supported(model, strategy)
 
-        self.schedule = str(schedule)
+        is_default = schedule is _DEFAULT_SCHEDULE
+        self.schedule = "spectrain" if is_default else schedule
         self.preprocess = preprocess
         self.recompute = recompute
         group = group_of(strategy)
@@ -232,7 +233,7 @@ class PipelineModel(keras.Model):
         self._hidden.sharded_call = None
         self._hidden.eager_sums = None
         self._hidden.sums_by_signature = {}
-        self._hidden.has_default_schedule = schedule is _DEFAULT_SCHEDULE
+        self._hidden.default_schedule = self.schedule if is_default else None
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
@@ -319,8 +320,10 @@ class PipelineModel(keras.Model):
         self._hidden.runner = None
         # Even with True, a stage that XLA cannot compile runs uncompiled.
         self._hidden.jit = "auto" if jit else False
-        if self._hidden.has_default_schedule and self.optimizer is not None:
+        # The script may have assigned another schedule in the meantime.
+        if self.schedule == self._hidden.default_schedule and self.optimizer is not None:
             self._choose_schedule()
+            self._hidden.default_schedule = self.schedule
 
     def _choose_schedule(self) -> None:
         """Replaces the default schedule if the optimizer does not support it."""

@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from tfdist.arguments import check_number
 from tfdist.sync.local_sgd import LocalSGD, Scope
 
 if TYPE_CHECKING:
     from tfdist._compat.keras_version import keras
+
+
+class _DefaultSteps(int):
+    """A round length that the caller did not choose, so that `fragments` may raise it."""
+
+
+_DEFAULT_STEPS = _DefaultSteps(500)
 
 
 class DiLoCo(LocalSGD):
@@ -21,7 +29,7 @@ class DiLoCo(LocalSGD):
     ```
 
     Args:
-        every_steps: H. Defaults to 500.
+        every_steps: H. Defaults to 500, or to `fragments` if that is larger.
         start_step: The first local step. Defaults to 0.
         outer_optimizer: A function that returns a new Keras optimizer. An optimizer itself works
             too, but creating it before the strategy rules out NCCL. Defaults to the SGD above.
@@ -37,7 +45,7 @@ class DiLoCo(LocalSGD):
 
     def __init__(
         self,
-        every_steps: int = 500,
+        every_steps: int = _DEFAULT_STEPS,
         start_step: int = 0,
         outer_optimizer: keras.optimizers.Optimizer
         | Callable[[], keras.optimizers.Optimizer]
@@ -45,6 +53,14 @@ class DiLoCo(LocalSGD):
         scope: Scope = "ranks",
         fragments: int = 1,
     ) -> None:
+        if every_steps is _DEFAULT_STEPS:
+            check_number(
+                "fragments",
+                fragments,
+                lambda n: n >= 1 and n % 1 == 0,
+                "a number from 1 to `every_steps`",
+            )
+            every_steps = int(max(every_steps, fragments))
         if outer_optimizer is None:
             outer_optimizer = _nesterov_sgd
         super().__init__(every_steps, start_step, outer_optimizer, scope, fragments)
