@@ -14,6 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
+from tests.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import RankZeroOnly
 from tfdist.cluster.launch import JOINING
@@ -194,6 +195,10 @@ class JoinThenFail(keras.callbacks.Callback):
     """Admits a worker in epoch 1, and kills rank 0 when epoch 2 begins."""
 
     def on_train_begin(self, logs=None):
+        from keras.src.backend.tensorflow.trainer import reduce_per_replica
+
+        # With `run_eagerly`, Keras does this to a Python number in the logs of a step.
+        assert reduce_per_replica(0.5, self.model.distribute_strategy, "mean") == 0.5
         while JOINING in os.environ and not pathlib.Path("join").exists():
             time.sleep(0.05)
 
@@ -227,6 +232,13 @@ def test_a_worker_joins_and_rank_zero_is_lost():
         pathlib.Path("joined").touch()
     assert strategy.broadcast_object(f"from {strategy.rank}") == "from 0"
     assert strategy.reduce("MEAN", strategy.rank) == 0.5
+    with logged() as messages:
+        total = strategy.reduce("SUM", {"count": tf.constant(strategy.rank + 1.0)})["count"]
+        means = strategy.reduce("MEAN", np.full(20_000, strategy.rank + 1, "float32"))
+    num_warnings = sum("has not joined" in message for message in messages)
+    assert num_warnings == (1 if JOINING in os.environ else 0)
+    assert float(strategy.broadcast_object(total)) == 3
+    np.testing.assert_array_equal(strategy.broadcast_object(means), 1.5)
     strategy.barrier()
 
     callbacks = [RankZeroOnly(EventLog()), JoinThenFail()]

@@ -12,7 +12,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import choice, is_keras_module, keras
 from tfdist._compat.unsupported import check_backend, check_keras_package
-from tfdist._compat.user_code import calling_module
+from tfdist._compat.user_code import calling_module, is_library_module
 from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
 from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
@@ -435,8 +435,15 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> float(HierarchicalStrategy().reduce("MAX", 0.25))
             0.25
         """
-        if isinstance(value, dict | list | tuple):
-            return tf.nest.map_structure(lambda part: self.reduce(reduce_op, part, axis), value)
+        caller = calling_module()
+        return tf.nest.map_structure(
+            lambda part: self._reduce_value(reduce_op, part, axis, caller), value
+        )
+
+    def _reduce_value(
+        self, reduce_op: tf.distribute.ReduceOp | str, value: object, axis: int | None, caller: str
+    ) -> tf.Tensor:
+        """Reduces one value that is not nested; `caller` is the module that has called `reduce`."""
         if id(value) in self._final_results:
             return value
         if self._world.has_other_replicas:
@@ -450,11 +457,17 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         operation = str(getattr(reduce_op, "value", reduce_op)).upper()
         check_known("reduce_op", operation, ("SUM", "MEAN", *EXTREMA))
         group = self.extended.group
+        if group.is_joining and is_keras_module(caller):
+            # These are the logs of a step that the worker runs alone.
+            return super().reduce(reduce_op, value, axis)
+
         if operation in EXTREMA:
             if self.extended.runner.context.step is not None:
                 raise UsageError(
                     "Call `reduce` on the result of `run`, not within a step.", reduce_op=operation
                 )
+            if not tf.executing_eagerly():
+                self._objects.warn_if_joining("reduce")
             copies = self.experimental_local_results(value)
             return reduce_extremum(operation, copies, axis, group, self._objects)
 
@@ -466,11 +479,15 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
                 return reduce_host_number(operation, value, axis, self._objects)
             if has_peers:
                 value = tf.convert_to_tensor(value)
+        if not is_library_module(caller):
+            self._objects.warn_if_joining("reduce")
         return super().reduce(reduce_op, value, axis)
 
     @tf.autograph.experimental.do_not_convert
     def gather(self, value: object, axis: int) -> tf.Tensor:
         """Concatenates the values of all replicas; see `tf.distribute.Strategy.gather`."""
+        if not is_library_module(calling_module()):
+            self._objects.warn_if_joining("gather")
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.gather(part, axis), value)
         return super().gather(value, axis)

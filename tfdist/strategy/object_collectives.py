@@ -1,6 +1,7 @@
 """The collectives that a script calls between steps, on Python values."""
 
 import base64
+import logging
 import numbers
 from typing import cast
 
@@ -13,6 +14,7 @@ from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.errors import InvalidArgumentError, StateLostError, UnsupportedError, UsageError
 from tfdist.step.runner import StepRunner
 
+_log = logging.getLogger(__name__)
 # A joining worker receives a result in one control message, which holds 16 MiB of hexadecimal.
 _MAX_REPLAYED_BYTES = 2**22
 
@@ -27,6 +29,7 @@ class ObjectCollectives:
     def __init__(self, runner: StepRunner, coordinator: Coordinator) -> None:
         self._runner = runner
         self._coordinator = coordinator
+        self._warned_calls: set[str] = set()
 
     def barrier(self) -> None:
         """Waits for all ranks."""
@@ -70,6 +73,25 @@ class ObjectCollectives:
                 return received[0]
         raise StateLostError(
             "The rank that had the value was lost during `broadcast_object`.", root_rank=root_rank
+        )
+
+    def warn_if_joining(self, call: str) -> None:
+        """Warns once, on a worker that has yet to join, of a collective on tensors.
+
+        The job does not keep their results, of which a custom loop has one for each step. Raising
+        would lock workers out of scripts that only print them.
+        """
+        if not self._runner.group.is_joining or call in self._warned_calls:
+            return
+        if is_running() and not tf.executing_eagerly():
+            # The worker is tracing the step that it will run with the others.
+            return
+        self._warned_calls.add(call)
+        _log.warning(
+            "This worker has not joined the job yet, so the result of `strategy.%s` lacks the "
+            "other ranks' values. If training depends on it, pass it through "
+            "`strategy.broadcast_object` before `fit`, which returns the job's result.",
+            call,
         )
 
     def _is_catching_up(self) -> bool:
