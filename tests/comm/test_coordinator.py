@@ -136,6 +136,20 @@ def test_a_rank_that_left_is_named_with_its_reason(create_ranks, caplog):
     assert "rank 1 left" in caplog.text  # the one that left says so too
 
 
+@pytest.mark.parametrize(
+    ("checksum", "failure", "warns"), [(7, "", False), (8, "", True), (7, "ValueError", False)]
+)
+def test_weights_are_compared_at_exit_unless_a_rank_failed(
+    create_ranks, caplog, checksum, failure, warns
+):
+    ranks = create_ranks(2)
+    ranks[0].weights_checksum = lambda: 7
+    ranks[1].weights_checksum = lambda: checksum
+    ranks[1]._failure = failure
+    assert on_all(ranks, lambda coordinator, rank: coordinator.leave()) == [None, None]
+    assert ("different weights" in caplog.text) == warns
+
+
 def test_all_leave_together(create_ranks, caplog):
     assert on_all(
         create_ranks(2), lambda coordinator, rank: coordinator.leave(f"rank {rank} is done")

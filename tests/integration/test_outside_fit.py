@@ -18,6 +18,7 @@ from tfdist.state.placement import is_sharded
 
 UNDISTRIBUTED = "outside of a distributed step"
 DIFFERENT_AT_EXIT = "end with different weights"
+UNCOMPARED = "runs a distributed step after"
 
 
 def sgd():
@@ -40,8 +41,37 @@ def test_equal_loops_warn_once():
     assert DIFFERENT_AT_EXIT not in output
 
 
+def alternate_with_distributed_steps(strategy):
+    model = create_model()
+    optimizer = sgd()
+    undistributed = step_of(model, optimizer)
+    distributed = tfdist.data_parallel(undistributed)
+    undistributed()
+    distributed(X, Y)
+
+    # Rank 0 has no reason to warn: it broadcasts one update, and the other is of its own model.
+    if strategy.is_chief:
+        undistributed()
+    strategy.broadcast(model, optimizer)
+    if strategy.is_chief:
+        probe = create_model()
+        step_of(probe, sgd())()
+    for _ in range(2):
+        if not strategy.is_chief:
+            undistributed()
+        distributed(X, Y)
+
+    # Nothing from here may cause the warning at exit.
+    strategy.broadcast(model, optimizer)
+    if not strategy.is_chief:
+        step_of(create_model(), sgd())()
+
+
 def run_different_loops():
-    rank = tfdist.distribute().rank
+    strategy = tfdist.distribute()
+    alternate_with_distributed_steps(strategy)
+
+    rank = strategy.rank
     model = create_model()
     step = tf.function(step_of(model, sgd()))
     step(tf.constant(X + rank))
@@ -58,10 +88,22 @@ def test_ranks_learn_that_their_weights_differ():
     output = run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
     assert output.count("Rank 1 continues with rank 0's weights") == 1
     assert output.count(DIFFERENT_AT_EXIT) == 1
+    assert output.count(f"Rank 1 {UNCOMPARED}") == 1
+    assert f"Rank 0 {UNCOMPARED}" not in output
 
 
 @pytest.mark.slow
-@on_ranks(Layout(1, 1), Layout(1, 2), Layout(2, 2, "mpi"))
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_outer_optimizer_is_not_an_undistributed_loop():
+    tfdist.distribute(sync=tfdist.sync.LocalSGD(2, outer_optimizer=sgd()))
+    model = create_model()
+    model.compile(sgd(), "mse")
+    with mock.patch("tfdist.integration.outside.optimizers.on_primary", side_effect=AssertionError):
+        fit(model)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1), Layout(2, 2, "mpi"))
 def test_programs_on_one_rank_alone():
     """The first and the last rank run different programs, so a hidden collective would fail."""
     strategy = tfdist.distribute()
@@ -164,6 +206,13 @@ def test_scopes_and_other_strategies():
     for model, optimizer in ((early_model, sgd()), (create_model(), early_optimizer)):
         step_of(model, optimizer)()
         programs.assert_results(model.weights, reference.get_weights())
+
+    # Only sync-on-read variables and `fit` work differently on two devices without other ranks.
+    for mode in programs.MODES:
+        check(programs.stateful_layers, mode)
+    check(programs.exported_model)
+    check(programs.stateful_saved_model)
+    check(programs.around_fit, "xla")
 
     # Replicas see what an XLA function has written earlier in the same graph.
     counter = tf.Variable(0.0)

@@ -237,7 +237,11 @@ def assert_results(results, expected):
 
 def check(program, *args, **kwargs):
     """Asserts that a program gives the values that it gives without tfdist."""
-    key = (__name__, program.__name__, args, kwargs)
-    print(key)
-    expected = plain_reference(key, lambda: values_of(program(*args, **kwargs)))
+    print(program.__name__, args, kwargs)
+    # One eager reference serves all modes, except where XLA draws other dropout masks.
+    plain_args = args
+    if args and (program, *args) != (stateful_layers, "xla"):
+        plain_args = ("eager",)
+    key = (__name__, program.__name__, plain_args, kwargs)
+    expected = plain_reference(key, lambda: values_of(program(*plain_args, **kwargs)))
     assert_results(program(*args, **kwargs), expected)

@@ -47,6 +47,7 @@ class UndistributedUpdates:
         # until its checksum is taken.
         self._updated: dict[int, tuple[weakref.ref[tf.Variable], tf.Variable]] = {}
         self._checksum_of_deleted = 0
+        self._has_new_updates = False
 
     def record(self, variables: list[tf.Variable]) -> None:
         """Notes that an optimizer is about to update variables, and warns the first time."""
@@ -63,6 +64,15 @@ class UndistributedUpdates:
             for variable in replicated(variables):
                 copy = first_copy(variable)
                 self._updated[id(copy)] = (weakref.ref(variable), copy)
+            self._has_new_updates = True
+
+    def poll(self) -> set[int]:
+        """Returns the ids of the tracked variables, if there was an update since the last call."""
+        if not self._has_new_updates:
+            return set()
+        self._has_new_updates = False
+        variables = [reference() for reference, _ in list(self._updated.values())]
+        return {id(variable) for variable in variables if variable is not None}
 
     def forget(self, variables: list[tf.Variable]) -> list[tf.Variable]:
         """Stops tracking variables that ranks will make equal; returns those that were tracked."""
@@ -97,6 +107,7 @@ class InitialValues:
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self.undistributed = UndistributedUpdates(group)
+        self._has_warned = False
         self._new: list[weakref.ref[tf.Variable]] = []
 
     def add(self, variable: tf.Variable) -> None:
@@ -137,6 +148,29 @@ class InitialValues:
                     "@tfdist.data_parallel.",
                     self._group.rank,
                 )
+
+    def warn_if_uncompared(self) -> None:
+        """Warns once if a step follows undistributed updates that ranks have not compared.
+
+        A running step cannot compare them: it already uses the weights, and the other ranks do not
+        know of the updates. This is not a collective.
+        """
+        if self._has_warned:
+            return
+        updated = self.undistributed.poll()
+        if not updated:
+            return
+        # Variables that were never broadcast are this rank's own, such as those of a probe.
+        private = {id(reference()) for reference in self._new}
+        if updated <= private:
+            return
+        self._has_warned = True
+        _log.warning(
+            "Rank %d runs a distributed step after updating weights on its own. Unless all ranks "
+            "made the same updates, they now compute with different weights. Call "
+            "`strategy.broadcast(model, optimizer)` on every rank after an undistributed loop.",
+            self._group.rank,
+        )
 
     def compare(self, model: keras.Model, *, is_thorough: bool) -> None:
         """Broadcasts rank 0's weights if the ranks' differ, as after only rank 0 has loaded a file.

@@ -192,6 +192,7 @@ class StepRunner:
         # A custom `train_step` is written for one process, where a loss is a mean over the batch.
         is_custom = user_model is not None and has_custom_step(user_model)
         step = Step(fn, call, averages=is_custom and self.options.loss_reduction != "sum")
+        step.check_weights = self.initial_values.warn_if_uncompared
         self.context.step = step
         self.has_global_outputs = False
         if self.inputs.shards_may_change and mentions_replicas(call):

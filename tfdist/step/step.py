@@ -47,6 +47,7 @@ class Step:
         reducer_state: The compression residuals of the last exchange.
         comparison: Compares its constants and input between ranks; None if that is turned off.
         before_barrier: Called each time the step runs, just before its barrier.
+        check_weights: Warns before each barrier if the ranks' weights may differ.
         on_success: Called once it has been traced, or has run eagerly, without an error.
     """
 
@@ -71,6 +72,7 @@ class Step:
         self.static_counts: list[int | None] = []
         self.comparison: StepComparison | None = None
         self.before_barrier: Callable[[], None] = lambda: None
+        self.check_weights: Callable[[], None] = lambda: None
         self.on_success: list[Callable[[], None]] = []
         self.restart()
 
@@ -128,6 +130,7 @@ class Step:
     def enter_barrier(self) -> str:
         """Returns the purpose that each step's barrier compares between ranks."""
         self.before_barrier()
+        self.check_weights()
         return (
             f"{self._description}, on the whole batch" if self.is_whole_batch else self._description
         )
