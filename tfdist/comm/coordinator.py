@@ -35,6 +35,8 @@ _REQUEST = 2**42
 # A third counts the ranks with a fingerprint, those that stop training, and those that got SIGINT.
 _STOPPING = 2**21
 _INTERRUPTED = 2**42
+# The value of the last barrier counts the ranks that send a checksum, and sums their checksums.
+_CHECKSUM = 2**21
 # Process-wide: `sys.excepthook` reports an uncaught exception to all of these.
 _coordinators: list["Coordinator"] = []
 
@@ -204,9 +206,12 @@ class Coordinator:
         if self._failure or self.is_elastic or self.monitor.interrupt.reason:
             self._exchange(reason, leaves=True)
             return
-        checksum = self.weights_checksum()
-        total = self._exchange(reason, checksum, leaves=True)
-        if self._control.rank == 0 and total != checksum * self._control.size:
+        checksum = self.weights_checksum() % _CHECKSUM
+        packed = self._exchange(reason, checksum * _CHECKSUM + 1, leaves=True)
+        total, count = divmod(packed, _CHECKSUM)
+        if count < self._control.size:  # A rank has failed, and sent no checksum.
+            return
+        if self._control.rank == 0 and total != checksum * count:
             _log.warning(
                 "The ranks end with different weights: an undistributed training loop ran on some "
                 "of them only, or with different data, initial values or rounding. To train one "
