@@ -7,9 +7,8 @@ from tests.harness import Layout
 from tests.preemption.test_stopping import check_each_hook
 from tests.scripts.test_whole_scripts import (
     check_keras_scripts,
-    check_third_party_script,
+    check_third_party_scripts,
     REPEATS,
-    THIRD_PARTY,
     TIMEOUT_S,
 )
 
@@ -20,9 +19,8 @@ def test_keras_scripts(tmp_path_factory):
     check_keras_scripts("mpirun", tmp_path_factory, visible_gpus(2))
 
 
-@pytest.mark.parametrize("name", THIRD_PARTY)
-def test_third_party_script(name, tmp_path):
-    check_third_party_script(name, "mpirun", tmp_path, visible_gpus(2))
+def test_third_party_scripts(tmp_path):
+    check_third_party_scripts("mpirun", tmp_path, visible_gpus(2))
 
 
 def test_one_rank_stops_all():

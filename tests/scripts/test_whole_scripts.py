@@ -1,7 +1,7 @@
 """The scripts of user_scripts.py give their right values as fresh processes under `tfdist run`.
 
 TFDIST_TEST_REPEATS=10 repeats those that race, and TFDIST_TEST_SCRIPTS=a,b selects scripts.
-`-k third_party` selects those that need torch, mlflow or optuna.
+`-k third_party` selects those that need torch, mlflow or optuna; their job has only loopback.
 """
 
 import importlib.metadata
@@ -16,9 +16,10 @@ import time
 import pytest
 
 from tests.cli.test_run import TFDIST
-from tests.harness import launch_environ, skip_unless_installed
+from tests.harness import launch_environ, ROOT, skip_unless_installed
 
 SCRIPTS = pathlib.Path(__file__).with_name("user_scripts.py")
+LOOPBACK_ONLY = ROOT / "tests/system/loopback_only.sh"
 REPEATS = int(os.environ.get("TFDIST_TEST_REPEATS", "1"))
 TIMEOUT_S = 240 + 60 * REPEATS
 # Those without `fit` come first, so that nothing that it sets up can help them.
@@ -37,13 +38,12 @@ EXPECTED = {
     "value_drawn_by_rank": True,
 }
 RACING = ("file_cache_outside_fit", "time_limit", "ctrl_c")
-# Each has a launch of its own, since these packages keep process-wide state.
+# They share a launch in this order: an earlier `fit` could seed torch, and a refusal ends the job.
 THIRD_PARTY = {
     "torch_generator": "torch",
     "tracker_runs": "mlflow",
     "value_drawn_by_rank": "optuna",
 }
-_LOCAL_MLFLOW = {"MLFLOW_DISABLE_TELEMETRY": "true", "MLFLOW_ALLOW_FILE_STORE": "true"}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(REPEATS * TIMEOUT_S)]
 each_launcher = pytest.mark.parametrize("launcher", ["mpirun", "horovodrun", "tensorflow"])
@@ -62,7 +62,9 @@ def check_launch(names, launcher, folder, environ):
     """Runs scripts in one job of two ranks, and checks the values of both."""
     skip_unless_installed(launcher.removesuffix("run"))
     argv = [*TFDIST, "run", "-np", "2", "--launcher", launcher, str(SCRIPTS), *names]
-    environ = launch_environ(folder) | _LOCAL_MLFLOW | environ
+    if THIRD_PARTY.keys() & set(names):
+        argv.insert(0, str(LOOPBACK_ONLY))
+    environ = launch_environ(folder) | environ
     with subprocess.Popen(argv, cwd=folder, env=environ, stdin=subprocess.DEVNULL) as job:
         try:
             if "ctrl_c" in names:
@@ -95,10 +97,12 @@ def check_keras_scripts(launcher, folders, environ):
             check_launch(racing, launcher, folders.mktemp("racing"), environ)
 
 
-def check_third_party_script(name, launcher, folder, environ):
-    if importlib.util.find_spec(THIRD_PARTY[name]) is None:
-        pytest.skip(f"needs {THIRD_PARTY[name]}")
-    check_launch(selected([name]), launcher, folder, environ)
+def check_third_party_scripts(launcher, folder, environ):
+    names = selected(list(THIRD_PARTY))
+    for name in names:
+        if importlib.util.find_spec(THIRD_PARTY[name]) is None:
+            pytest.skip(f"needs {THIRD_PARTY[name]}")
+    check_launch(names, launcher, folder, environ)
 
 
 @each_launcher
@@ -107,6 +111,5 @@ def test_keras_scripts(launcher, tmp_path_factory):
 
 
 @each_launcher
-@pytest.mark.parametrize("name", THIRD_PARTY)
-def test_third_party_script(name, launcher, tmp_path):
-    check_third_party_script(name, launcher, tmp_path, {})
+def test_third_party_scripts(launcher, tmp_path):
+    check_third_party_scripts(launcher, tmp_path, {})

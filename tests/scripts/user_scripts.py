@@ -7,6 +7,7 @@ import importlib
 import json
 import os
 import pathlib
+import socket
 import sys
 import time
 
@@ -17,7 +18,7 @@ import tensorflow as tf
 import tfdist
 
 # Scripts import these before they call `distribute`.
-PACKAGES = {"torch_generator": "torch", "tracker_runs": "mlflow", "value_drawn_by_rank": "optuna"}
+PACKAGES = {"torch_generator": "torch", "value_drawn_by_rank": "optuna"}
 ONES = np.ones((24, 1), "float32")
 
 
@@ -170,6 +171,12 @@ def torch_generator(strategy):
 
 
 def tracker_runs(strategy):
+    # MLflow contacts outside addresses by default.
+    interfaces = [name for _, name in socket.if_nameindex()]
+    assert interfaces == ["lo"], "Run this through tests/system/loopback_only.sh."
+    os.environ.update(
+        DO_NOT_TRACK="true", MLFLOW_ALLOW_FILE_STORE="true", MLFLOW_DISABLE_TELEMETRY="true"
+    )
     import mlflow
 
     time.sleep(3 * strategy.rank)  # MLflow's file store cannot be created twice at once
@@ -179,6 +186,7 @@ def tracker_runs(strategy):
     model = linear_model()
     model.compile("sgd", "mse")
     model.fit(ONES, ONES, batch_size=8, epochs=2, verbose=0)
+    mlflow.keras.autolog(disable=True)
     return len(mlflow.search_runs(output_format="list"))
 
 
