@@ -153,6 +153,10 @@ def check_unusual_stops():
     assert fit(model, at(BATCH_END, 3, stop), resume) == 3 + 2 * STEPS
     assert not model.stop_training
 
+    # One rank's stop in the last step can be cleared too.
+    resume = at("on_epoch_end", 1, lambda model: setattr(model, "stop_training", False))
+    assert fit(model, at(BATCH_END, STEPS, stop, [1]), resume) == 3 * STEPS
+
     # A signal handler sets the flag between the ranks' decision and Keras's look at it.
     signal.signal(signal.SIGUSR2, lambda number, frame: stop(model))
     decide = Stopper.end_train_batch
@@ -271,6 +275,15 @@ def test_sigint_reaches_all_ranks_between_the_same_steps():
         fit(model, at(BATCH_END, 1, interrupt), at(BATCH_END, 1, interrupt))
     assert steps_of(model) == 5 + 2 * STEPS  # a second signal is not deferred
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+    # A handler that was saved within one `fit` and restored after it is deferred in the next.
+    saved = []
+    fit(model, at("on_train_begin", 1, lambda model: saved.append(signal.getsignal(signal.SIGINT))))
+    signal.signal(signal.SIGINT, saved[0])
+    before = steps_of(model)
+    with pytest.raises(KeyboardInterrupt):
+        fit(model, at(BATCH_END, 3, interrupt))
+    assert steps_of(model) == before + 4
 
     handler = mock.Mock(side_effect=lambda number, frame: stop(model))
     install = at("on_train_begin", 1, lambda model: signal.signal(signal.SIGINT, handler))

@@ -53,7 +53,12 @@ class DeferredCtrlC:
         if threading.current_thread() is not threading.main_thread():  # Python allows no other
             return
         handler = signal.getsignal(signal.SIGINT)
-        if callable(handler) and not isinstance(handler, _Recorder):
+        if isinstance(handler, _Recorder):
+            if handler.owner is self or handler.owner._defers:
+                return
+            # The script has saved it during an earlier method, and restored it afterwards.
+            handler = handler.replaced
+        if callable(handler):
             signal.signal(signal.SIGINT, _Recorder(self, handler))
 
     def defer(self) -> bool:

@@ -97,6 +97,10 @@ class Stopper:
         """Runs after this rank's last step of an epoch."""
         self._is_stepping = False
         self._vote.decline(self._epoch, sys.maxsize)
+        # No step is left to postpone a stop to, and `on_epoch_end` may read or clear the flag.
+        if self._coordinator.is_stopping:
+            self._coordinator.is_stopping = False
+            self.call.model.stop_training = True
 
     def end_inference_batch(self) -> None:
         """Delivers Ctrl-C after a step of `evaluate` or `predict`. Every rank must call it."""
@@ -119,7 +123,7 @@ class Stopper:
             self.decision = False
 
     def _does_any_rank_stop(self) -> bool:
-        stops = self._coordinator.is_stopping or bool(self.call.model.stop_training)
+        stops = bool(self.call.model.stop_training)
         return bool(self._coordinator.barrier("fit: end an epoch", int(stops)))
 
     def _stop(self) -> None:
