@@ -143,12 +143,12 @@ system-slurm: .venv/ready
 	.venv/bin/python tests/system/run_slurm.py
 
 system-torch: .venv-torch/tested
-	.venv-torch/bin/python -m pytest -q tests/scripts -k third_party
 	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py tests/data/test_torch_loaders.py -k torch
 
 system-trackers: .venv-torch/tested
 	.venv-torch/bin/python -m pip install --quiet --no-compile -e '.[trackers]'
 	./tests/system/loopback_only.sh .venv-torch/bin/python -m pytest -q tests/integration/trackers.py -k "$(CASES)"
+	$(if $(CASES),,.venv-torch/bin/python -m pytest -q tests/scripts -k third_party)
 
 system-pretrained: .venv-hub/ready
 	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
