@@ -11,12 +11,14 @@ import pytest
 
 import tfdist
 from tests.callbacks.test_interruptions import assert_same_result, Interrupt, KERAS_3, Script, X, Y
+from tests.data.test_python_inputs import fails_on_all_ranks
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import UnsupportedError
+from tfdist.sync import FederatedAveraging
 
 pytestmark = [
     pytest.mark.slow,
@@ -129,6 +131,41 @@ def test_torch_imported_late_and_used_by_one_rank():
         script.model.fit(DataLoader(Augmented(), 4, sampler=sampler))
     with refused(UnsupportedError, in_order=False):
         script.model.fit(DataLoader(Augmented(), 4, num_workers=2, in_order=False))
+
+
+def loader_of_half(half):
+    """Returns a loader of the samples `X[half::2]`."""
+    from torch.utils.data import DataLoader, DistributedSampler
+
+    samples = list(zip(X, Y, strict=True))
+    return DataLoader(samples, 4, sampler=DistributedSampler(samples, 2, half, shuffle=False))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_torch_samplers_that_lose_no_samples():
+    options = {"epochs": 2, "shuffle": False, "verbose": 0}
+    for sync in (None, FederatedAveraging()):
+        strategy = tfdist.HierarchicalStrategy(sync=sync)
+        half = 1 if sync is None else strategy.rank
+        with strategy.scope():
+            expected = Script(keras.optimizers.SGD(0.05)).model
+            model = Script(keras.optimizers.SGD(0.05)).model
+        expected.fit(X[half::2], Y[half::2], batch_size=4, **options)
+        model.fit(loader_of_half(half), **options)
+        np.testing.assert_allclose(model.get_weights()[0], expected.get_weights()[0], atol=1e-6)
+
+    # Validation leaves each client its own generators.
+    seed = keras.callbacks.LambdaCallback(on_epoch_begin=lambda *_: np.random.seed(half))
+    model.fit(loader_of_half(half), validation_data=loader_of_half(0), callbacks=[seed], **options)
+    assert np.random.rand() == np.random.RandomState(half).rand()
+
+
+@on_ranks(Layout(2, 1, "tensorflow", most=2))
+def test_an_elastic_job_reports_torch_generators_that_differ():
+    strategy = tfdist.distribute()
+    model = Script(keras.optimizers.SGD(0.05)).model
+    loader = loaders("own generator", strategy.rank)["x"]
+    fails_on_all_ranks(model, loader, "different samples", shuffle=False)
 
 
 def train_on_shuffled_tensors(*callbacks):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypedDict
 
 import numpy as np
 
-from tfdist._compat.calls import Call, is_torch_loader
+from tfdist._compat.calls import Call, is_torch_loader, is_trained_on
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.per_rank import is_per_rank
@@ -51,13 +51,19 @@ class TorchInput:
     If `x` is a `DataLoader`, Keras's adapter iterates this object in its place, in a thread of
     tf.data that reads ahead. A loader cannot seek, so a pass resumes by loading its batches again
     from the generators' states at its start. Of other inputs only PyTorch's default generator is
-    saved, which their transforms may use.
+    saved, which their transforms may use. If the job `has_clients`, as in federated averaging, its
+    training data is this rank's own and is left alone.
     """
 
-    def __init__(self, x: object, call: Call | None, group: ProcessGroup) -> None:
-        self._loader: DataLoader | None = x if is_torch_loader(x) else None
+    def __init__(
+        self, x: object, call: Call | None, group: ProcessGroup, *, has_clients: bool = False
+    ) -> None:
+        self._is_per_rank: bool = is_per_rank(x) or (has_clients and is_trained_on(call))
+        self._loader: DataLoader | None = None
+        if is_torch_loader(x) and not self._is_per_rank:
+            self._loader = x
         self._group = group
-        self._is_per_rank = is_per_rank(x)
+        self._shares_generators = self.is_loader
         validation = call.arguments.get("validation_data") if call else None
         self._loaders: list[DataLoader] = list(filter(is_torch_loader, (x, validation)))
         self._lock = threading.Lock()  # held while a batch is loaded
@@ -84,7 +90,10 @@ class TorchInput:
         is a collective: every rank must enter it.
         """
         if self._loader is not None and self._group.global_world.has_peers:
-            _check_same_on_all_ranks(self._loader)
+            _check_same_on_all_ranks(self._loader, self._group)
+        if training is not None and training._is_per_rank:
+            # With rank 0's generators, all ranks could go on to draw the same training samples.
+            self._shares_generators = False
         self.share()
         with contextlib.ExitStack() as stack:
             if training is not None:
@@ -105,7 +114,11 @@ class TorchInput:
         With a loader, this is a collective: every rank must call it.
         """
         # A worker that joins gets here alone, and receives the states with the position.
-        if not self.is_loader or self._group.size == 1 or self._group.global_world.is_elastic:
+        if (
+            not self._shares_generators
+            or self._group.size == 1
+            or self._group.global_world.is_elastic
+        ):
             return
         message = self._group.broadcast_bytes(json.dumps(_save_states(self._loaders)).encode())
         if self._group.rank:
@@ -193,15 +206,26 @@ class TorchInput:
             yield from surplus
 
 
-def _check_same_on_all_ranks(loader: DataLoader) -> None:
-    """Refuses a loader that gives each rank other batches, whatever its generators are."""
-    distributed_sampler = sys.modules["torch"].utils.data.DistributedSampler
+def _check_same_on_all_ranks(loader: DataLoader, group: ProcessGroup) -> None:
+    """Refuses a loader that gives each rank other batches, whatever its generators are.
+
+    This is a collective: every rank must call it.
+    """
+    shard = 0
+    num_replicas = 1
     for sampler in _samplers_of(loader):
-        if isinstance(sampler, distributed_sampler) and sampler.num_replicas > 1:
+        if isinstance(sampler, sys.modules["torch"].utils.data.DistributedSampler):
+            shard = sampler.rank
+            num_replicas = sampler.num_replicas
+
+    # A worker that joins gets here alone. The steps of an elastic job compare the batches instead.
+    if not group.global_world.is_elastic:
+        shards = group.all_gather_stacked(np.array([shard]), "compare samplers")
+        if (shards != shard).any():
             raise UnsupportedError(
                 "Remove the DistributedSampler: every rank reads the global batch, and tfdist "
                 "shards it. Use DataLoader(shuffle=True) with the global batch size.",
-                num_replicas=sampler.num_replicas,
+                num_replicas=num_replicas,
             )
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         raise UnsupportedError(

@@ -100,6 +100,9 @@ class JoinCallback(keras.callbacks.Callback):
         if self._received:
             # Callbacks have just repeated changes that the received state already had.
             self._apply_received()
+            # A loader has its generators already, and may have read ahead with them since.
+            if not self._call.epochs.torch_input.is_loader:
+                set_random_state(self._received["random"])
             callback_states.restore_replicated(fit_callbacks(), self._received["replicated"])
             self._received = {}
             self._values = []
@@ -165,9 +168,9 @@ class JoinCallback(keras.callbacks.Callback):
         self._received = state
         self._values = runner_of(self.model.distribute_strategy).state.snapshot()
         self._apply_received()
+        set_random_state(state["random"])
         self._recovery.num_retraces += finalize_layers(self.model)
 
     def _apply_received(self) -> None:
         runner_of(self.model.distribute_strategy).state.restore(self._values)
         callback_states.restore(fit_callbacks(), self._received["callbacks"])
-        set_random_state(self._received["random"])
