@@ -37,7 +37,7 @@ from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
 from tfdist.state.storage import storage_at, StorageError
-from tfdist.state.training_state import shard_of, signature, training_variables
+from tfdist.state.training_state import rate_indices, shard_of, signature, training_variables
 from tfdist.step.runner import runner_of, StepRunner
 
 _log = logging.getLogger(__name__)
@@ -422,6 +422,7 @@ class CheckpointAndResume(ControlCallback):
         self._has_warned = True
         return about | {
             "model": signature(self.model),
+            "rates": rate_indices(self.model),
             "script": self._script,
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "torch": running_fit().epochs.torch_input.get_state(),

@@ -29,7 +29,12 @@ from tfdist.state.metric_state import metric_results, restore_metrics
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.store import Snapshot
-from tfdist.state.training_state import build_optimizers, load_variable, training_variables
+from tfdist.state.training_state import (
+    build_optimizers,
+    check_rates,
+    load_variable,
+    training_variables,
+)
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
@@ -66,6 +71,7 @@ class Resumption:
         self._runner.updater.release(model.optimizer)
         initial_random_state = random_state()
         self._state = self._runner.state.load_state_dict(model, checkpoint)
+        check_rates(model, checkpoint)
         if self.position.step:
             self._values = self._runner.state.snapshot(training_variables(model))
         else:

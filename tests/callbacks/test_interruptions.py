@@ -16,9 +16,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tfdist import callbacks as ours
+from tfdist.errors import CheckpointError
 
 KERAS_3 = not keras.__version__.startswith("2.")
 EPOCHS = 5
@@ -162,6 +164,7 @@ def draw_callbacks(rng, folder):
         new(built_in.ModelCheckpoint, f"{folder}.weights.h5", save_weights_only=True, save_freq=7),
         new(built_in.ReduceLROnPlateau, "loss", 0.5, patience=2, min_delta=9, cooldown=1),
         new(built_in.ProgbarLogger),
+        new(built_in.TensorBoard, f"{folder}-board", write_graph=False),
         new(built_in.TerminateOnNaN),
         new(ours.CosineAnnealing, 2, minimum=0.1),
         new(ours.CyclicalLearningRate, 0.2, 1),
@@ -374,3 +377,47 @@ def test_a_changed_schedule_is_reported_as_used(tmp_path, caplog):
     np.testing.assert_array_equal(*weights)
     assert "The new learning rate schedule is used" in caplog.text
     assert "is kept" not in caplog.text
+
+
+@pytest.mark.slow
+def test_loggers_listed_first_keep_earlier_epochs(tmp_path):
+    with tfdist.HierarchicalStrategy().scope():
+        script = Script(keras.optimizers.SGD(0.05))
+    log = tmp_path / "log.csv"
+    log.write_text("of another run\n")
+    for epochs in (2, 3, 3):
+        callbacks = [
+            keras.callbacks.CSVLogger(log),
+            keras.callbacks.TensorBoard(tmp_path / "board", write_graph=False),
+            ours.CheckpointAndResume(tmp_path / "run"),
+        ]
+        script.start(dataset, callbacks, epochs)
+    assert [row.split(",")[0] for row in log.read_text().splitlines()] == ["epoch", "0", "1", "2"]
+
+
+@pytest.mark.slow
+def test_a_switch_to_or_from_a_schedule_shifts_no_variable(tmp_path, monkeypatch):
+    strategy = tfdist.HierarchicalStrategy()
+    schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 10, 0.5)
+
+    def start(folder, rate, epochs, *, has_second=True):
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+            model.compile(keras.optimizers.SGD(rate), "mse")
+            if has_second:  # whose step counter follows the first one's rate
+                model.second = keras.optimizers.SGD(0.1)
+                model.second.build(model.trainable_variables)
+        checkpoint = ours.CheckpointAndResume(tmp_path / folder)
+        return model.fit(X, Y, epochs=epochs, verbose=0, callbacks=[checkpoint]).epoch
+
+    start("alone", 0.1, 1, has_second=False)
+    assert start("alone", schedule, 2, has_second=False) == [1]
+    with refused(CheckpointError, missing_variable=...):
+        start("alone", 0.1, 3, has_second=False)
+
+    start("current", 0.1, 1)
+    monkeypatch.setattr("tfdist.callbacks.checkpoint_and_resume.rate_indices", lambda model: None)
+    start("without indices", 0.1, 1)
+    for folder in ("current", "without indices"):
+        with refused(CheckpointError, has_schedule=True):
+            start(folder, schedule, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -103,6 +104,29 @@ def _with_states(
             left.remove(saved)
             if saved["state"] is not None:
                 yield callback, saved["state"]
+
+
+@contextlib.contextmanager
+def opening_logs_last(
+    callbacks: Sequence[keras.callbacks.Callback], logs: object
+) -> Iterator[None]:
+    """Delays `on_train_begin` of each `CSVLogger` listed before `CheckpointAndResume` until exit.
+
+    The logger would empty its file before it is known whether training resumes. It keeps its
+    position in the list, which decides its columns.
+    """
+    savers = [index for index, callback in enumerate(callbacks) if hasattr(callback, "save_now")]
+    earlier = callbacks[: max(savers, default=0)]
+    loggers = [callback for callback in earlier if isinstance(callback, keras.callbacks.CSVLogger)]
+    for logger in loggers:
+        logger.on_train_begin = lambda logs=None: None
+    try:
+        yield
+    finally:
+        for logger in loggers:
+            vars(logger).pop("on_train_begin", None)
+    for logger in loggers:
+        logger.on_train_begin(logs or {})
 
 
 def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None:

@@ -281,6 +281,41 @@ def signature(model: keras.Model) -> list[str]:
     return [*names, *(name_and_shape(unwrap(variable)) for variable in saved_variables(model))]
 
 
+def rate_indices(model: keras.Model) -> list[int]:
+    """Returns the indices of the learning rates in `training_variables`; a schedule has none."""
+    rates = set()
+    for optimizer in optimizers_of(model):
+        for inner in filter(has_rate_variable, nested(optimizer)):
+            rates.add(id(rate_variable(inner)))
+    variables = training_variables(model)
+    return [index for index, variable in enumerate(variables) if id(variable) in rates]
+
+
+def check_rates(model: keras.Model, checkpoint: Checkpoint) -> None:
+    """Refuses a switch between a constant rate and a schedule that renumbers the variables.
+
+    Loading detects that only where shapes differ. The optimizers must be built.
+    """
+    variables = training_variables(model)
+    saved = checkpoint.about.get("rates")
+    if saved is not None:
+        # A rate that was the last variable can be dropped.
+        is_shifted = [index for index in saved if index < len(variables)] != rate_indices(model)
+    else:
+        # Up to 1.1.0 the indices were not saved. A shift shows as a float in place of a counter.
+        counters = [f"v{i}" for i, variable in enumerate(variables) if variable.dtype.is_integer]
+        is_shifted = f"v{len(variables)}" in checkpoint.shapes and any(
+            checkpoint.dtypes[key].kind == "f" for key in counters if key in checkpoint.shapes
+        )
+    if is_shifted:
+        raise CheckpointError(
+            "These checkpoints are from another model or optimizer, or the learning rate has "
+            "changed between a number and a schedule. Undo the change, or use another directory. "
+            "A LearningRateScheduler can vary a rate that is a number.",
+            has_schedule=not all(map(has_rate_variable, optimizers_of(model))),
+        )
+
+
 def build_optimizer(
     model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None
 ) -> None:
