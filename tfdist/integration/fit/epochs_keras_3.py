@@ -36,7 +36,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     ) -> None:
         arguments = with_local_shards(kwargs, distribute_strategy)
         call = current_call()
-        self.torch_input = TorchInput(arguments.get("x"), call, group_of(distribute_strategy))
+        has_clients = False
+        if call is not None:
+            has_clients = runner_of(call.model.distribute_strategy).sync.has_client_data
+        self.torch_input = TorchInput(
+            arguments.get("x"), call, group_of(distribute_strategy), has_clients=has_clients
+        )
         training_input = None
         if call is not None and isinstance(call.epochs, Epochs):  # this is the validation data
             training_input = call.epochs.torch_input

@@ -24,6 +24,7 @@ from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.integration.trackers.mlflow_runs import autolog_suspended
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopper_of
+from tfdist.state.callback_states import opening_logs_last
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
 
@@ -46,7 +47,15 @@ def patch_model_methods(patch: Patch) -> None:
         create(self, *args, **kwargs)
         record_callbacks(self)
 
+    begin_training = keras.callbacks.CallbackList.on_train_begin
+
+    @functools.wraps(begin_training)
+    def on_train_begin(self: keras.callbacks.CallbackList, logs: object = None) -> None:
+        with opening_logs_last(self.callbacks, logs):
+            begin_training(self, logs)
+
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
+    patch.set(keras.callbacks.CallbackList, "on_train_begin", on_train_begin)
     patch_stopping()
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
