@@ -10,6 +10,7 @@ import tensorflow as tf
 import tfdist
 from tests.data.random_chains import identity_model
 from tests.harness import Layout, on_ranks
+from tests.rank import this_rank
 
 Dataset = tf.data.Dataset
 VALUES = np.arange(8, dtype="float32")[:, None]
@@ -23,6 +24,8 @@ def cached(file, values=VALUES):
 @on_ranks(Layout(2, 1, "mpi"))
 def test_ranks_fill_file_caches_at_the_same_time():
     older = cached("older").batch(4)
+    list(cached(f"plain{this_rank()}"))
+    list(cached(f"earlier.rank{this_rank()}"))
     strategy = tfdist.distribute()
     rank = strategy.rank
     model = identity_model()
@@ -42,6 +45,21 @@ def test_ranks_fill_file_caches_at_the_same_time():
     for _ in range(2):
         np.testing.assert_array_equal(list(cached("shards", VALUES[rank::2])), VALUES[rank::2])
         strategy.extended.group.barrier(lambda: "complete the files")
+
+    for name in ("older", "newer", "named", "adapted"):
+        assert sorted(glob.glob(f"{name}*.index")) == [f"{name}.index", f"{name}.rank1.index"]
+
+    # Complete files of a plain run, and of an earlier release's `fit`, are not computed again.
+    for name in (f"plain{rank}", "earlier"):
+        dataset = cached(name, -VALUES).batch(4)
+        np.testing.assert_array_equal(np.concatenate(list(dataset)), VALUES)
+        np.testing.assert_array_equal(model.predict(dataset, verbose=0), VALUES)
+
+    # A rank that is late does not mistake rank 0's shard for its own.
+    for turn in range(2):
+        if rank == turn:
+            np.testing.assert_array_equal(list(cached("late", VALUES[rank::2])), VALUES[rank::2])
+        strategy.extended.group.barrier(lambda: "take turns")
 
     # What rank 0 has prepared is not computed again.
     prepared = cached("prepared", VALUES + 100 * rank).batch(4)

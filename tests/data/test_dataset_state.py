@@ -2,7 +2,6 @@
 process, in any sequence of passes.
 """
 
-import glob
 import os
 import random
 
@@ -194,8 +193,6 @@ def test_predictions_match_the_labels_of_a_cached_shuffle():
     # An earlier run has left a file, in another order, on one host only.
     if rank == 0:
         list(Dataset.from_tensor_slices(values).cache("stale0"))
-        for name in glob.glob("stale0.rank0*"):
-            os.rename(name, name.replace(".rank0", ""))
     data = Dataset.from_tensor_slices(values).shuffle(15, seed=1).cache(f"stale{rank}").batch(4)
     np.testing.assert_array_equal(model.predict(data, verbose=0), np.concatenate(list(data)))
 

@@ -274,7 +274,8 @@ def check_each_rank_has_its_own_cache_file(strategy, model):
         model.set_weights([ZEROS])
         model.fit(make(str(file)), epochs=2, shuffle=False, verbose=0)
         assert times_seen(model) == [2] * SAMPLES
-        assert list(file.parent.glob(f"{file.name}.rank{strategy.rank}.index"))
+        suffix = f".rank{strategy.rank}" if strategy.rank else ""
+        assert list(file.parent.glob(f"{file.name}{suffix}.index"))
 
 
 @pytest.mark.slow

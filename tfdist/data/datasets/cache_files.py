@@ -1,5 +1,9 @@
 """Chooses the file of each rank's `cache(file)`, since TensorFlow allows a file only one writer.
 
+Rank 0 writes the file that the script has named, and the others append their rank. Rank 0 also
+leaves a marker, since its file may hold only its shard, or be complete just because it is ahead.
+Other ranks read a marked file only where all are known to have the same dataset.
+
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
 """
@@ -19,6 +23,7 @@ from tfdist.data.datasets.chain import is_repeatable
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
 _takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
+_MARKER_SUFFIX = ".by_rank0"
 
 
 def use_rank_files(group: ProcessGroup) -> None:
@@ -39,7 +44,7 @@ def taking_turns() -> Iterator[None]:
 
 @patch("Ranks that fill the same cache file collide on its lock file, also outside of `fit`.")
 def patch_cache(patch: Patch) -> None:
-    """Makes `Dataset.cache` append the rank to the name of a file that is not complete."""
+    """Makes `Dataset.cache` use this rank's file, unless all ranks can share the named one."""
     create = tf.data.Dataset.cache
 
     @functools.wraps(create)
@@ -52,7 +57,7 @@ def patch_cache(patch: Patch) -> None:
             return create(self, filename, name)
 
         file = tf.compat.as_str(file)
-        cached = create(self, file if _can_share(file) else _rank_file(file), name)
+        cached = create(self, file if _can_share(file) else _claim_rank_file(file), name)
         cached.tfdist_requested_file = file
         return cached
 
@@ -89,8 +94,15 @@ def copy_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset, file: str) -> 
 def avoid_shared_write(cache: tf.data.Dataset) -> None:
     """Redirects a cache that all ranks would write, as one from before the strategy does."""
     file = requested_file(cache)
-    if _groups and file and current_file(cache) == file and not _can_share(file):
-        redirect(cache, _rank_file(file))
+    if not _groups or not file or current_file(cache) != file:
+        return
+    has_chosen_file = hasattr(cache, "tfdist_requested_file")
+    if has_chosen_file and _is_complete(file):
+        return
+
+    cache.tfdist_requested_file = file
+    if not _can_share(file):
+        redirect(cache, _claim_rank_file(file))
 
 
 def should_share(cache: tf.data.Dataset) -> bool:
@@ -108,18 +120,30 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
         when rank 0 alone has filled the cache.
     """
     file = requested_file(cache)
-    if on_all_ranks(_is_complete(file)):
+    cache.tfdist_requested_file = file
+    rank_file = f"{file}.rank{rank}"
+    is_on_every_host = on_all_ranks(_is_complete(file))
+    if not is_on_every_host and current_file(cache) == file and _is_complete(rank_file):
+        redirect(cache, rank_file)
+
+    if on_all_ranks(_is_complete(current_file(cache))):
+        return current_file(cache)
+    if is_on_every_host:
         return file
 
-    # A file that only some hosts have could give them another order than the others.
-    is_usable = _is_complete(file) and is_repeatable(cache)
-    if current_file(cache) == file and not is_usable:
-        redirect(cache, f"{file}.rank{rank}")
-
-    for candidate in (current_file(cache), f"{file}.rank0"):
-        if on_all_ranks(_is_complete(candidate)):
-            return candidate
+    if current_file(cache) == file and not _can_keep_requested_file(cache, rank):
+        redirect(cache, rank_file)
+    if on_all_ranks(_is_complete(f"{file}.rank0")):
+        return f"{file}.rank0"
     return current_file(cache)
+
+
+def _can_keep_requested_file(cache: tf.data.Dataset, rank: int) -> bool:
+    file = requested_file(cache)
+    if _is_complete(file):
+        # A file that only some hosts have could give them another order than the others.
+        return is_repeatable(cache)
+    return rank == 0 and _is_marked(file)
 
 
 def redirect(cache: tf.data.Dataset, file: str) -> None:
@@ -138,15 +162,33 @@ def _is_complete(file: str) -> bool:
     return tf.io.gfile.exists(f"{file}.index")
 
 
+def _is_marked(file: str) -> bool:
+    return tf.io.gfile.exists(file + _MARKER_SUFFIX)
+
+
 def _can_share(file: str) -> bool:
-    return _takes_turns.get() or _is_complete(file)
+    return _takes_turns.get() or (_is_complete(file) and not _is_marked(file))
 
 
-def _rank_file(file: str) -> str:
+def _claim_rank_file(file: str) -> str:
+    """Returns a file that no other rank writes, and marks it if that is `file` itself."""
     (group,) = _groups
-    if not group.is_joining:
-        return f"{file}.rank{group.global_world.rank}"
-    # A worker has no rank of its own until it has joined.
-    if _is_complete(f"{file}.rank0"):
-        return f"{file}.rank0"
-    return f"{file}.worker{uuid.uuid4().hex[:8]}"
+    if group.is_joining:
+        # A worker has no rank of its own until it has joined.
+        for candidate in (f"{file}.rank0", file):
+            if _is_complete(candidate):
+                return candidate
+        return f"{file}.worker{uuid.uuid4().hex[:8]}"
+
+    rank = group.global_world.rank
+    rank_file = f"{file}.rank{rank}"
+    if rank != 0 or _is_complete(rank_file):
+        return rank_file
+
+    # The folder may not exist yet. If it is still missing at the first read, TensorFlow says so.
+    with (
+        contextlib.suppress(tf.errors.OpError),
+        tf.io.gfile.GFile(file + _MARKER_SUFFIX, "w") as marker,
+    ):
+        marker.write("Rank 0 of a tfdist job writes this cache.\n")
+    return file
