@@ -1,7 +1,10 @@
 """Ranks that compute with different numbers are refused or warned, and no others."""
 
 import contextlib
+import json
 import logging.handlers
+import sys
+import types
 from unittest import mock
 
 import numpy as np
@@ -15,7 +18,7 @@ from tests.step import drawn_values
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError
 from tfdist.step.agreement import checker, rank_use
-from tfdist.step.agreement.constants import differences, summarize
+from tfdist.step.agreement.constants import Constant, differences, summarize
 
 Dataset = tf.data.Dataset
 LABELS = np.arange(16)[:, None]
@@ -168,3 +171,45 @@ def test_an_elastic_job_compares_constants():
         drawn_values.in_loss(3.0)
         with pytest.raises(RankMismatchError, match="same constants"):
             drawn_values.in_loss(3.0 + rank)
+
+
+def compare_with_peer(*, is_joining=False, loses_peer=False, files=()):
+    """Runs the comparison of a new trace as rank 1, with another loss weight than rank 0."""
+    group = mock.Mock(is_joining=is_joining)
+    group.global_world.rank = 1
+    agreement = checker.AgreementChecker(group, mock.Mock())
+    weight = Constant(summarize(np.array(4.0)), name="weight")
+    with (
+        tf.Graph().as_default(),
+        mock.patch.object(checker, "constants_of", return_value=[weight]),
+        mock.patch.object(rank_use, "calling_files", return_value=set(files)),
+    ):
+        comparison = checker.StepComparison(agreement, "step", may_differ=False)
+        comparison.record([])
+
+    status = checker._Status(0, agreement.checksum(), 0, is_new_trace=True)
+    details = checker._Details({"weight": [summarize(np.array(3.0))]}, may_differ=False)
+    # The rank that replaces a lost rank 0 had the same checksum, and so sends no details.
+    messages = iter([json.dumps(status), "" if loses_peer else json.dumps(details)])
+    comparison.run(0, lambda text: [next(messages), text])
+
+
+def test_a_comparison_does_not_end_a_job_whose_ranks_change():
+    with pytest.raises(RankMismatchError, match="3 on rank 0, 4 on rank 1"):
+        compare_with_peer()
+    compare_with_peer(is_joining=True)
+    compare_with_peer(loses_peer=True)
+
+
+def test_a_constant_may_differ_if_an_imported_module_uses_the_rank(tmp_path, monkeypatch):
+    script = tmp_path / "train.py"
+    script.write_text("from loss_config import weight")
+    with pytest.raises(RankMismatchError, match="same constants"):
+        compare_with_peer(files=[str(script)])
+
+    config = tmp_path / "loss_config.py"
+    config.write_text("weight = 3.0 + hvd.rank()")
+    module = types.ModuleType("loss_config")
+    module.__file__ = str(config)
+    monkeypatch.setitem(sys.modules, "loss_config", module)
+    compare_with_peer(files=[str(script)])

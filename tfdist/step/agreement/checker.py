@@ -67,9 +67,13 @@ class AgreementChecker:
     """The comparison of a strategy's input, and the warnings that it has logged.
 
     Ranks may augment their input differently, so a difference there is never an error.
+
+    Attributes:
+        joins_running_job: Whether this worker was started after the job.
     """
 
     def __init__(self, group: ProcessGroup, inputs: InputTracker) -> None:
+        self.joins_running_job = group.is_joining
         self._group = group
         self._inputs = inputs
         self._constants: list[Constant] = []
@@ -110,7 +114,8 @@ class AgreementChecker:
         checksums = [status.input_checksum for status in statuses]
         if len(set(checksums)) > 1:
             located, _ = _locate(constants, with_layers=True)
-            details = _gather_details(_Details(located), checksums, self.rank, gather)
+            is_first = _checksum(constants) not in checksums[: self.rank]
+            details = _gather_details(_Details(located), gather, is_first=is_first)
             differing = _differences_from_rank_0(details)
             if differing:
                 self.warn("The input", differing)
@@ -151,7 +156,8 @@ class StepComparison:
     def __init__(self, checker: AgreementChecker, name: str, *, may_differ: bool) -> None:
         self._checker = checker
         self._name = name
-        self._may_differ = may_differ
+        # A join may make all ranks trace anew, and must not end the job even then.
+        self._may_differ = may_differ or checker.joins_running_job
         self._constants: list[Constant] = []
         self._checksum = 0
         self._batch_sizes: Sequence[int | None] = ()
@@ -193,9 +199,11 @@ class StepComparison:
         if len(set(checksums)) == 1:
             return
         located, files = _locate(self._constants, with_layers=not self._batch_sizes)
-        may_differ = self._may_differ or rank_use.may_compute_with_rank(self._files | files)
+        files |= self._files | rank_use.modules_beside(self._files)
+        may_differ = self._may_differ or rank_use.may_compute_with_rank(files)
         own = _Details(located, self._batch_sizes, may_differ)
-        details = _gather_details(own, checksums, self._checker.rank, gather)
+        is_first = self._checksum not in checksums[: self._checker.rank]
+        details = _gather_details(own, gather, is_first=is_first)
         differing = _differences_from_rank_0(details)
 
         # A rank that traces alone, as one that has just joined does, must not end a running job.
@@ -236,14 +244,11 @@ def _locate(
     return located, files
 
 
-def _gather_details(
-    own: _Details, checksums: Sequence[int], rank: int, gather: GatherTexts
-) -> dict[int, _Details]:
+def _gather_details(own: _Details, gather: GatherTexts, *, is_first: bool) -> dict[int, _Details]:
     """Returns the details of the first rank with each checksum.
 
     This is a collective: every rank must call it.
     """
-    is_first = checksums.index(checksums[rank]) == rank
     details = {}
     for sender, text in enumerate(gather(json.dumps(own) if is_first else "")):
         if not text:
@@ -256,6 +261,10 @@ def _gather_details(
 
 
 def _differences_from_rank_0(details: dict[int, _Details]) -> list[tuple[int, Difference]]:
+    # An elastic job may lose rank 0 between two messages of a comparison.
+    if 0 not in details:
+        return []
+
     differing = []
     for rank, detail in details.items():
         for difference in differences(details[0].constants, detail.constants):

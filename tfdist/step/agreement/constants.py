@@ -104,6 +104,7 @@ def summarize_tensor(tensor: tf.Tensor) -> Summary:
 def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> list[Constant]:
     """Returns the numbers with which operations, and the functions that they call, compute."""
     constants = []
+    summaries: dict[bytes, Summary] = {}
     captures = functools.cache(_eager_captures)
     for op in _with_nested(operations):
         for attribute in _float_attributes(op.type):
@@ -116,11 +117,21 @@ def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> 
         if not is_compared or not _is_operand(tensor):
             continue
         if op.type == "Const":
-            summary = summarize(tf.make_ndarray(op.get_attr("value")))
-            constants.append(Constant(summary, op.traceback))
+            constants.append(Constant(_summarize_const(op, summaries), op.traceback))
         elif op in captures(op.graph):
             constants.append(Constant(summarize_tensor(captures(op.graph)[op]), op.traceback))
     return constants
+
+
+def _summarize_const(op: tf.Operation, summaries: dict[bytes, Summary]) -> Summary:
+    """Summarizes a `Const`, reusing `summaries`: a deep model repeats a few axes and scalars."""
+    proto = op.get_attr("value")
+    if math.prod(dim.size for dim in proto.tensor_shape.dim) > _MAX_ELEMENTS:
+        return summarize(tf.make_ndarray(proto))
+    key = proto.SerializeToString()
+    if key not in summaries:
+        summaries[key] = summarize(tf.make_ndarray(proto))
+    return summaries[key]
 
 
 def _with_nested(operations: Iterable[tf.Operation]) -> list[tf.Operation]:

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import traceback
+import types
 from collections.abc import Iterable
 
 from tfdist._compat.user_code import is_library_module
@@ -29,11 +30,33 @@ def calling_files() -> set[str]:
         spec = frame.f_globals.get("__spec__")
         module = spec.name if spec else str(frame.f_globals.get("__name__", ""))
         path = frame.f_code.co_filename
-        if is_library_module(module) or module.partition(".")[0] in sys.stdlib_module_names:
+        if _is_library(module):
             continue
         if frame.f_globals.get("__name__") == "__main__" or not is_installed(path):
             files.add(path)
     return files
+
+
+def modules_beside(files: Iterable[str]) -> set[str]:
+    """Returns the files of the user's imported modules, in or below the folders of `files`.
+
+    A module that has computed a number, such as a configuration, is no longer on the stack.
+    """
+    folders = tuple(os.path.join(os.path.dirname(os.path.abspath(file)), "") for file in files)
+    paths = set()
+    for name, module in sys.modules.copy().items():
+        # Reading an attribute of a lazy module would import it.
+        if type(module) is not types.ModuleType:
+            continue
+        path = str(vars(module).get("__file__"))
+        is_beside = path.startswith(folders) and path.endswith(".py")
+        if is_beside and not is_installed(path) and not _is_library(name):
+            paths.add(path)
+    return paths
+
+
+def _is_library(module: str) -> bool:
+    return is_library_module(module) or module.partition(".")[0] in sys.stdlib_module_names
 
 
 def is_installed(path: str) -> bool:
