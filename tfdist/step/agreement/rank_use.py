@@ -56,7 +56,8 @@ def modules_beside(files: Iterable[str]) -> set[str]:
 
 
 def _is_library(module: str) -> bool:
-    return is_library_module(module) or module.partition(".")[0] in sys.stdlib_module_names
+    package = module.partition(".")[0]
+    return is_library_module(module) or package == "tfdist" or package in sys.stdlib_module_names
 
 
 def is_installed(path: str) -> bool:
