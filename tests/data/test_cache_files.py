@@ -61,6 +61,10 @@ def test_ranks_fill_file_caches_at_the_same_time():
             np.testing.assert_array_equal(list(cached("late", VALUES[rank::2])), VALUES[rank::2])
         strategy.extended.group.barrier(lambda: "take turns")
 
+    list(Dataset.range(4).shard(2, rank).cache("part"))
+    assert glob.glob(f"part.rank{rank}.index")
+    assert not glob.glob("part.index")
+
     # What rank 0 has prepared is not computed again.
     prepared = cached("prepared", VALUES + 100 * rank).batch(4)
     if rank == 0:

@@ -35,14 +35,14 @@ EXPECTED = {
     "ctrl_c": True,
     "torch_generator": [1.0] * 32,
     "tracker_runs": 1,
-    "value_drawn_by_rank": True,
+    "tuned_loss_weight": True,
 }
 RACING = ("file_cache_outside_fit", "time_limit", "ctrl_c")
 # They share a launch in this order: an earlier `fit` could seed torch, and a refusal ends the job.
 THIRD_PARTY = {
     "torch_generator": "torch",
     "tracker_runs": "mlflow",
-    "value_drawn_by_rank": "optuna",
+    "tuned_loss_weight": "optuna",
 }
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(REPEATS * TIMEOUT_S)]
@@ -77,7 +77,7 @@ def check_launch(names, launcher, folder, environ):
 
     wrong = {}
     for index, name in enumerate(names):
-        files = folder.glob(f"{index}-{name}/rank*.json")
+        files = folder.glob(f"{index}-{name}/value*.json")
         values = [json.loads(file.read_text()) for file in files]
         if values != [pytest.approx(EXPECTED[name], abs=1e-5)] * 2:
             wrong[name] = values

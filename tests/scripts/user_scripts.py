@@ -1,6 +1,7 @@
 """Small whole scripts, as users write them: `python user_scripts.py NAME...` runs some in a row.
 
-Each runs in a folder of its own, where every rank writes the value that it has returned.
+Each runs in a folder of its own, where every rank writes the value that it has returned. No script
+may compute with the rank, since constants that differ would then count as deliberate.
 """
 
 import importlib
@@ -18,7 +19,7 @@ import tensorflow as tf
 import tfdist
 
 # Scripts import these before they call `distribute`.
-PACKAGES = {"torch_generator": "torch", "value_drawn_by_rank": "optuna"}
+PACKAGES = {"torch_generator": "torch", "tuned_loss_weight": "optuna"}
 ONES = np.ones((24, 1), "float32")
 
 
@@ -57,8 +58,8 @@ def saved_model_call(strategy):
 
 
 def mean_of_number(strategy):
-    accuracies = [0.5, 1.0][strategy.rank :: strategy.size]
-    return float(strategy.reduce("MEAN", sum(accuracies) / len(accuracies), axis=None))
+    accuracy = 0.5 if os.getpid() == strategy.broadcast_object(os.getpid()) else 1.0
+    return float(strategy.reduce("MEAN", accuracy, axis=None))
 
 
 def file_cache_outside_fit(strategy):
@@ -179,9 +180,9 @@ def tracker_runs(strategy):
     )
     import mlflow
 
-    time.sleep(3 * strategy.rank)  # MLflow's file store cannot be created twice at once
-    mlflow.set_tracking_uri("./tracking")
-    mlflow.set_experiment("linear")
+    with strategy.chief_first():  # MLflow's file store cannot be created twice at once
+        mlflow.set_tracking_uri("./tracking")
+        mlflow.set_experiment("linear")
     mlflow.keras.autolog(log_models=False)
     model = linear_model()
     model.compile("sgd", "mse")
@@ -190,7 +191,7 @@ def tracker_runs(strategy):
     return len(mlflow.search_runs(output_format="list"))
 
 
-def value_drawn_by_rank(strategy):
+def tuned_loss_weight(strategy):
     """Returns whether each trial was scored with its own parameter, or else refused."""
     import optuna
 
@@ -218,7 +219,7 @@ def main(names):
         folder.mkdir(exist_ok=True)
         os.chdir(folder)
         value = globals()[name](strategy)
-        (folder / f"rank{strategy.rank}.json").write_text(json.dumps(value))
+        (folder / f"value{os.getpid()}.json").write_text(json.dumps(value))
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from tensorflow.python.eager import def_function
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, mean, variable_on
+from tfdist.data.datasets.cache_files import creating_shards
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
@@ -153,7 +154,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         context = tf.distribute.InputContext(
             self._world.size, self._world.rank, self._world.num_replicas
         )
-        with tf.device("CPU:0"):
+        with tf.device("CPU:0"), creating_shards():
             return RankDataset(
                 PerRankInput(dataset_fn(context), self.group), self._container_strategy()
             )

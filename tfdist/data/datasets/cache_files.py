@@ -23,6 +23,7 @@ from tfdist.data.datasets.chain import is_repeatable
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
 _takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
+_is_per_rank = contextvars.ContextVar("tfdist_is_per_rank", default=False)
 _MARKER_SUFFIX = ".by_rank0"
 
 
@@ -42,6 +43,16 @@ def taking_turns() -> Iterator[None]:
         _takes_turns.reset(token)
 
 
+@contextlib.contextmanager
+def creating_shards() -> Iterator[None]:
+    """Declares that the caches created in here hold one rank's part of the data."""
+    token = _is_per_rank.set(True)
+    try:
+        yield
+    finally:
+        _is_per_rank.reset(token)
+
+
 @patch("Ranks that fill the same cache file collide on its lock file, also outside of `fit`.")
 def patch_cache(patch: Patch) -> None:
     """Makes `Dataset.cache` use this rank's file, unless all ranks can share the named one."""
@@ -57,7 +68,7 @@ def patch_cache(patch: Patch) -> None:
             return create(self, filename, name)
 
         file = tf.compat.as_str(file)
-        cached = create(self, file if _can_share(file) else _claim_rank_file(file), name)
+        cached = create(self, file if _can_share(file) else _claim_rank_file(file, self), name)
         cached.tfdist_requested_file = file
         return cached
 
@@ -102,7 +113,7 @@ def avoid_shared_write(cache: tf.data.Dataset) -> None:
 
     cache.tfdist_requested_file = file
     if not _can_share(file):
-        redirect(cache, _claim_rank_file(file))
+        redirect(cache, _claim_rank_file(file, cache))
 
 
 def should_share(cache: tf.data.Dataset) -> bool:
@@ -170,7 +181,11 @@ def _can_share(file: str) -> bool:
     return _takes_turns.get() or (_is_complete(file) and not _is_marked(file))
 
 
-def _claim_rank_file(file: str) -> str:
+def _is_shard(dataset: tf.data.Dataset) -> bool:
+    return type(dataset).__name__ == "_ShardDataset" or any(map(_is_shard, dataset._inputs()))
+
+
+def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
     """Returns a file that no other rank writes, and marks it if that is `file` itself."""
     (group,) = _groups
     if group.is_joining:
@@ -183,6 +198,9 @@ def _claim_rank_file(file: str) -> str:
     rank = group.global_world.rank
     rank_file = f"{file}.rank{rank}"
     if rank != 0 or _is_complete(rank_file):
+        return rank_file
+    # A later run without tfdist would take a shard in `file` for the whole dataset.
+    if _is_per_rank.get() or _is_shard(dataset):
         return rank_file
 
     # The folder may not exist yet. If it is still missing at the first read, TensorFlow says so.

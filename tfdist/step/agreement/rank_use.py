@@ -19,6 +19,7 @@ _RANK = re.compile(
     r"|^task$",
     re.IGNORECASE,
 )
+_ORDERING = ("chief_first", "rank_zero_only")  # they give the script no number
 _LOGGING = ("print", "debug", "info", "warning")
 
 
@@ -106,7 +107,7 @@ def _sets_value(node: ast.AST) -> bool:
 def _is_rank(node: ast.AST) -> bool:
     if isinstance(node, ast.Attribute) and _name(node.value) in ("shape", "tf"):
         return False  # the rank of a tensor
-    return bool(_RANK.search(_name(node)))
+    return _name(node) not in _ORDERING and bool(_RANK.search(_name(node)))
 
 
 def _name(node: ast.AST) -> str:
