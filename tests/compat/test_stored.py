@@ -130,5 +130,6 @@ def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
 def test_every_callback_is_in_the_stored_training(tmp_path):
     public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
     assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {
-        "CheckpointAndResume"
+        "CheckpointAndResume",
+        "RankZeroOnly",  # it has no state of its own
     }

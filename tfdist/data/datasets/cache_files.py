@@ -18,7 +18,7 @@ import tensorflow as tf
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.datasets.chain import is_repeatable
+from tfdist.data.datasets.chain import is_repeatable, sources
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
@@ -182,7 +182,7 @@ def _can_share(file: str) -> bool:
 
 
 def _is_shard(dataset: tf.data.Dataset) -> bool:
-    return type(dataset).__name__ == "_ShardDataset" or any(map(_is_shard, dataset._inputs()))
+    return any(type(source).__name__ == "_ShardDataset" for source in sources(dataset))
 
 
 def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
