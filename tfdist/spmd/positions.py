@@ -116,7 +116,12 @@ def place_indexing(node: Node) -> bool:
 
     if kind.startswith("Gather"):
         is_on_first_axis = kind == "GatherNd" or _first_element(node.inputs[2]) == 0
-        if not is_on_first_axis or data.placement != by_sample or data.shape[0] != length:
+        rows = data.shape[0]
+        if is_on_first_axis and "boolean_mask" in node.op.name and isinstance(rows, Multiple):
+            # Labels and inputs may not have met yet, but a mask must be as long as its tensor.
+            if rows.factor == length.factor:
+                length.batch.merge(rows.batch)
+        if not is_on_first_axis or data.placement != by_sample or rows != length:
             return False
         layout = Layout([by_sample, by_position], [by_position], length.batch)
         layout.inputs += [REPLICATED] * (len(node.inputs) - 2)

@@ -343,3 +343,26 @@ def test_the_results_of_metrics_need_no_all_reduce_of_their_own():
         return spy.call_count
 
     assert 0 < count_all_reduces(partition_steps=True) <= count_all_reduces(partition_steps=False)
+
+
+class SemiSupervised(keras.Sequential):
+    def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None):
+        return tf.reduce_sum((y_pred[y > 0] - y[y > 0]) ** 2)
+
+
+def check_masked_dataset():
+    def train():
+        model = SemiSupervised([keras.Input((4,)), dense(2, 1)])
+        model.compile("sgd", jit_compile=False)
+        model.fit(tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH), shuffle=False, verbose=0)
+        return dict(enumerate(model.get_weights()))
+
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(strategy, "masked dataset", train)
+    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_mask_from_the_labels_of_a_dataset_is_not_gathered():
+    check_masked_dataset()
