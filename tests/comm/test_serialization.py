@@ -46,6 +46,7 @@ LEAVES = [
     TrainingPosition(1, 2, 3, 4, [5]),
     datetime.datetime(2020, 1, 2),
     datetime.timedelta(1, 2, 3),
+    datetime.date(2020, 1, 2),
     datetime.datetime(2020, 1, 2, fold=1),
     datetime.datetime(2020, 1, 2, tzinfo=datetime.timezone(datetime.timedelta(0), "GMT")),
 ]

@@ -90,6 +90,7 @@ _CODECS = {
             tzinfo=zone, fold=fold
         ),
     ),
+    "date": Codec(datetime.date, lambda value: (value.isoformat(),), datetime.date.fromisoformat),
     "timezone": Codec(datetime.timezone, lambda value: value.__getinitargs__(), datetime.timezone),
     "timedelta": Codec(
         datetime.timedelta,

@@ -142,7 +142,7 @@ def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None
         warnings.warn(
             "These callbacks have attributes that a checkpoint does not hold: "
             f"{', '.join(names)}. Define `get_state()`, which returns a dictionary of plain "
-            "values, and `set_state(state)`.",
+            "values, and `set_state(state)`. If nothing should be restored, return `{}`.",
             stacklevel=2,
         )
 

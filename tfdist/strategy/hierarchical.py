@@ -490,6 +490,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             self._objects.warn_if_joining("gather")
         if isinstance(value, dict | list | tuple):
             return tf.nest.map_structure(lambda part: self.gather(part, axis), value)
+        if isinstance(value, int | float | str):
+            raise UsageError(
+                "`gather` concatenates tensors. For Python values, use `all_gather_object`.",
+                value=value,
+            )
         return super().gather(value, axis)
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
