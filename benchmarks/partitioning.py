@@ -34,7 +34,7 @@ OPTIONS = ("sync_batch_norm", "global_randomness")
 CASES = (*MODELS, "simclr", *OPTIONS, "checks")
 REVISIONS = {**dict.fromkeys(MODELS, RELEASE), "checks": "53c1a98"}
 TURNS = 5
-MORE_TURNS = {"checks": 25}  # to resolve one percent
+MORE_TURNS = {"checks": 25, "mlp": 25}  # to resolve one percent
 TURN_S = 0.2
 
 
