@@ -236,3 +236,19 @@ def test_scopes_and_other_strategies():
     tf.distribute.experimental_set_strategy(None)
     step_of(model, optimizer)()
     programs.assert_results(model.weights, reference.get_weights())
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_predict_notices_an_update_at_the_end_of_a_table():
+    strategy = tfdist.distribute()
+    table = keras.layers.Embedding(2000, 1, embeddings_initializer="zeros")
+    model = keras.Sequential([keras.Input((), dtype="int32"), table])
+    last = np.array([1999, 1999], "int32")
+    model.predict(last, verbose=0)
+    if strategy.is_chief:
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(model(last))
+        pairs = zip(tape.gradient(loss, table.weights), table.weights, strict=True)
+        keras.optimizers.SGD(1.0).apply_gradients(pairs)
+    np.testing.assert_array_equal(model.predict(last, verbose=0), [[-1], [-1]])

@@ -176,10 +176,10 @@ class InitialValues:
         """Broadcasts rank 0's weights if the ranks' differ, as after only rank 0 has loaded a file.
 
         All ranks must have the same variables. Unless `is_thorough`, only the first elements of
-        each are compared.
+        each are compared, provided that no rank has trained them outside of steps.
         """
         variables = training_variables_of(model)
-        self.undistributed.forget(variables)
+        was_trained = bool(self.undistributed.forget(variables))
         optimizer = getattr(model, "optimizer", None)
         rate = None
         if optimizer is not None and has_rate_variable(optimizer):
@@ -194,7 +194,12 @@ class InitialValues:
             fingerprints[index] = fingerprint(
                 first_copy(variable), fingerprints[index], is_thorough=is_thorough
             )
-        by_rank = self._group.all_gather_stacked(fingerprints, "compare weights")
+        message = np.append(fingerprints, was_trained)
+        gathered = self._group.all_gather_stacked(message, "compare weights")
+        if not is_thorough and gathered[:, -1].any():
+            self.compare(model, is_thorough=True)
+            return
+        by_rank = gathered[:, :-1]
         differs = by_rank != by_rank[0]
         if not differs.any():
             return

@@ -11,7 +11,13 @@ from tfdist._compat.calls import is_running
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
-from tfdist.errors import InvalidArgumentError, StateLostError, UnsupportedError, UsageError
+from tfdist.errors import (
+    InvalidArgumentError,
+    RankMismatchError,
+    StateLostError,
+    UnsupportedError,
+    UsageError,
+)
 from tfdist.step.runner import StepRunner
 
 _log = logging.getLogger(__name__)
@@ -100,7 +106,7 @@ class ObjectCollectives:
 
     def _share_with_joining_workers(self, messages: list[str], call: str) -> list[str]:
         """Keeps a result for workers that join later; on such a worker, returns the job's."""
-        result = " ".join(messages).encode()
+        result = "\n".join([call, " ".join(messages)]).encode()
         if len(result) > _MAX_REPLAYED_BYTES:
             result = b""
         result = self._runner.recovery.share(result)
@@ -112,7 +118,14 @@ class ObjectCollectives:
                 "Pass larger values through a file.",
                 call=call,
             )
-        return result.decode().split()
+        kept_call, _, kept_messages = result.decode().partition("\n")
+        if kept_call != call:
+            raise RankMismatchError(
+                "This worker cannot join: its script exchanges other values than the job did. The "
+                "calls must not depend on the history of a `fit` that it has skipped.",
+                call=call,
+            )
+        return kept_messages.split()
 
     def _check_outside_step(self, call: str) -> None:
         if not tf.executing_eagerly() or self._runner.context.step is not None:
