@@ -24,19 +24,25 @@ from tfdist.data.datasets.global_input import GlobalInput
 Dataset = tf.data.Dataset
 
 
-def train_holding_the_first_barrier(strategy, **options):
+def train_holding_the_second_barrier(strategy, **options):
     """The barrier ends only once the replica has tracked its loss, for which it needs its share of
-    the global batch.
+    the global batch. A first compiled step does wait, since it may be repeated without XLA.
     """
     barrier = strategy._coordinator.barrier
     is_held = [True]
-    fit = keras.callbacks.Callback()
+    totals = []
+
+    def total_loss():
+        return first_copy(unwrap(fit.model.metrics[0].total)).numpy()
+
+    fit = keras.callbacks.LambdaCallback(
+        on_train_batch_begin=lambda batch, logs: totals.append(total_loss())
+    )
 
     def hold(purpose, *values):
-        if "train_step" in purpose and is_held and is_held.pop():
-            loss = first_copy(unwrap(fit.model.metrics[0].total))
+        if "train_step" in purpose and len(totals) == 2 and is_held and is_held.pop():
             end_s = time.monotonic() + 60
-            while not loss.numpy():
+            while total_loss() == totals[1]:
                 assert time.monotonic() < end_s, "the step waits for the barrier"
                 time.sleep(0.01)
         return barrier(purpose, *values)
@@ -61,7 +67,7 @@ def test_a_replica_computes_during_the_barrier():
     for jit_compile in (lambda: False, lambda: True):
         assert_same_training(
             [
-                train_holding_the_first_barrier(strategy, jit_compile=jit_compile, **options),
+                train_holding_the_second_barrier(strategy, jit_compile=jit_compile, **options),
                 expected,
             ]
         )
