@@ -83,7 +83,7 @@ class Packer:
         return run
 
     def _concatenate(self, values: list[Copies]) -> tf.Tensor:
-        """Packs with TensorFlow operations, which XLA fuses with those that compute the values."""
+        """Packs with TensorFlow operations."""
         first = values[0][0]
         lengths = [copies[0].shape.num_elements() for copies in values]
         offsets = self._offsets(lengths, first.dtype.size)
@@ -107,7 +107,7 @@ class Packer:
                         padded.append(part)
                         if gap:
                             padded.append(tf.zeros([gap], first.dtype))
-                    flat.append(tf.concat(padded, 0))
+                    flat.append(concatenate(padded))
             return sum_copies([flat])[0]
 
     def _pack(
@@ -169,12 +169,24 @@ def unpack(total: tf.Tensor, like: list[tf.Tensor], *, on_device: bool = False) 
     return views
 
 
+def concatenate(parts: Sequence[tf.Tensor], axis: int = 0) -> tf.Tensor:
+    """Concatenates the parts of a message; on CPUs, outside of XLA.
+
+    XLA fuses a concatenation with what computes its parts. On a GPU that saves kernel launches. On
+    a CPU it gives one loop that branches for each element, and can take longer than the step.
+    """
+    if is_compiled() and "GPU" not in tf.distribute.get_strategy().extended.worker_devices[0]:
+        with outside_xla():
+            return tf.concat(parts, axis)
+    return tf.concat(parts, axis)
+
+
 def join(tensors: Sequence[tf.Tensor]) -> tf.Tensor:
     """Flattens and concatenates tensors of one dtype on their device.
 
     Use it for small tensors, and those that must not be copied to the host.
     """
-    return tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0)
+    return concatenate([tf.reshape(tensor, [-1]) for tensor in tensors])
 
 
 def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:

@@ -9,7 +9,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import FlatSteps, is_worth_compressing, Message, Steps
 from tfdist.comm.reducers.compressed import CompressedReduceScatter
 from tfdist.comm.reducers.oversized import slice_along
-from tfdist.comm.reducers.packing import join, split
+from tfdist.comm.reducers.packing import concatenate, join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, host_variable
 from tfdist.plans.owners import plan_owner_messages, plan_residual_messages, Route, SPLIT_BY_ROWS
@@ -60,7 +60,7 @@ class OwnerReducer:
         The result is None for values that other ranks own; on `Route.ROWS`, it is this rank's row.
         """
         if route is Route.ROWS:
-            shard = yield from self._reduce_scatter(tf.reshape(tf.concat(values, 1), [-1]), state)
+            shard = yield from self._reduce_scatter(tf.reshape(concatenate(values, 1), [-1]), state)
             return split(shard, [tf.TensorSpec(value.shape[1:]) for value in values])
 
         if route is Route.ALL_REDUCE:
