@@ -1,5 +1,7 @@
 """Sharding of a global batch over replicas, and padding of the shards."""
 
+import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -71,6 +73,52 @@ def take_shard(batch: _Batch, replica: int | tf.Tensor, num_replicas: int | tf.T
     return tf.nest.map_structure(take, batch)
 
 
+def take_shards(batch: _Batch, replicas: Sequence[int], num_replicas: int) -> tuple[_Batch, ...]:
+    """Returns `take_shard` for some replicas.
+
+    The bounds of all dense components are computed together, since in an input pipeline each scalar
+    operation takes about as long as a slice.
+    """
+    components = tf.nest.flatten(batch)
+    sizes = _dynamic_sizes(components)
+    if sizes is None:
+        return tuple(take_shard(batch, replica, num_replicas) for replica in replicas)
+
+    base_sizes = sizes // num_replicas
+    remainders = sizes % num_replicas
+
+    @functools.cache
+    def starts_of(replica: int) -> list[tf.Tensor]:
+        return tf.split(replica * base_sizes + tf.minimum(remainders, replica), len(components))
+
+    stride = tf.constant([1], tf.int64)
+    shards = []
+    for replica in replicas:
+        parts = []
+        for component, start, end in zip(
+            components, starts_of(replica), starts_of(replica + 1), strict=True
+        ):
+            part = tf.strided_slice(component, start, end, stride)
+            part.set_shape(component.shape)
+            parts.append(part)
+        shards.append(tf.nest.pack_sequence_as(batch, parts))
+    return tuple(shards)
+
+
+def _dynamic_sizes(components: Sequence[tf.Tensor]) -> tf.Tensor | None:
+    """Returns a vector of their lengths; None unless all are dense, and of unknown length."""
+    if not components or not all(map(_has_dynamic_size, components)):
+        return None
+    ranks = [component.shape.rank for component in components]
+    shapes = tf.concat(tf.shape_n(components, tf.int64), 0)
+    return tf.gather(shapes, [0, *itertools.accumulate(ranks[:-1])])
+
+
+def _has_dynamic_size(component: tf.Tensor) -> bool:
+    is_dense = isinstance(component, tf.Tensor)
+    return is_dense and bool(component.shape.rank) and component.shape[0] is None
+
+
 def slice_batch(batch: _Batch, start: int | tf.Tensor, end: int | tf.Tensor) -> _Batch:
     """Slices each component of a batch; those without a batch dimension are left as they are."""
 
@@ -138,8 +186,12 @@ def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
 
 def divides_evenly(batch: object, num_replicas: int) -> tf.Tensor:
     """Returns whether all replicas get equally many samples of each component."""
-    counts = [count for count in map(count_samples, tf.nest.flatten(batch)) if count is not None]
-    return tf.reduce_all(tf.stack(counts or [0]) % num_replicas == 0)
+    components = tf.nest.flatten(batch)
+    sizes = _dynamic_sizes(components)
+    if sizes is None:
+        counts = [count for count in map(count_samples, components) if count is not None]
+        sizes = tf.stack(counts or [0])
+    return tf.reduce_all(sizes % num_replicas == 0)
 
 
 def _has_batch_axis(component: tf.Tensor) -> bool:

@@ -132,9 +132,8 @@ def accumulate(
 
 def _hash(tensors: list[tf.Tensor]) -> tf.Tensor:
     digests = [_digest(tensor) for tensor in tensors]
-    if len(digests) == 1:
-        return tf.bitcast(digests[0], tf.int64)
-    return tf.bitcast(_digest(tf.concat(digests, 0)), tf.int64)
+    digest = digests[0] if len(digests) == 1 else _digest(tf.concat(digests, 1))
+    return tf.squeeze(tf.bitcast(digest, tf.int64))
 
 
 def _components(batch: object) -> list[tf.Tensor]:
@@ -194,9 +193,9 @@ def _start_of_samples(tensor: tf.Tensor) -> tf.Tensor:
 
 
 def _digest(tensor: tf.Tensor) -> tf.Tensor:
-    """Hashes a tensor to eight bytes, as uint8."""
+    """Hashes a tensor to one row of eight bytes."""
     if tensor.dtype == tf.string:
         tensor = tf.strings.to_hash_bucket_fast(tensor, tf.int64.max)
     if tensor.dtype == tf.bool:
         tensor = tf.cast(tensor, tf.uint8)
-    return tf.raw_ops.Fingerprint(data=tf.reshape(tensor, [1, -1]), method="farmhash64")[0]
+    return tf.raw_ops.Fingerprint(data=tf.reshape(tensor, [1, -1]), method="farmhash64")

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import Padding, take_shard
+from tfdist.data.batches import Padding, take_shards
 from tfdist.data.datasets.chain import facts_of, has_state, read_chain, without_read_ahead
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.iteration_count import first_unshuffled
@@ -111,9 +111,7 @@ class GlobalInput(BatchSource):
             num_replicas = self.world.num_replicas
             return fast_map(
                 self.common_dataset,
-                lambda batch: tuple(
-                    take_shard(batch, replica, num_replicas) for replica in replicas
-                ),
+                lambda batch: take_shards(batch, replicas, num_replicas),
                 "shards",
                 self.world,
             )

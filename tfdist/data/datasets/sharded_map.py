@@ -17,7 +17,7 @@ from tfdist.data.batches import (
     local_batch_size,
     shard_bounds,
     slice_batch,
-    take_shard,
+    take_shards,
 )
 from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
@@ -106,10 +106,10 @@ class ShardedMap:
     def _take(self, batch: tf.Tensor, *, may_be_scalar: bool = False) -> _Element:
         """Shards a global batch; with `may_be_scalar`, a scalar goes to every replica."""
         is_scalar = may_be_scalar and isinstance(batch, tf.Tensor) and batch.shape.rank == 0
-        shards = tuple(
-            batch if is_scalar else take_shard(batch, replica, self.world.num_replicas)
-            for replica in self.world.parts
-        )
+        if is_scalar:
+            shards = (batch,) * len(self.world.parts)
+        else:
+            shards = take_shards(batch, self.world.parts, self.world.num_replicas)
         return self._fingerprint(batch), shards
 
     def _fingerprint(self, batch: object) -> tf.Tensor:
