@@ -1,10 +1,11 @@
 """Creates the executor of a strategy, with the backend and the reducers of its gradient path."""
 
 import logging
+import os
 from typing import NamedTuple
 
 from tfdist.cluster.notice import notice
-from tfdist.cluster.topology import Topology
+from tfdist.cluster.topology import has_cores_to_spare, Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.device.backend import DeviceBackend
@@ -96,7 +97,7 @@ def create_executor(
 
     fills = _should_fill_buckets(backend, topology, on_gpus=on_gpus)
     fusion_bytes = options.fusion_bytes
-    if fills and fusion_bytes == DEFAULT_FUSION_BYTES:
+    if fills and backend.name == "horovod" and fusion_bytes == DEFAULT_FUSION_BYTES:
         fusion_bytes = _HOROVOD_FUSION_BYTES
 
     executor = Executor(backend, coordinator, fusion_bytes, exact, compressed, to_owners, small)
@@ -137,9 +138,11 @@ def _should_fill_buckets(backend: Backend, topology: Topology, *, on_gpus: bool)
     if backend.is_elastic:
         # A worker that joins from another host would plan other buckets.
         return False
-    # Each of Horovod's all-reduces has a fixed cost of milliseconds, and on one host it takes the
-    # cores that it would overlap with.
-    return backend.name == "horovod" and topology.num_hosts == 1 and not on_gpus
+    if topology.num_hosts > 1 or on_gpus or backend is not backend.host:
+        return False
+    # On one host an all-reduce takes the cores that it would overlap with, and each of Horovod's
+    # also has a fixed cost of milliseconds.
+    return backend.name == "horovod" or not has_cores_to_spare(os.cpu_count() or 1, topology.size)
 
 
 def describe_path(

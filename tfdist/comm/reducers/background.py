@@ -37,9 +37,12 @@ class BlockingAllReduce:
             lambda tensor: backend.all_reduce([tensor], name)[0], signature, autograph=False
         )
 
+    def __call__(self, array: np.ndarray) -> np.ndarray:
+        return self._all_reduce(tf.constant(array)).numpy()
+
     def begin(self, array: np.ndarray) -> types.SimpleNamespace:
         # The result has the attributes of a finished `Flow`.
-        return types.SimpleNamespace(array=self._all_reduce(tf.constant(array)).numpy(), left=0)
+        return types.SimpleNamespace(array=self(array), left=0)
 
     def progress(self) -> None:
         """Does nothing, since `begin` has finished the all-reduce."""
@@ -122,10 +125,7 @@ class BackgroundReducer(BucketReducer):
         last = self._last()
         if last is not None and not last.done():  # the thread is using the transport
             return self.begin(packed).result()
-        flow = self._all_reduce.begin(packed)
-        while flow.left:
-            self._all_reduce.progress()
-        return flow.array
+        return self._all_reduce(packed)
 
     def _start(self, packed: np.ndarray) -> np.int64:
         number = next(self._numbers)

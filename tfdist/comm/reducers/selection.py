@@ -90,7 +90,9 @@ class Planner:
                 name = fixed
             return PLANS[name](topology.groups, length)
 
-        return PlannedAllReduce(PlanRunner(self._communicator.backend.transport), make_plan)  # type: ignore[arg-type]
+        transport = self._communicator.backend.transport
+        runner = PlanRunner(transport, is_one_host=topology.num_hosts == 1)  # type: ignore[arg-type]
+        return PlannedAllReduce(runner, make_plan)
 
 
 def by_host(topology: Topology, groups: Groups) -> tuple[Groups, Groups]:

@@ -54,7 +54,9 @@ class MpiTransport(Transport):
         return MpiTransport(self._mpi, comm, self._interrupt)
 
     def wait_some(self, requests: list[_Request]) -> list[int]:
-        return list(wait_until(lambda: _test_some(self._mpi, requests), self._interrupt))
+        return wait_until(
+            lambda: _test_some(self._mpi, requests), self._interrupt, awake_s=self.awake_s
+        )
 
 
 class ElasticMpiTransport(Transport):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from tfdist.comm.backends.control_plane import AWAKE_S
 from tfdist.comm.backends.p2p.buffer_pool import BufferPool
 from tfdist.comm.backends.p2p.flow import Flow, RankSchedule, schedule_for
 from tfdist.comm.backends.p2p.transport import DEFAULT_CHUNK_BYTES, Transport
@@ -30,9 +31,21 @@ class PlanRunner:
     contains what was sent from there.
 
     After a rank is lost it holds stale requests, so the remaining ranks need a new runner.
+
+    Args:
+        transport: Carries the messages.
+        chunk_bytes: The size of the longest message.
+        is_one_host: Whether messages are copied by the ranks' own cores, so that nothing overlaps.
     """
 
-    def __init__(self, transport: Transport, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        chunk_bytes: int = DEFAULT_CHUNK_BYTES,
+        *,
+        is_one_host: bool = False,
+    ) -> None:
+        self._min_chunk_bytes = chunk_bytes if is_one_host else _MIN_CHUNK_BYTES
         self._transport = transport
         self._chunk_bytes = chunk_bytes
         self._pool = BufferPool()
@@ -53,14 +66,20 @@ class PlanRunner:
             )
         # Short arrays are chunked too, so that sending and receiving overlap.
         quarter_bytes = plan.length * itemsize // (4 * plan.size)
-        chunk_bytes = min(self._chunk_bytes, max(_MIN_CHUNK_BYTES, quarter_bytes))
+        chunk_bytes = min(self._chunk_bytes, max(self._min_chunk_bytes, quarter_bytes))
         return schedule_for(plan, self._transport.rank, max(1, chunk_bytes // itemsize))
 
     def run(self, schedule: RankSchedule, array: np.ndarray) -> None:
         """Runs a schedule in place on a 1-D array, together with the other ranks of its plan."""
         flow = self.begin(schedule, array)
-        while flow.left:
-            self.progress()
+        # Unlike the background thread, a caller that blocks has nothing else to use its core for.
+        awake_s = self._transport.awake_s
+        self._transport.awake_s = AWAKE_S
+        try:
+            while flow.left:
+                self.progress()
+        finally:
+            self._transport.awake_s = awake_s
 
     def begin(self, schedule: RankSchedule, array: np.ndarray) -> Flow:
         """Starts a schedule; call `progress` until the flow has no messages left."""

@@ -21,6 +21,8 @@ class Transport(abc.ABC):
 
     rank: int
     size: int
+    awake_s = 0.0
+    """How long to poll before sleeping, since waking up takes as long as a short message."""
 
     @abc.abstractmethod
     def send(self, view: np.ndarray, destination: int) -> object:

@@ -34,9 +34,6 @@ class TcpTransport(Transport):
         interrupt: Ends its waits.
     """
 
-    # How long to poll before sleeping, since waking up takes as long as a short message.
-    awake_s = 0.0
-
     def __init__(
         self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
     ) -> None:
