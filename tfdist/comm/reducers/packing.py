@@ -26,8 +26,8 @@ class Packer:
     ```
 
     On the host this is faster than adding each large value separately: the buffer is warm, and is
-    not copied again. Small values, those of a compiled step, and all `on_device`, are concatenated
-    by TensorFlow.
+    not copied again. Small values, those of a compiled step on GPUs, and all `on_device`, are
+    concatenated by TensorFlow.
     """
 
     def __init__(self, multiple: int = 1, *, on_device: bool = False) -> None:
@@ -71,7 +71,8 @@ class Packer:
                 # A GPU adds its copies faster than the host gets them.
                 values = [[total] for total in sum_copies(values)]
             # The variable prevents constant folding: the result is overwritten.
-            inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
+            with outside_xla():
+                inputs = [self._no_constant.read_value(), *itertools.chain(*values)]
             call = functools.partial(self._pack, function, len(values[0]))
 
         def run(name: str | None) -> tf.Tensor:
@@ -175,7 +176,7 @@ def concatenate(parts: Sequence[tf.Tensor], axis: int = 0) -> tf.Tensor:
     XLA fuses a concatenation with what computes its parts. On a GPU that saves kernel launches. On
     a CPU it gives one loop that branches for each element, and can take longer than the step.
     """
-    if is_compiled() and "GPU" not in tf.distribute.get_strategy().extended.worker_devices[0]:
+    if not _is_compiled_for_gpus():
         with outside_xla():
             return tf.concat(parts, axis)
     return tf.concat(parts, axis)
@@ -205,7 +206,11 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
 def _is_fused(values: list[Copies]) -> bool:
     """Returns whether TensorFlow's operations pack them."""
     are_small = sum(size_bytes(copies[0]) for copies in values) <= _SMALL_BYTES * len(values)
-    return _are_static(values) and (is_compiled() or are_small)
+    return _are_static(values) and (_is_compiled_for_gpus() or are_small)
+
+
+def _is_compiled_for_gpus() -> bool:
+    return is_compiled() and "GPU" in tf.distribute.get_strategy().extended.worker_devices[0]
 
 
 def _are_static(values: list[Copies]) -> bool:
