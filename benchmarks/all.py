@@ -1,7 +1,7 @@
 """Runs all benchmarks in sequence, and lists those that failed at the end.
 
     sudo make bench                                     several hours
-    sudo .venv/bin/python benchmarks/all.py input fit   only these
+    sudo .venv/bin/python benchmarks/all.py input dgc   only these
 
 Benchmarks between test hosts need root.
 """
@@ -19,7 +19,7 @@ TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
 KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 OPTIONS = {
     "allreduce": ["--torch", TORCH],
-    "fit": ["--peers", TORCH, "--keras-2", KERAS_2],
+    "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],
     "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],
 }
 ENVIRON = {
@@ -33,12 +33,15 @@ ENVIRON = {
 
 def main() -> None:
     everything = sorted(file.stem for file in HERE.glob("*.py") if file.stem not in EXCLUDED)
-    failed = [name for name in sys.argv[1:] or everything if not run(name)]
+    names = sys.argv[1:] or everything
+    failed = [name for name in names if not run(name)]
+    if "scaling" in names and not run("scaling", "--first-step"):
+        failed.append("scaling --first-step")
     if failed:
         sys.exit(f"These have failed: {', '.join(failed)}.")
 
 
-def run(name: str) -> bool:
+def run(name: str, *arguments: str) -> bool:
     """Runs a benchmark and returns whether it succeeded."""
     print(f"\n{name}.py", flush=True)
     begun_s = time.monotonic()
@@ -47,6 +50,7 @@ def run(name: str) -> bool:
         sys.executable,
         f"benchmarks/{name}.py",
         *OPTIONS.get(name, []),
+        *arguments,
     ]
     code = subprocess.run(command, cwd=HERE.parent, env=ENVIRON, check=False).returncode
     print(f"{name}.py took {(time.monotonic() - begun_s) / 60:.1f} minutes.", flush=True)

@@ -1,8 +1,8 @@
 """Where does the time of a step go?
 
-    tfdist run -np 2 python benchmarks/step_profile.py          about 2 minutes
+    tfdist run -np 2 python benchmarks/step_profile.py          about 4 minutes
 
-Trains the models of `fit.py` with one thread a rank, and records an epoch by TensorFlow's profiler.
+Trains models of `scaling.py` with one thread a rank, and records an epoch by TensorFlow's profiler.
 Prints, for each kind of thread of rank 0, the operations that took longest, in milliseconds a step
 without what they called. Waiting counts as time.
 """
@@ -13,22 +13,18 @@ import pathlib
 import pprint
 import re
 import statistics
-import sys
 import tempfile
 import time
 
 import common
 import keras
 import tensorflow as tf
+from scaling_sides import keras_models, workloads
 from tensorflow.tsl.profiler.protobuf import xplane_pb2
 
 import tfdist
 
-sys.path.insert(0, str(pathlib.Path(__file__).parent / "fit_sides"))
-
-from keras_sides import build, loss_function
-from turns import BATCHES, RATE, samples, STEPS
-
+MODELS = ("mlp", "gpt2", "resnet50")
 EPOCHS = 8
 SHOWN = 10
 
@@ -110,9 +106,12 @@ def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
 
 
 def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
-    model = build(name)
-    model.compile(keras.optimizers.Adam(RATE), loss_function(), jit_compile=jit_compile)
-    return profile_fit(model, STEPS[name], *samples(name), BATCHES[name])
+    workload = workloads.WORKLOADS[name]
+    steps = 60 if workload.inputs == "vectors" else 4
+    model = keras_models.build(name)
+    model.compile(keras_models.adam(), keras_models.loss_function(), jit_compile=jit_compile)
+    x, y = keras_models.as_x_y(workloads.samples(name, steps=steps))
+    return profile_fit(model, steps, x, y, workload.batch_size)
 
 
 def profile_fit(
@@ -127,7 +126,10 @@ def profile_fit(
 def main() -> None:
     parser = argparse.ArgumentParser(description="Profiles the steps of `fit`.")
     parser.add_argument(
-        "--models", nargs="+", choices=BATCHES, help="only these; nothing is written then"
+        "--models",
+        nargs="+",
+        choices=workloads.WORKLOADS,
+        help="only these; nothing is written then",
     )
     parser.add_argument("--no-xla", action="store_true", help="nothing is written then")
     options = parser.parse_args()
@@ -135,7 +137,7 @@ def main() -> None:
     tf.config.threading.set_inter_op_parallelism_threads(1)
     strategy = tfdist.distribute()
     profiles = {
-        name: profile(name, jit_compile=not options.no_xla) for name in options.models or BATCHES
+        name: profile(name, jit_compile=not options.no_xla) for name in options.models or MODELS
     }
     if strategy.is_chief:
         pprint.pp(profiles)

@@ -168,9 +168,9 @@ def test_generated_tables_are_current():
     assert figures.refresh(stale) == page, "run `python -m tools.figures`"
 
 
-@pytest.mark.parametrize("marker", ["", "<!-- figures:fit -->\n<!-- figures:unknown -->"])
+@pytest.mark.parametrize("marker", ["", "<!-- figures:scaling -->\n<!-- figures:unknown -->"])
 def test_missing_and_unknown_table_markers_are_refused(marker):
-    page = figures.PAGE.read_text().replace("<!-- figures:fit -->", marker)
+    page = figures.PAGE.read_text().replace("<!-- figures:scaling -->", marker)
     with pytest.raises(ValueError, match="must mark"):
         figures.refresh(page)
 

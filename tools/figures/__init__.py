@@ -1,11 +1,12 @@
 """Generates the tables of docs/benchmarks.md from benchmarks/results: `python -m tools.figures`.
 
-Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py.
+Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py
+or scaling.py.
 """
 
 import re
 
-from tools.figures import tables
+from tools.figures import scaling, tables
 
 PAGE = tables.ROOT / "docs" / "benchmarks.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
@@ -16,6 +17,8 @@ def refresh(text: str) -> str:
     rows = {"environments": tables.environments(), "time_to_accuracy": tables.time_to_accuracy()}
     for table in tables.TABLES:
         rows[table.__name__] = table(tables.stored(table.__name__))
+    for table in scaling.TABLES:
+        rows[table.__name__] = table(scaling.stored())
 
     unmatched = set(TABLE.findall(text)) ^ set(rows)
     if unmatched:

@@ -8,30 +8,17 @@ from statistics import mean, median, pstdev
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 Rows = Iterator[list[str]]
-MODELS = {"mlp": "MLP", "transformer": "Transformer", "convnet": "Convnet"}
-ONE = "one host"
-FAST = "two hosts, 10 Gbit/s"
-SLOW = "two hosts, 1 Gbit/s"
-FIT_ROWS = {
-    "Throughput vs. Keras on JAX": (ONE, "jax", "tfdist-mpi"),
-    "Throughput vs. PyTorch DDP, one host": (ONE, "ddp", "tfdist-mpi"),
-    "Throughput vs. PyTorch DDP, 10 Gbit/s": (FAST, "ddp", "tfdist-mpi"),
-    "Throughput vs. PyTorch DDP, 1 Gbit/s": (SLOW, "ddp", "tfdist-mpi"),
-    "Throughput vs. Horovod, one host": (ONE, "horovod", "tfdist-mpi"),
-    "Throughput vs. Horovod, one host, both without XLA": (ONE, "horovod", "tfdist-mpi-graph"),
-    "Throughput vs. Horovod, 10 Gbit/s": (FAST, "horovod", "tfdist-mpi"),
-    "Throughput vs. Horovod, 1 Gbit/s": (SLOW, "horovod", "tfdist-mpi"),
-    "Throughput vs. Horovod, both under `horovodrun`": (ONE, "horovod", "tfdist-horovod"),
-    "Step time vs. the hand-written loop": (ONE, "tfdist-mpi", "by-hand"),
-    "Step time vs. the hand-written loop, both without XLA": (
-        ONE,
-        "tfdist-mpi-graph",
-        "by-hand-graph",
-    ),
-    "Step time of a custom `train_step` vs. Keras's own": (ONE, "tfdist-mpi-custom", "tfdist-mpi"),
-    "Step time with XLA vs. without, 1 Gbit/s": (SLOW, "tfdist-mpi", "tfdist-mpi-graph"),
+MODELS = {
+    "resnet50": "ResNet-50",
+    "efficientnet": "EfficientNetB0",
+    "vit": "ViT",
+    "gpt2": "GPT-2",
+    "recommender": "Recommender",
+    "mlp": "MLP",
+    "gated_mlp": "Gated MLP",
+    "mobilenet": "MobileNet",
+    "lstm": "LSTM",
 }
-"""The layout of each row, and the sides whose times are its numerator and denominator."""
 
 
 def stored(benchmark: str) -> dict:
@@ -46,30 +33,9 @@ def milliseconds(ms: float, below_100: str) -> str:
     return format(ms, ".0f" if ms >= 100 else below_100)
 
 
-def fit(results: dict) -> Rows:
-    yield ["", *MODELS.values()]
-    by_layout = {
-        layout: [models[name] for name in MODELS] for layout, models in results["found"].items()
-    }
-    for title, (layout, above, below) in FIT_ROWS.items():
-        rounds = [
-            zip(sides[above]["epochs_s"], sides[below]["epochs_s"], strict=True)
-            for sides in by_layout[layout]
-        ]
-        yield [title, *(with_range([one / other for one, other in pairs]) for pairs in rounds)]
-    for title, suffix in (("with XLA", ""), ("without XLA", "-graph")):
-        ratios = [
-            sides[f"tfdist-mpi{suffix}"]["first_step_s"] / sides[f"alone{suffix}"]["first_step_s"]
-            for sides in by_layout[ONE]
-        ]
-        yield [
-            f"Time to the first step vs. one process, {title} (one run)",
-            *(f"{ratio:.2f}" for ratio in ratios),
-        ]
-
-
 def step_profile(results: dict) -> Rows:
-    yield ["Milliseconds per step on rank 0", *MODELS.values()]
+    profiles = results["found"]
+    yield ["Milliseconds per step on rank 0", *(MODELS.get(m, m.title()) for m in profiles)]
     for title, read in {
         "Whole step, under the profiler": lambda ms: ms["profiled_step_ms"],
         "XLA's kernels": lambda ms: ms["tf_numa_Eigen"]["all"],
@@ -79,7 +45,7 @@ def step_profile(results: dict) -> Rows:
             ms[thread]["all"] for thread in ms if thread.startswith("tf_data")
         ),
     }.items():
-        yield [title, *(milliseconds(read(results["found"][name]), ".1f") for name in MODELS)]
+        yield [title, *(milliseconds(read(profile), ".1f") for profile in profiles.values())]
 
 
 def allreduce(results: dict) -> Rows:
@@ -94,7 +60,7 @@ def allreduce(results: dict) -> Rows:
     }
     small = stored("small_steps")["medians_ms"]
     layouts = results["medians_s"]
-    for side in layouts[ONE]:
+    for side in layouts["one host"]:
         times_ms = [small[side], *(1000 * layout[side] for layout in layouts.values())]
         yield [titles[side], *(milliseconds(ms, "#.3g") for ms in times_ms)]
 
@@ -293,7 +259,6 @@ def environments() -> Rows:
 
 
 TABLES = (
-    fit,
     step_profile,
     device_backend,
     allreduce,

@@ -1,0 +1,287 @@
+"""Measures scaling efficiency: the step time of two plain processes over that of two ranks.
+
+    sudo .venv/bin/python benchmarks/scaling.py
+    .venv/bin/python benchmarks/scaling.py --models resnet50 --sides tfdist-xla sharded-xla jax
+    .venv/bin/python benchmarks/scaling.py --first-step
+
+tfdist    over MPI                         jax       Keras on JAX with DataParallel
+sharded   tfdist with shard_optimizer      ddp       PyTorch DDP
+by-hand   a minimal loop, for the MLPs     horovod   Horovod with Keras 2
+
+`-xla` compiles the step, and `-10g` runs on two test hosts at 10 Gbit/s, which needs root. A side
+brings its baseline with it. `jax` also alternates with the selected one-host sides of tfdist.
+Without `--sides`, that comparison, `sharded` and `tfdist-10g` use the model's faster XLA setting.
+
+Each comparison is merged into results/scaling.json when it ends. Printed ratios are of times.
+"""
+
+import argparse
+import contextlib
+import pathlib
+import statistics
+import subprocess
+import sys
+import time
+
+import common
+import hosts
+import psutil
+from scaling_sides.jobs import Job, JobError
+from scaling_sides.sides import SIDES
+from scaling_sides.workloads import WORKLOADS
+
+from tools.figures import scaling as figures
+
+ROOT = pathlib.Path(__file__).resolve().parents[1]
+MLPS = ("mlp", "gated_mlp")
+WITHOUT_PEERS = ("gated_mlp", *figures.HELD_OUT)
+SELECTABLE = [name for name, side in SIDES.items() if side.baseline]
+RATE_MBIT = 10_000
+# The machine's speed drifts within seconds, so a fast model takes several short turns in a round.
+TURN_S = 0.15
+TURNS = 3
+
+
+def main() -> None:
+    options = parse_options()
+    results = Results(is_stored=not options.no_store)
+    for model in options.models or (["resnet50"] if options.first_step else WORKLOADS):
+        start_s = time.monotonic()
+        with contextlib.closing(ModelRun(model, options, results)) as run:
+            if options.first_step:
+                for side in options.sides or ["tfdist-xla"]:
+                    run.compare_first_steps(side)
+            else:
+                run.compare_steps()
+        print(f"{model} took {time.monotonic() - start_s:.0f} s.", flush=True)
+
+    if not options.no_store:
+        figures.draw(figures.stored(), common.RESULTS / "scaling.png")
+    if results.failures:
+        sys.exit(f"These have failed: {'; '.join(results.failures)}.")
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--models", nargs="+", choices=WORKLOADS)
+    parser.add_argument("--sides", nargs="+", choices=SELECTABLE)
+    parser.add_argument("--skip", nargs="+", choices=SELECTABLE, default=[], metavar="SIDE")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument(
+        "--first-step",
+        action="store_true",
+        help="time the first step in new processes; by default of resnet50 with tfdist-xla",
+    )
+    parser.add_argument("--no-store", action="store_true", help="only print the results")
+    environments = pathlib.Path(sys.prefix).parent
+    parser.add_argument(
+        "--peers",
+        default=environments / ".venv-peers/bin/python",
+        help="a Python with PyTorch and JAX: make .venv-peers/ready",
+    )
+    parser.add_argument(
+        "--keras-2",
+        default=environments / ".venv-addons/bin/python",
+        help="a Python with Keras 2 and Horovod: make .venv-addons/tested",
+    )
+    options = parser.parse_args()
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    return options
+
+
+class Results:
+    """Prints and stores comparisons, and collects failures."""
+
+    def __init__(self, *, is_stored: bool) -> None:
+        self.failures = []
+        self._is_stored = is_stored
+        describe = ["git", "describe", "--always", "--dirty"]
+        self._origin = {
+            "command": " ".join(["python benchmarks/scaling.py", *sys.argv[1:]]),
+            "revision": subprocess.check_output(describe, cwd=ROOT, text=True).strip(),
+            "cpu": common.cpu_name(),
+        }
+
+    def add(self, kind: str, model: str, times_s: dict[str, list[float]]) -> None:
+        """Takes two sides' times in each round, of a "step" or the "first_step"."""
+        pair = " / ".join(times_s)
+        ratios = [above / below for above, below in zip(*times_s.values(), strict=True)]
+        medians = " / ".join(common.rounded(1000 * statistics.median(s)) for s in times_s.values())
+        print(f"{model:13}{pair:28}{figures.with_range(ratios)}  {medians} ms", flush=True)
+        if not self._is_stored:
+            return
+
+        rounded = {side: [round(s, 6) for s in values] for side, values in times_s.items()}
+        stored = figures.stored()
+        stored[kind].setdefault(model, {})[pair] = {**self._origin, "times_s": rounded}
+        common.write("scaling", stored, threads="one for each rank, pinned to a core")
+
+
+class ModelRun:
+    """The comparisons on one model. Jobs are slow to start, so comparisons share them."""
+
+    def __init__(self, model: str, options: argparse.Namespace, results: Results) -> None:
+        self._model = model
+        self._options = options
+        self._results = results
+        self._jobs: dict[str, Job] = {}
+        self._failed: set[str] = set()
+        self._stack = contextlib.ExitStack()
+        self._lab = None
+
+    def close(self) -> None:
+        self._end_jobs()
+        self._stack.close()
+
+    def compare_steps(self) -> None:
+        options = self._options
+        sides = [
+            side
+            for side in options.sides or SELECTABLE
+            if applies(side, self._model, by_default=not options.sides) and side not in options.skip
+        ]
+        faster_xla = None if options.sides else self._is_xla_faster()
+        groups = plan_groups(sides, faster_xla)
+        for index, pairs in enumerate(groups):
+            self._compare(pairs)
+            later = {side for group in groups[index + 1 :] for pair in group for side in pair}
+            self._end_jobs(keep=later)
+
+    def compare_first_steps(self, side: str) -> None:
+        times_s = {side: [], SIDES[side].baseline: []}
+        order = list(times_s)
+        with self._recording_failure(*order):
+            for _ in range(self._options.rounds):
+                for name in order:
+                    with contextlib.closing(self._start(name)) as job:
+                        times_s[name].append(job.first_step_s)
+                order.reverse()
+            self._results.add("first_step", self._model, times_s)
+
+    def _is_xla_faster(self) -> bool:
+        sides = ["tfdist", "tfdist-xla"]
+        if all(self._prepare(side) for side in sides):
+            with self._recording_failure(*sides):
+                times_s = self._alternate(sides, rounds=1)
+                return times_s["tfdist-xla"] < times_s["tfdist"]
+        return "tfdist" in self._failed
+
+    def _compare(self, pairs: list[tuple[str, str]]) -> None:
+        pairs = [pair for pair in pairs if all(self._prepare(side) for side in reversed(pair))]
+        sides = [side for side in SIDES if any(side in pair for pair in pairs)]
+        if not sides:
+            return
+        with self._recording_failure(*sides):
+            times_s = self._alternate(sides, self._options.rounds)
+            for pair in pairs:
+                self._results.add("step", self._model, {side: times_s[side] for side in pair})
+
+    def _alternate(self, sides: list[str], rounds: int) -> dict[str, list[float]]:
+        """Returns each side's median step time in each round."""
+        step_s = statistics.median(self._jobs[side].step_s for side in sides)
+        steps = max(1, round(TURN_S / step_s))
+        turns = max(1, round(TURNS * TURN_S / max(TURN_S, step_s)))
+        order = list(sides)
+        times_s = {side: [] for side in sides}
+        for _ in range(rounds):
+            round_s = {side: [] for side in sides}
+            for _ in range(turns):
+                for side in order:
+                    round_s[side].append(self._jobs[side].take_turn(steps))
+                order.reverse()
+            for side in sides:
+                times_s[side].append(statistics.median(round_s[side]))
+        return times_s
+
+    def _prepare(self, side: str) -> bool:
+        """Starts and warms up a side's job unless it exists; returns whether it works."""
+        if side not in self._jobs and side not in self._failed:
+            with self._recording_failure(side):
+                job = self._jobs[side] = self._start(side)
+                # JAX may compile its second step again, and DDP rebuilds its buckets in it.
+                if job.take_turn(1) < TURN_S or SIDES[side].framework == "jax":
+                    job.take_turn(max(1, round(TURN_S / job.step_s)))
+        return side not in self._failed
+
+    def _start(self, name: str) -> Job:
+        side = SIDES[name]
+        options = self._options
+        pythons = {"jax": options.peers, "torch": options.peers, "keras2": options.keras_2}
+        python = pathlib.Path(pythons.get(side.framework, sys.executable)).absolute()
+        baseline = self._jobs.get(side.baseline)
+        start_s = time.monotonic()
+        job = Job(
+            name,
+            self._model,
+            python,
+            lab=self._test_hosts() if side.hosts > 1 else None,
+            plain_step_s=baseline.step_s if baseline else TURN_S,
+        )
+        print(
+            f"  {name} started in {time.monotonic() - start_s:.0f} s: first step "
+            f"{job.first_step_s:.1f} s, {job.memory_gb():.1f} GB",
+            flush=True,
+        )
+        return job
+
+    def _test_hosts(self) -> hosts.Lab:
+        if self._lab is None:
+            if reason := hosts.why_not():
+                raise JobError(reason)
+            self._lab = self._stack.enter_context(hosts.Lab(2, RATE_MBIT))
+        return self._lab
+
+    def _end_jobs(self, keep=frozenset()) -> None:
+        for side in self._jobs.keys() - keep:
+            self._jobs.pop(side).close()
+
+    @contextlib.contextmanager
+    def _recording_failure(self, *sides: str):
+        try:
+            yield
+        except (RuntimeError, OSError, psutil.Error) as error:
+            print(f"{self._model}: {error}", file=sys.stderr, flush=True)
+            self._results.failures.append(f"{self._model} with {', '.join(sides)}")
+            self._failed.update(sides)
+            self._end_jobs(keep=self._jobs.keys() - self._failed)
+
+
+def applies(name: str, model: str, *, by_default: bool) -> bool:
+    side = SIDES[name]
+    if side.method == "by-hand":
+        return model in MLPS
+    if model not in WITHOUT_PEERS:
+        return True
+    if by_default:
+        return name in ("tfdist", "tfdist-xla")
+    return side.framework in ("tensorflow", "jax")
+
+
+def plan_groups(names: list[str], faster_xla: bool | None) -> list[list[tuple[str, str]]]:
+    """Returns groups of pairs to compare; all sides at once would not fit into memory.
+
+    Given `faster_xla`, the other setting gets only the basic comparisons.
+    """
+    slower, faster, jax, torch, keras2 = groups = [[], [], [], [], []]
+    peers = {"jax": jax, "torch": torch, "keras2": keras2}
+    for name in names:
+        side = SIDES[name]
+        pair = (side.baseline, name) if side.method == "by-hand" else (name, side.baseline)
+        if side.framework in peers:
+            peers[side.framework].append(pair)
+            continue
+
+        is_slower = faster_xla not in (None, side.xla)
+        if is_slower and (side.method == "sharded" or side.hosts > 1):
+            continue
+        (faster if side.xla == bool(faster_xla) else slower).append(pair)
+        if "jax" in names and not is_slower and side.method != "by-hand" and side.hosts == 1:
+            jax.append(("jax", name))
+    return groups
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The models, workers and jobs of scaling.py."""

@@ -1,0 +1,123 @@
+"""Trains a Keras model until the process is ended."""
+
+import itertools
+import math
+import os  # TUNE
+
+import keras
+import numpy as np
+
+from scaling_sides import keras_models, workloads
+from scaling_sides.sides import Side
+from scaling_sides.turns import Turns
+
+
+class TakeTurns(keras.callbacks.Callback):
+    """Pauses `fit` before a step. A hook after each step would make JAX wait for its result."""
+
+    def __init__(self, turns: Turns) -> None:
+        super().__init__()
+        self._turns = turns
+
+    def on_train_batch_begin(self, batch, logs=None):
+        self._turns.before_step(synchronize)
+
+
+def synchronize() -> None:
+    if keras.backend.backend() == "jax":
+        import jax
+
+        jax.block_until_ready(jax.live_arrays())
+
+
+def train(side: Side, name: str, rank: int, turns: Turns) -> None:
+    if side.method in ("tfdist", "sharded"):
+        import tfdist
+
+        tfdist.distribute(communicator="mpi", shard_optimizer=side.method == "sharded")
+    elif side.method == "data-parallel":
+        keras.distribution.set_distribution(keras.distribution.DataParallel())
+    elif side.framework != "jax":
+        disable_thread_spinning()
+
+    if side.method == "by-hand":
+        train_by_hand(name, rank, turns, jit_compile=side.xla)
+    else:
+        fit(side, name, rank, turns)
+
+
+def disable_thread_spinning() -> None:
+    """Does as tfdist does with few cores, so that the gain does not count as efficiency."""
+    import tensorflow as tf
+    from tensorflow.python.eager import context
+
+    config = tf.compat.v1.ConfigProto(experimental={"disable_thread_spinning": True})
+    context.context()._config = config
+
+
+def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
+    model = keras_models.build(name)
+    optimizer = horovod_adam(name) if side.method == "horovod" else keras_models.adam()
+    model.compile(optimizer, keras_models.loss_function(), jit_compile=side.xla)
+    if side.xla and not model.jit_compile:
+        raise RuntimeError(f"Keras does not compile {name}.")
+
+    batch_size = workloads.WORKLOADS[name].batch_size
+    if side.method in ("plain", "horovod"):
+        arrays = workloads.samples(name, rank)
+        batch_size //= workloads.RANKS
+    else:
+        arrays = workloads.samples(name)
+    x, y = keras_models.as_x_y(arrays)
+    model.fit(x, y, batch_size, epochs=1000, shuffle=False, verbose=0, callbacks=[TakeTurns(turns)])
+
+
+def horovod_adam(name: str):
+    """All ranks have the same seed, so no broadcast is needed."""
+    import horovod.tensorflow.keras as hvd
+
+    hvd.init()
+    options = {"groups": 1, "sparse_as_dense": True}
+    options |= eval(os.environ.get("TUNE", "{}"))  # TUNE
+    return hvd.DistributedOptimizer(keras_models.adam(), **options)
+
+
+def train_by_hand(name: str, rank: int, turns: Turns, *, jit_compile: bool) -> None:
+    """The least that data parallelism needs: gradients, one all-reduce of one array, the update."""
+    import tensorflow as tf
+    from mpi4py import MPI
+
+    model = keras_models.build(name)
+    variables = model.trainable_variables
+    optimizer = keras_models.adam()
+    optimizer.build(variables)
+    loss_of = keras_models.loss_function()
+    sizes = [1, *(math.prod(variable.shape) for variable in variables)]
+
+    @tf.function(jit_compile=jit_compile)
+    def compute(x, y):
+        with tf.GradientTape() as tape:
+            loss = loss_of(y, model(x, training=True)) / workloads.RANKS
+        parts = [loss, *tape.gradient(loss, variables)]
+        return tf.concat([tf.reshape(part, [-1]) for part in parts], 0)
+
+    def all_reduce(local):
+        total = np.empty_like(local)
+        MPI.COMM_WORLD.Allreduce(local, total)
+        return total
+
+    @tf.function(jit_compile=jit_compile)
+    def update(total):
+        loss, *parts = tf.split(total, sizes)
+        gradients = [tf.reshape(parts[i], variable.shape) for i, variable in enumerate(variables)]
+        optimizer.apply(gradients, variables)
+        return loss[0]
+
+    @tf.function
+    def step(x, y):
+        total = tf.numpy_function(all_reduce, [compute(x, y)], tf.float32)
+        return update(tf.ensure_shape(total, [sum(sizes)]))
+
+    for x, y in itertools.cycle(workloads.batches(name, rank)):
+        turns.before_step()
+        float(step(x, y))

@@ -1,0 +1,37 @@
+"""The configurations that are compared."""
+
+from typing import NamedTuple
+
+
+class Side(NamedTuple):
+    """How a job trains, and the side that its step time is divided by."""
+
+    framework: str
+    method: str = "plain"
+    baseline: str | None = None
+    xla: bool = False
+    hosts: int = 1
+
+
+# Sides take turns in this order, which puts them next to their baselines.
+SIDES = {
+    "by-hand": Side("tensorflow", "by-hand", "tfdist"),
+    "tfdist": Side("tensorflow", "tfdist", "plain"),
+    "plain": Side("tensorflow"),
+    "tfdist-10g": Side("tensorflow", "tfdist", "plain", hosts=2),
+    "sharded": Side("tensorflow", "sharded", "plain"),
+    "by-hand-xla": Side("tensorflow", "by-hand", "tfdist-xla", xla=True),
+    "tfdist-xla": Side("tensorflow", "tfdist", "plain-xla", xla=True),
+    "plain-xla": Side("tensorflow", xla=True),
+    "tfdist-10g-xla": Side("tensorflow", "tfdist", "plain-xla", xla=True, hosts=2),
+    "sharded-xla": Side("tensorflow", "sharded", "plain-xla", xla=True),
+    "jax": Side("jax", "data-parallel", "plain-jax", xla=True),
+    "plain-jax": Side("jax", xla=True),
+    "ddp": Side("torch", "ddp", "plain-torch"),
+    "plain-torch": Side("torch"),
+    "ddp-10g": Side("torch", "ddp", "plain-torch", hosts=2),
+    # Horovod's XLA operations exist only for GPUs.
+    "horovod": Side("keras2", "horovod", "plain-keras2"),
+    "plain-keras2": Side("keras2"),
+    "horovod-10g": Side("keras2", "horovod", "plain-keras2", hosts=2),
+}

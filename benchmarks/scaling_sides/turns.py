@@ -1,0 +1,29 @@
+"""A worker's end of the connection to its `Job`."""
+
+import os
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Client
+
+
+class Turns:
+    """Times the steps that the job asks for. The first turn ends with the first step."""
+
+    def __init__(self, address: str) -> None:
+        self._job = Client(address, "AF_UNIX")
+        self._job.send(os.getpid())
+        self._steps_left = 1
+        self.start_clock()
+
+    def start_clock(self) -> None:
+        self._start_s = time.monotonic()
+
+    def before_step(self, synchronize: Callable[[], object] = lambda: None) -> None:
+        """If the turn is over, reports its duration and waits for the next."""
+        if not self._steps_left:
+            synchronize()
+            self._job.send(time.monotonic() - self._start_s)
+            self._steps_left, start_s = self._job.recv()
+            time.sleep(max(0, start_s - time.monotonic()))
+            self.start_clock()
+        self._steps_left -= 1

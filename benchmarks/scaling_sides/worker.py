@@ -1,0 +1,27 @@
+"""One process of a job: `python -m scaling_sides.worker SIDE MODEL SOCKET`."""
+
+import os
+import sys
+
+from scaling_sides.sides import SIDES
+from scaling_sides.turns import Turns
+
+
+def main(name: str, model: str, address: str) -> None:
+    side = SIDES[name]
+    rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
+    # Before the imports, so that all threads inherit it.
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, cores[:2] if side.method == "data-parallel" else [cores[rank]])
+
+    turns = Turns(address)
+    if side.framework == "torch":
+        from scaling_sides.torch_training import train
+    else:
+        from scaling_sides.keras_training import train
+    turns.start_clock()
+    train(side, model, rank, turns)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

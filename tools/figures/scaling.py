@@ -1,0 +1,164 @@
+"""The tables and the chart of benchmarks/scaling.py. What was not measured stays empty."""
+
+import json
+import math
+import pathlib
+from statistics import median
+
+from tools.figures.tables import milliseconds, MODELS, RESULTS, Rows, with_range
+
+MAIN = ("resnet50", "efficientnet", "vit", "gpt2", "recommender", "mlp")
+HELD_OUT = ("mobilenet", "lstm")
+# A row has a title, and the sides whose times are its numerator and denominator. A trailing "*"
+# stands for the XLA setting at which tfdist is faster on that model.
+BASIC = {
+    "tfdist, without XLA": ("plain", "tfdist"),
+    "tfdist, with XLA": ("plain-xla", "tfdist-xla"),
+}
+SHARDED = {"tfdist, `shard_optimizer`": ("plain*", "sharded*")}
+PEERS = {
+    "Keras on JAX": ("plain-jax", "jax"),
+    "PyTorch DDP": ("plain-torch", "ddp"),
+    "Horovod": ("plain-keras2", "horovod"),
+}
+TWO_HOSTS = {
+    "tfdist": ("plain*", "tfdist-10g*"),
+    "PyTorch DDP": ("plain-torch", "ddp-10g"),
+    "Horovod": ("plain-keras2", "horovod-10g"),
+}
+COLORS = {
+    "tfdist": "tab:blue",
+    "tfdist, `shard_optimizer`": "lightskyblue",
+    "Keras on JAX": "tab:green",
+    "PyTorch DDP": "tab:orange",
+    "Horovod": "silver",
+}
+
+
+def stored() -> dict:
+    """Returns the comparisons by kind, model and pair of sides."""
+    path = RESULTS / "scaling.json"
+    results = json.loads(path.read_text()) if path.exists() else {}
+    return {kind: results.get(kind, {}) for kind in ("step", "first_step")}
+
+
+def _times(comparisons: dict, pair: tuple[str, str]) -> list[list[float]]:
+    """Returns the times of two sides from the rounds in which they alternated, if there are any."""
+    by_sides = {frozenset(c["times_s"]): c["times_s"] for c in comparisons.values()}
+
+    def tfdist_step_s(suffix):
+        times_s = by_sides.get(frozenset({f"plain{suffix}", f"tfdist{suffix}"}))
+        return median(times_s[f"tfdist{suffix}"]) if times_s else math.inf
+
+    for suffix in sorted(("", "-xla"), key=tfdist_step_s):
+        sides = [side.replace("*", suffix) for side in pair]
+        if times_s := by_sides.get(frozenset(sides)):
+            return [times_s[side] for side in sides]
+    return [[], []]
+
+
+def _ratios(above: list[float], below: list[float]) -> list[float]:
+    return [one / other for one, other in zip(above, below, strict=True)]
+
+
+def _ratio_cell(above: list[float], below: list[float]) -> str:
+    return with_range(_ratios(above, below))
+
+
+def _table(by_model: dict, title: str, models: tuple, rows: dict, cell=_ratio_cell) -> Rows:
+    yield [title, *(MODELS[model] for model in models)]
+    for label, pair in rows.items():
+        times = [_times(by_model.get(model, {}), pair) for model in models]
+        cells = [cell(above, below) if above else "" for above, below in times]
+        if any(cells):
+            yield [label, *cells]
+
+
+def scaling(results: dict) -> Rows:
+    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED | PEERS)
+
+
+def scaling_two_hosts(results: dict) -> Rows:
+    return _table(results["step"], "Efficiency, 10 Gbit/s", MAIN, TWO_HOSTS)
+
+
+def scaling_held_out(results: dict) -> Rows:
+    return _table(results["step"], "Efficiency, one host", HELD_OUT, BASIC | SHARDED)
+
+
+def scaling_step_times(results: dict) -> Rows:
+    def cell(*times_s):
+        return " / ".join(milliseconds(1000 * median(values), ".1f") for values in times_s)
+
+    title = "Milliseconds, plain / distributed"
+    return _table(results["step"], title, MAIN, BASIC | SHARDED | PEERS, cell)
+
+
+def scaling_jax(results: dict) -> Rows:
+    rows = {"tfdist": ("jax", "tfdist*"), "tfdist, `shard_optimizer`": ("jax", "sharded*")}
+    return _table(results["step"], "Throughput vs. Keras on JAX", MAIN, rows)
+
+
+def scaling_by_hand(results: dict) -> Rows:
+    rows = {
+        "The hand-written loop, without XLA": ("tfdist", "by-hand"),
+        "The hand-written loop, with XLA": ("tfdist-xla", "by-hand-xla"),
+        "Plain processes, without XLA": ("tfdist", "plain"),
+        "Plain processes, with XLA": ("tfdist-xla", "plain-xla"),
+    }
+    return _table(results["step"], "Step time of tfdist vs.", ("mlp", "gated_mlp"), rows)
+
+
+def scaling_first_step(results: dict) -> Rows:
+    def cell(ours, plain):
+        return f"{_ratio_cell(ours, plain)} of {median(plain):.0f} s"
+
+    by_model = results["first_step"]
+    rows = {label: pair[::-1] for label, pair in BASIC.items()}
+    title = "Time to the first step vs. plain processes"
+    return _table(by_model, title, tuple(by_model), rows, cell)
+
+
+def draw(results: dict, path: pathlib.Path) -> None:
+    """Plots the median efficiencies and their ranges."""
+    from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
+
+    panels = {
+        "One host": {"tfdist": ("plain*", "tfdist*")} | SHARDED | PEERS,
+        "Two hosts, 10 Gbit/s": TWO_HOSTS,
+    }
+    width = 0.17
+    figure = Figure(figsize=(9, 5), layout="constrained")
+    for axis, (title, rows) in zip(figure.subplots(2, sharey=True), panels.items(), strict=True):
+        for column, model in enumerate(MAIN):
+            for index, (label, pair) in enumerate(rows.items()):
+                if ratios := _ratios(*_times(results["step"].get(model, {}), pair)):
+                    x = column + width * (index - (len(rows) - 1) / 2)
+                    axis.bar(x, median(ratios), width, color=COLORS[label])
+                    axis.vlines(x, min(ratios), max(ratios), color="black", linewidth=0.8)
+                    axis.text(x, 0.04, f"{median(ratios):.2f}", ha="center", rotation=90, size=8)
+        axis.axhline(1, color="gray", linestyle="--", linewidth=0.8)
+        axis.set_xticks(range(len(MAIN)), [MODELS[model] for model in MAIN])
+        axis.set(xlim=(-0.5, len(MAIN) - 0.5), ylabel="Scaling efficiency")
+        axis.set_title(title, fontsize="medium")
+        axis.spines[["top", "right"]].set_visible(False)
+    handles = [Patch(color=color, label=label.replace("`", "")) for label, color in COLORS.items()]
+    figure.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
+    figure.supxlabel(
+        "Step time of two plain CPU processes over that of two ranks of the same framework; "
+        "higher is better",
+        fontsize="small",
+    )
+    figure.savefig(path, dpi=120)
+
+
+TABLES = (
+    scaling,
+    scaling_two_hosts,
+    scaling_held_out,
+    scaling_step_times,
+    scaling_jax,
+    scaling_by_hand,
+    scaling_first_step,
+)
