@@ -18,6 +18,7 @@ Each comparison is merged into results/scaling.json when it ends. Printed ratios
 import argparse
 import contextlib
 import pathlib
+import signal
 import statistics
 import subprocess
 import sys
@@ -44,6 +45,8 @@ TURNS = 3
 
 def main() -> None:
     options = parse_options()
+    # Suspended workers would outlive this process.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results(is_stored=not options.no_store)
     for model in options.models or (["resnet50"] if options.first_step else WORKLOADS):
         start_s = time.monotonic()
