@@ -78,6 +78,7 @@ def parse_options() -> argparse.Namespace:
         help="time the first step in new processes; by default of resnet50 with tfdist-xla",
     )
     parser.add_argument("--no-store", action="store_true", help="only print the results")
+    parser.add_argument("--no-fork", action="store_true", help="import anew in every worker")
     environments = pathlib.Path(sys.prefix).parent
     parser.add_argument(
         "--peers",
@@ -222,6 +223,7 @@ class ModelRun:
             python,
             lab=self._test_hosts() if side.hosts > 1 else None,
             plain_step_s=baseline.step_s if baseline else TURN_S,
+            fork=not (options.no_fork or options.first_step),
         )
         print(
             f"  {name} started in {time.monotonic() - start_s:.0f} s: first step "

@@ -1,6 +1,8 @@
 """Starts the processes of a side, and suspends them between their turns."""
 
+import atexit
 import contextlib
+import functools
 import math
 import os
 import pathlib
@@ -29,11 +31,36 @@ SETTINGS = {
     "TF_CPU_ALLOCATOR_USE_BFC": "true",  # tfdist's default, which the other sides get too
     "TF_CPP_MIN_LOG_LEVEL": "2",
     "CUDA_VISIBLE_DEVICES": "-1",
+    "KERAS_BACKEND": "tensorflow",
+}
+# JAX does not support forking.
+PRELOADED = {
+    "tensorflow": ("tensorflow", "keras"),
+    "keras2": ("tensorflow", "keras"),
+    "torch": ("torch", "torch._dynamo"),
 }
 
 
 class JobError(RuntimeError):
     """A job has failed or hangs."""
+
+
+@functools.cache
+def forking_command(python: pathlib.Path, framework: str) -> list[str]:
+    """Starts a fork server, and returns the command that runs a worker through it."""
+    folder = tempfile.TemporaryDirectory(prefix="tfdist-bench-")
+    atexit.register(folder.cleanup)
+    address = f"{folder.name}/socket"
+    program = [str(python), "-m", "scaling_sides.fork_server"]
+    server = subprocess.Popen(
+        [*program, "serve", address, *PRELOADED[framework]],
+        stdout=subprocess.PIPE,
+        env=os.environ | SETTINGS,
+    )
+    atexit.register(server.kill)
+    if b"ready\n" not in server.stdout:
+        raise JobError(f"{python} cannot import {framework}.")
+    return [*program, "run", address]
 
 
 class Job:
@@ -45,13 +72,14 @@ class Job:
         python: An interpreter that has the side's framework.
         lab: The test hosts, for a side on two.
         plain_step_s: The step time of the side's baseline, which sets Horovod's cycle time.
+        fork: Whether workers may be forked. Those on test hosts never are.
 
     Attributes:
         first_step_s: The time from the framework's import to the end of the first step.
         step_s: The step time of the slower process in the latest turn.
     """
 
-    def __init__(self, name, model, python, lab=None, plain_step_s=None):
+    def __init__(self, name, model, python, lab=None, plain_step_s=None, *, fork=False):
         self._name = name
         self._side = SIDES[name]
         self._workers = []
@@ -59,11 +87,14 @@ class Job:
         self._folder = tempfile.TemporaryDirectory(prefix="tfdist-bench-")
         self._log = pathlib.Path(self._folder.name, "log")
         address = f"{self._folder.name}/socket"
+        worker = [str(python), "-m", "scaling_sides.worker"]
+        if fork and not lab and self._side.framework in PRELOADED:
+            worker = forking_command(python, self._side.framework)
         command = [
             *self._launcher_command(python, lab, plain_step_s),
             "env",
             *(f"{key}={value}" for key, value in self._settings().items()),
-            *(str(python), "-m", "scaling_sides.worker", name, model, address),
+            *(*worker, name, model, address),
         ]
         # A socket in the file system can be reached from all test hosts.
         with socket.create_server(address, family=socket.AF_UNIX) as server:
@@ -101,7 +132,8 @@ class Job:
 
     def _settings(self):
         settings = dict(SETTINGS)
-        settings["KERAS_BACKEND"] = "jax" if self._side.framework == "jax" else "tensorflow"
+        if self._side.framework == "jax":
+            settings["KERAS_BACKEND"] = "jax"
         if self._side.method == "data-parallel":
             settings["JAX_NUM_CPU_DEVICES"] = RANKS
         if self._side.method == "ddp":

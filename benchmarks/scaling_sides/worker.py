@@ -10,7 +10,7 @@ from scaling_sides.turns import Turns
 def main(name: str, model: str, address: str) -> None:
     side = SIDES[name]
     rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
-    # Before the imports, so that all threads inherit it.
+    # Before the framework starts its threads, which inherit it.
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[:2] if side.method == "data-parallel" else [cores[rank]])
 
