@@ -13,8 +13,9 @@ from tfdist.cli.app import app
 from tfdist.cli.node import as_node, read_node
 from tfdist.cli.run import inherited_environ, job_command
 from tfdist.cli.start import Job
-from tfdist.cluster.launch import read_launch, SAVES
+from tfdist.cluster.launch import MASTER_PORT, read_launch, SAVES, START_TIMEOUT
 from tfdist.cluster.platforms import INDEPENDENT
+from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import InvalidArgumentError
 
 NODE = generic(LOOPBACK_HOSTS, 1, 23456)
@@ -81,3 +82,51 @@ def test_the_jobs_of_check_selftest_and_verify_stay_on_their_node(platform):
 def test_a_node_names_the_switch_before_it_waits():
     result = CliRunner(env=NODE).invoke(app, ["run", "--dry-run", "-np", "2", "train.py"])
     assert f"{INDEPENDENT}=1" in result.output
+
+
+@pytest.mark.parametrize("platform", PLATFORMS)
+@pytest.mark.parametrize("option", ["--launcher=mpirun", "--launcher=horovodrun", "--min-np=1"])
+def test_only_the_head_node_runs_what_cannot_make_one_job(platform, option):
+    head, other = (platform(LOOPBACK_HOSTS, rank, 23456) for rank in range(2))
+    assert planned(head, "-np", "2", option) == planned({}, "-np", "2", option)
+    for environ in (other, head | {INDEPENDENT: "0"}):
+        argv = ["run", "--dry-run", "-np", "2", option, "train.py"]
+        assert CliRunner(env=environ).invoke(app, argv).exit_code == 2
+
+
+def test_world_size_may_count_the_processes_of_the_command():
+    assert planned({"WORLD_SIZE": "2"}, "-np", "2") == planned({}, "-np", "2")
+
+
+def run_alone(environ, *options):
+    """Runs the command on one node; returns its result, and the mock that starts the job."""
+    environ = environ | {START_TIMEOUT: "0.05", MASTER_PORT: str(free_ports(1)[0])}
+    start = mock.Mock(return_value=0)
+    with (
+        mock.patch("tfdist.cli.run.follow", start),
+        mock.patch("os.execvpe", lambda program, *arguments: start(*arguments)),
+    ):
+        return CliRunner(env=environ).invoke(app, ["run", *options, "-c", "pass"]), start
+
+
+@pytest.mark.parametrize("platform", PLATFORMS)
+def test_the_head_node_alone_starts_what_it_would_without_a_platform(platform):
+    result, start = run_alone(platform(LOOPBACK_HOSTS, 0, 23456), "-np", "2")
+    _, expected = run_alone({}, "-np", "2")
+    assert "only the first node" in result.output
+    assert start.call_args.args[0] == expected.call_args.args[0]
+
+
+@pytest.mark.parametrize("launcher", ["auto", "none"])
+def test_a_single_process_on_the_head_node_does_not_wait_again(launcher):
+    _, start = run_alone(generic(LOOPBACK_HOSTS, 0, 23456), "--launcher", launcher)
+    _, environ = start.call_args.args
+    assert read_launch(environ) is None
+
+
+@pytest.mark.parametrize("environ", [NODE, NODE | {"RANK": "0", INDEPENDENT: "0"}])
+def test_other_nodes_and_a_head_that_requires_them_never_run_alone(environ):
+    result, start = run_alone(environ, "-np", "2")
+    assert result.exit_code == 1
+    assert "LaunchError" in result.output
+    start.assert_not_called()

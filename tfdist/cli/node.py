@@ -1,11 +1,15 @@
 """`tfdist run` as one node of a job that a platform, a TFJob or srun has started.
 
-The built-in launchers of all nodes exchange addresses, and each then starts its own ranks with a
-TF_CONFIG that lists all. A job that is not such a node is kept apart from the one around it.
+The commands of all nodes exchange addresses, and each then starts its own ranks with a TF_CONFIG
+that lists all. A job that is not such a node is kept apart from the one around it.
+
+No variable says whether the other nodes run the command too, so the head node runs it alone if none
+of them connects. They never do so themselves, which rules out a separate model on each node.
 """
 
 import dataclasses
 import json
+import math
 import os
 import sys
 from collections.abc import Mapping
@@ -19,17 +23,23 @@ from tfdist.cluster.launch import (
     OVERRIDE_TF_CONFIG,
     read_launch,
     SAVES,
+    START_TIMEOUT,
     start_timeout_s,
 )
 from tfdist.cluster.platforms import INDEPENDENT, is_independent, TORCHRUN_ID
-from tfdist.comm.backends.tcp.rendezvous import find_peers
+from tfdist.comm.backends.tcp.rendezvous import find_peers, NoPeersError, Peers
 from tfdist.errors import InvalidArgumentError, TfdistError
 
+_FIRST_NODE_S = 120.0  # how long the head node waits for a sign that it is not alone
 
-def read_node(environ: Mapping[str, str]) -> Launch | None:
+
+def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
     """Returns this command's task in the job around it, with a `master` if one is known."""
     if SAVES in environ:  # a rank of another `tfdist run` has started this one
         return None
+    if "RANK" not in environ and environ.get("WORLD_SIZE") == str(processes):
+        # As in `tfdist run -np $WORLD_SIZE`, it counts the command's own processes.
+        environ = {name: value for name, value in environ.items() if name != "WORLD_SIZE"}
     launch = read_launch(environ)
     if launch is None or launch.size == 1 or is_inherited(launch, environ):
         return None
@@ -38,6 +48,58 @@ def read_node(environ: Mapping[str, str]) -> Launch | None:
     if launch.is_srun and "SLURM_STEP_NODELIST" in environ:
         return dataclasses.replace(launch, master=slurm.read_addresses(environ)[0])
     return launch
+
+
+def resolve_node(
+    job: Job, launcher: str, node: Launch, *, dry_run: bool
+) -> tuple[Job, dict[str, str]] | None:
+    """Joins the job around this command; returns None if the head node runs it alone instead.
+
+    Otherwise it returns this node's part, and variables for its launcher, which may hold the key.
+    This is a collective, unless `dry_run`.
+    """
+    may_run_alone = node.rank == 0 and os.environ.get(INDEPENDENT) != "0"
+    try:
+        job = as_node(job, launcher, node)
+    except InvalidArgumentError:
+        if not may_run_alone:
+            raise
+        _warn_of_running_alone(node, "This command cannot connect nodes, and the others refuse it.")
+        return None
+    if not job.is_node and _joins_directly(node):
+        return job, {}
+
+    timeout_s = start_timeout_s(os.environ)
+    first_timeout_s = math.inf
+    message = f"Waiting for all nodes of {node} to run this command."
+    if may_run_alone:
+        first_timeout_s = timeout_s if os.environ.get(START_TIMEOUT) else _FIRST_NODE_S
+        message += f" If no other does within {first_timeout_s:g} s, this node runs it alone."
+    sys.stderr.write(f"{message} To start at once on this node alone, set {INDEPENDENT}=1.\n")
+    if dry_run:
+        return job, {}
+
+    try:
+        peers = find_peers(node, job.size, timeout_s, first_timeout_s)
+    except TfdistError as error:
+        if not (may_run_alone and isinstance(error, NoPeersError)):
+            sys.exit(f"{type(error).__name__}: {error}")
+        _warn_of_running_alone(node, f"{error} To require all nodes, set {INDEPENDENT}=0.")
+        return None
+    sys.stderr.write(
+        f"All nodes have joined. This one runs {job.size} of {len(peers.addresses)} ranks, from "
+        f"rank {peers.first_rank} on.\n"
+    )
+    return job, _launcher_variables(peers) if job.is_node else {}
+
+
+def _warn_of_running_alone(node: Launch, reason: str) -> None:
+    sys.stderr.write(f"WARNING: the job runs on only the first node of {node}. {reason}\n")
+
+
+def _joins_directly(node: Launch) -> bool:
+    """Returns whether a single script can keep the ports or the backend of its launcher."""
+    return bool(node.addresses) or node.backend != "tcp"
 
 
 def as_node(job: Job, launcher: str, node: Launch) -> Job:
@@ -50,9 +112,7 @@ def as_node(job: Job, launcher: str, node: Launch) -> Job:
             f"one node. {alternative}",
             min_np=job.min_processes,
         )
-    # A single script can join by itself, and so keeps the ports or the backend of its launcher.
-    joins_directly = bool(node.addresses) or node.backend != "tcp"
-    if job.size == 1 and (launcher == "none" or (launcher == "auto" and joins_directly)):
+    if job.size == 1 and (launcher == "none" or (launcher == "auto" and _joins_directly(node))):
         return job
     if not node.master:
         raise InvalidArgumentError(
@@ -69,43 +129,28 @@ def as_node(job: Job, launcher: str, node: Launch) -> Job:
     return dataclasses.replace(job, is_node=True)
 
 
-def join_nodes(processes: int) -> list[dict[str, str]]:
-    """Waits for all nodes, and returns the environment variables of each local rank.
+def _launcher_variables(peers: Peers) -> dict[str, str]:
+    task = {"type": "worker", "index": peers.first_rank}
+    variables = {"TF_CONFIG": json.dumps({"cluster": {"worker": peers.addresses}, "task": task})}
+    if peers.key:
+        variables[KEY] = peers.key
+    return variables
 
-    This is a collective: the launcher of every node must call it. It exits if that fails.
-    """
-    node = read_node(os.environ)
-    if node is None:
-        sys.exit("This command is not a node of a larger job.")
-    try:
-        peers = find_peers(node, processes, start_timeout_s(os.environ))
-    except TfdistError as error:
-        sys.exit(f"{type(error).__name__}: {error}")
-    sys.stderr.write(
-        f"All nodes have joined. This one runs {processes} of {len(peers.addresses)} ranks, from "
-        f"rank {peers.first_rank} on.\n"
-    )
 
-    # The ranks inherit this environment, and must follow their TF_CONFIG.
-    for name in OVERRIDE_TF_CONFIG:
-        os.environ.pop(name, None)
-
-    environs = []
-    for local_rank in range(processes):
-        rank = peers.first_rank + local_rank
-        config = {"cluster": {"worker": peers.addresses}, "task": {"type": "worker", "index": rank}}
-        environ = {
-            "TF_CONFIG": json.dumps(config),
-            # The platform's values would count nodes, and mislead scripts that read them.
-            "RANK": str(rank),
-            "WORLD_SIZE": str(len(peers.addresses)),
-            "LOCAL_RANK": str(local_rank),
-            "LOCAL_WORLD_SIZE": str(processes),
-        }
-        if peers.key:
-            environ[KEY] = peers.key
-        environs.append(environ)
-    return environs
+def node_rank_environ(
+    environ: Mapping[str, str], local_rank: int, processes: int
+) -> dict[str, str]:
+    """Returns the variables of one of a node's ranks, from the TF_CONFIG of its first."""
+    config = json.loads(environ["TF_CONFIG"])
+    config["task"]["index"] += local_rank
+    return {
+        "TF_CONFIG": json.dumps(config),
+        # The platform's values would count nodes, and mislead scripts that read them.
+        "RANK": str(config["task"]["index"]),
+        "WORLD_SIZE": str(len(config["cluster"]["worker"])),
+        "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(processes),
+    }
 
 
 def duplicate_job_warning(environ: Mapping[str, str]) -> str:

@@ -18,10 +18,10 @@ from tfdist.cli.follow import follow
 from tfdist.cli.host_pool import first_hosts
 from tfdist.cli.hosts import are_same_hosts, read_hostfile, read_hosts
 from tfdist.cli.node import (
-    as_node,
     duplicate_job_warning,
     isolating_variables,
     read_node,
+    resolve_node,
     without_outer_launcher,
 )
 from tfdist.cli.signals import GRACE_PERIOD_S
@@ -30,7 +30,6 @@ from tfdist.cli.text import decode
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.driver import count_gpus
 from tfdist.cluster.launch import KEY, STALL_TIMEOUT, timeout_s
-from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError, LaunchError
 
@@ -171,9 +170,13 @@ def run(
             grace_period,
             exports=read_exports(exports, os.environ),
         )
-        node = None if job.hosts else read_node(os.environ)
+        node = None if job.hosts else read_node(os.environ, job.size)
+        joined = None
         if node is not None:
-            job = as_node(job, launcher, node)
+            if not (dry_run or as_json):
+                _check_script(job)  # before a long wait
+            joined = resolve_node(job, launcher, node, dry_run=dry_run or as_json)
+        job, node_variables = joined or (job, {})
         chosen = choose(job, launcher)
     except (LaunchError, OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
@@ -182,24 +185,29 @@ def run(
     launched = job
     if follows:
         launched = _with_rank_wrapper(job, chosen, all_output=all_output)
-    start, variables = job_command(launched, chosen, settings, is_separate=follows)
+    is_separate = follows or (node is not None and joined is None)
+    start, variables = job_command(launched, chosen, settings, is_separate=is_separate)
     if as_json:
         _print_json(job, chosen, start, variables)
         return
 
     _print_command(job, start, variables)
-    environ = _launcher_environ(job, chosen, variables)
+    environ = _launcher_environ(job, chosen, variables | node_variables)
     if dry_run:
         return
 
-    if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
-        raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
+    _check_script(job)
     try:
         if follows:
             sys.exit(follow(start, environ, chosen, job, all_output=all_output))
         os.execvpe(start[0], start, environ)
     except OSError as error:
         raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
+
+
+def _check_script(job: Job) -> None:
+    if job.argv[0].endswith(".py") and not job.hosts and not pathlib.Path(job.argv[0]).exists():
+        raise typer.BadParameter(f"There is no such script: {job.argv[0]}.")
 
 
 def _print_json(job: Job, launcher: str, start: list[str], variables: dict[str, str]) -> None:
@@ -213,12 +221,6 @@ def _print_command(job: Job, start: list[str], variables: dict[str, str]) -> Non
     typer.echo("+ " + shlex.join([*assignments, *start]), err=True)
     for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
         typer.echo(remark, err=True)
-    if job.is_node:
-        typer.echo(
-            f"Waiting for all nodes of {read_node(os.environ)} to run this command. For a job on "
-            f"this node alone, set {INDEPENDENT}=1.",
-            err=True,
-        )
     warning = duplicate_job_warning(os.environ) if job.hosts else ""
     if warning:
         typer.echo(warning, err=True)
@@ -227,7 +229,7 @@ def _print_command(job: Job, start: list[str], variables: dict[str, str]) -> Non
 def _launcher_environ(job: Job, launcher: str, variables: dict[str, str]) -> dict[str, str]:
     """Returns the launcher's environment, without the variables that it must not forward."""
     environ = {**os.environ, **variables}
-    if launcher != "none" and not job.is_node:
+    if launcher != "none":
         environ = without_outer_launcher(environ, launcher)
     if launcher != "horovodrun":
         return environ

@@ -22,7 +22,7 @@ from typing import TypeAlias
 from tfdist.cli.agent import signal_rank, start_rank
 from tfdist.cli.host_pool import discover, HostPool
 from tfdist.cli.hosts import local_names, read_hosts, split_user
-from tfdist.cli.node import join_nodes
+from tfdist.cli.node import node_rank_environ
 from tfdist.cli.remote import FILES_PER_HOST, RemoteHost, RemoteRank
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S
 from tfdist.cli.start import Job, raise_file_limit
@@ -147,15 +147,12 @@ class Workers:
         self._is_interrupted = False
         self._refuses_workers = False
         self._preempted_s = 0.0
-        self._node_environs: list[dict[str, str]] = []
 
     def run(self) -> int:
         """Waits until all exit or too few remain.
 
         Returns 0 if enough succeeded, else the code of the failure.
         """
-        if self._job.is_node:
-            self._node_environs = join_nodes(self._job.size)
         os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
@@ -264,7 +261,7 @@ class Workers:
             self._job, self._hosts, self._ports, rank, self._take_slot(rank)
         )
         if self._job.is_node:
-            variables |= self._node_environs[rank]
+            variables |= node_rank_environ(os.environ, rank, self._job.size)
         host = self._hosts[rank]
         if host in local_names():
             self._running[start_rank(argv, variables, _idle_stdin())] = rank
