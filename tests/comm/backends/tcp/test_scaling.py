@@ -16,8 +16,10 @@ from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
 from tests.errors import refused
 from tests.harness import ROOT
 from tests.netlab import Lab, why_not
+from tfdist.cluster.launch import START_TIMEOUT
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+from tfdist.comm.backends.tcp.handshake import ClientHandshake
 from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, RankMismatchError
@@ -70,7 +72,8 @@ def test_a_rank_that_leaves_before_its_first_message_is_not_awaited(leaving):
 
 
 @pytest.mark.slow
-def test_an_unanswered_handshake_is_subject_to_patience_and_interrupts():
+def test_an_unanswered_handshake_is_subject_to_patience_and_interrupts(monkeypatch):
+    monkeypatch.setenv(START_TIMEOUT, "0.2")  # It does not apply to a port that is open.
     together = threading.Barrier(2, timeout=10)
 
     def work(mesh):
@@ -114,6 +117,37 @@ def test_horovod_does_not_restart_if_a_rank_was_lost_after_the_agreement(monkeyp
 
     assert run_ranks(addresses(4), work) == [None] * 4
     init.assert_not_called()
+
+
+@pytest.mark.parametrize("firewall", ["rejects", "drops", "closes"])
+def test_a_port_that_is_blocked_after_the_start_is_named(firewall, monkeypatch):
+    monkeypatch.setenv(START_TIMEOUT, "0.1")
+    together = threading.Barrier(2, timeout=30)
+    endpoints = addresses(2)
+
+    def block(mesh):
+        if firewall == "rejects":
+            mesh._listener.close()
+        elif firewall == "drops":
+            monkeypatch.setattr(ClientHandshake, "advance", mock.Mock(side_effect=BlockingIOError))
+        else:
+            mesh._is_expected = lambda hello: False
+
+    def work(mesh):
+        transport = TcpTransport(mesh)
+        mesh.patience_s = 3
+        together.wait()
+        if mesh.rank == 0:
+            block(mesh)
+        together.wait()
+        try:
+            if mesh.rank == 1:
+                with pytest.raises(CommunicationError, match=f"{endpoints[0]}.*Firewalls"):
+                    transport.wait_all([transport.send(np.ones(1), 0)])
+        finally:
+            together.wait()
+
+    assert run_ranks(endpoints, work) == [None] * 2
 
 
 def test_a_dropped_handshake_is_repeated():

@@ -4,15 +4,21 @@ The higher rank of a pair connects, and the lower one accepts. Neither waits her
 keeps checking for lost and stalled ranks while a peer does not answer.
 """
 
+import logging
+import os
 import select
 import socket
 import time
 
+from tfdist.cluster.launch import START_TIMEOUT, start_timeout_s
 from tfdist.comm.backends.tcp.handshake import ClientHandshake
 from tfdist.comm.backends.tcp.listener import NO_FILES_LEFT
 from tfdist.comm.backends.tcp.mesh import Mesh
 
+_log = logging.getLogger(__name__)
+
 _RETRY_S = 0.05
+_MAX_POLL_S = 1.0  # after a longer gap, this process was suspended or did something else
 
 
 class Acceptor:
@@ -34,7 +40,7 @@ class Acceptor:
 
 
 class Dialer:
-    """The higher rank's side, which retries until it is connected."""
+    """The higher rank's side, which retries until it is connected or the port proves blocked."""
 
     def __init__(self, mesh: Mesh, channel: int, rank: int) -> None:
         self._mesh = mesh
@@ -42,6 +48,10 @@ class Dialer:
         self._rank = rank
         self._handshake: ClientHandshake | None = None
         self._retry_at_s = 0.0
+        self._timeout_s = start_timeout_s(os.environ, mesh.size, all_started=True)
+        self._polled_at_s = time.monotonic()
+        self._blocked_s = 0.0
+        self._cause = "no answer"
 
     def register(self, poll: select.poll) -> None:
         """Makes `poll` return when the handshake can continue."""
@@ -50,9 +60,10 @@ class Dialer:
             poll.register(self._handshake.connection, events)
 
     def advance(self) -> socket.socket | None:
-        """Returns the connection once it is open; raises `ConnectionError` if the peer has left."""
+        """Returns the connection once it is open; raises `ConnectionError` if it never will be."""
         if self._handshake is None and self._mesh.has_left(self._rank):
             raise ConnectionError("the peer has left")
+        self._check_timeout()
         if time.monotonic() < self._retry_at_s:
             return None
 
@@ -67,8 +78,25 @@ class Dialer:
             if error.errno in NO_FILES_LEFT:
                 raise
             # A busy listener drops handshakes. Whether the peer is lost is for the mesh to say.
+            self._cause = str(error)
             self._retry_later()
         return None
+
+    def _check_timeout(self) -> None:
+        now_s = time.monotonic()
+        # The kernel accepts connections even for a busy or stopped peer, which may take any time.
+        if self._handshake is None or not self._handshake.has_sent_hello:
+            self._blocked_s += min(now_s - self._polled_at_s, _MAX_POLL_S)
+        self._polled_at_s = now_s
+        if self._blocked_s > self._timeout_s:
+            reason = (
+                f"its port has accepted no new connection for {self._timeout_s:g} s "
+                f"({self._cause}). Firewalls must allow it for as long as the job runs; "
+                f"{START_TIMEOUT} sets this limit"
+            )
+            # An elastic job catches the error, and reconnects.
+            _log.warning("Cannot connect to %s: %s.", self._mesh.describe([self._rank]), reason)
+            raise ConnectionError(reason)
 
     def _retry_later(self) -> None:
         if self._handshake is not None:
