@@ -18,7 +18,7 @@ from tfdist.comm.backends import limits
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.horovod.control_plane import HorovodControlPlane
 from tfdist.comm.backends.mpi.transport import ElasticMpiTransport
-from tfdist.comm.backends.splitting import run_in_parts
+from tfdist.comm.backends.splitting import all_gather_within_limit, run_in_parts
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.tensors import with_lengths
@@ -59,12 +59,12 @@ def check_dynamic_all_gather(all_gather):
         traced(tf.ones(2))
 
 
-def check_skewed_all_gather(backend, rank):
-    """If the lengths of all ranks are known, their sum counts, and every rank raises."""
+def check_skewed_all_gather(backend, rank, *, notes_lengths):
+    """The sum of the lengths counts, and every rank raises."""
 
     def all_gather(lengths):
         rows = tf.ones([lengths[rank], MAX_ELEMENTS])
-        return backend.all_gather(with_lengths(rows, lengths), "skewed")
+        return backend.all_gather(with_lengths(rows, lengths) if notes_lengths else rows, "skewed")
 
     for function in (all_gather, tf.function(all_gather, autograph=False)):
         np.testing.assert_array_equal(function(tf.constant([1, 0])), np.ones((1, MAX_ELEMENTS)))
@@ -164,9 +164,13 @@ def test_horovod():
         check_all_reduce(backend, control.rank)
         check_subgroup(backend.group([(0, 1)]), (0, 1), control.rank)
         check_dynamic_all_gather(backend.all_gather)
-        check_skewed_all_gather(backend, control.rank)
+        check_skewed_all_gather(backend, control.rank, notes_lengths=True)
+        check_skewed_all_gather(backend, control.rank, notes_lengths=False)
+        static = tf.function(lambda: backend.all_gather(tf.ones(1 + control.rank), "static"))
+        for _ in range(2):
+            np.testing.assert_array_equal(static(), np.ones(3))
         with refused(InvalidArgumentError, elements=2, ranks=2):
-            backend.all_gather(tf.ones(2), "static")
+            backend.all_gather(with_lengths(tf.ones(2), tf.constant(2)), "equal")
 
 
 @pytest.mark.slow
@@ -193,3 +197,22 @@ def test_a_reduce_scatter_of_billions_of_elements_is_traced_in_parts():
         (shard,) = run_in_parts(reduce_scatter, [tensor], "large", input_shards=2)
     assert max(lengths) < 2**31
     assert sum(lengths) == 2 * shard.shape[0] == 7 * 10**9
+
+
+def test_a_short_all_gather_does_not_wait_for_the_lengths():
+    def all_gather(tensor, name):
+        """Delivers the lengths only after the tensor was sent."""
+        if name.endswith("lengths"):
+            return queue.dequeue()
+        with tf.control_dependencies([tensor]):
+            sent = queue.enqueue([[2]])
+        with tf.control_dependencies([sent]):
+            return tf.identity(tensor)
+
+    # Unlike `tf.function`, a session does not order the queue's operations, and has a time-out.
+    with tf.Graph().as_default(), tf.compat.v1.Session() as session:
+        queue = tf.queue.FIFOQueue(1, tf.int64, [[1]])
+        tensor = tf.compat.v1.placeholder(tf.float32, [None])
+        result = all_gather_within_limit(all_gather, tf.identity, tensor, "short", 2)
+        options = tf.compat.v1.RunOptions(timeout_in_ms=10_000)
+        assert session.run(result, {tensor: [1, 2]}, options).tolist() == [1, 2]

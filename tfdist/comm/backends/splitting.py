@@ -10,9 +10,9 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.xla.scopes import outside_xla
 
 _TOO_LONG = (
-    "A collective on tensors of varying length must stay below 2^31 elements, where an all-gather "
-    "may count the longest tensor once for each rank. Use a smaller batch, or static shapes and "
-    "dense gradients, or TFDIST_COLLECTIVES=host with the MPI or TCP backend."
+    "A collective on tensors of varying length must stay below 2^31 elements, where TensorFlow's "
+    "all-gather counts the longest tensor once for each rank. Use a smaller batch, or static "
+    "shapes and dense gradients, or TFDIST_COLLECTIVES=host with the MPI or TCP backend."
 )
 
 
@@ -76,13 +76,46 @@ def check_length(tensor: tf.Tensor, growth: int) -> tf.Tensor:
     return _check_at_run_time(tensor, length, max_length)
 
 
-def check_gathered_length(tensor: tf.Tensor, num_ranks: int) -> tf.Tensor:
-    """Returns the tensor, unless the result of all-gathering it without padding may pass the limit.
+def all_gather_within_limit(
+    all_gather: Callable[[tf.Tensor, str], tf.Tensor],
+    hide_constant: Callable[[tf.Tensor], tf.Tensor],
+    tensor: tf.Tensor,
+    name: str,
+    num_ranks: int,
+) -> tf.Tensor:
+    """Runs an all-gather without padding; all ranks raise if its result would pass the limit.
 
-    Unless `with_lengths` has noted the rows of each rank, all count as long as this one.
+    This is a collective: every rank must call it. Unless `with_lengths` has noted the lengths, they
+    are gathered beside the tensor. `hide_constant` protects a value from constant folding.
     """
     lengths = lengths_of(tensor)
-    if lengths is None or lengths.shape.rank == 0:
+    if lengths is not None:
+        return all_gather(_check_noted_lengths(tensor, lengths, num_ranks), name)
+
+    with outside_xla():
+        with tf.device(tensor.device):
+            shape = tf.shape(tensor, tf.int64)
+        with tf.device("CPU:0"):
+            length = hide_constant(tf.reduce_prod(shape))
+            total = tf.reduce_sum(all_gather(length[None], f"{name}.lengths"))
+            # Only a rank with more than its share waits for the total, so the usual gather takes no
+            # second round trip. If the total is too long, these ranks send nothing.
+            may_send = tf.cond(
+                length <= limits.MAX_ELEMENTS // num_ranks,
+                lambda: tf.constant(True),
+                lambda: total <= limits.MAX_ELEMENTS,
+            )
+            num_rows = shape[:1] * tf.cast(may_send, tf.int64)
+        with tf.device(tensor.device):
+            sent = tf.strided_slice(tensor, _int64(0), num_rows, _int64(1))
+    gathered = all_gather(sent, name)
+    # A rank that raised earlier would leave the others waiting in the gather.
+    with tf.control_dependencies([gathered]):
+        return _check_at_run_time(gathered, total, limits.MAX_ELEMENTS)
+
+
+def _check_noted_lengths(tensor: tf.Tensor, lengths: tf.Tensor, num_ranks: int) -> tf.Tensor:
+    if lengths.shape.rank == 0:
         return check_length(tensor, num_ranks)
 
     with outside_xla():

@@ -17,7 +17,7 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.horovod.control_plane import create_control_planes, HorovodControlPlane
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.backend import call_on_host
-from tfdist.comm.backends.splitting import check_gathered_length, run_in_parts
+from tfdist.comm.backends.splitting import all_gather_within_limit, run_in_parts
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.backends.tcp.backend import connect_members
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
@@ -74,12 +74,11 @@ class HorovodBackend(Backend):
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         # Lengths differ between ranks, which could not agree on how to split it while they trace.
-        sent = check_gathered_length(tensor, self.size)
-        if tensor.dtype == tf.bfloat16:  # Horovod has no kernel for it
-            return tf.cast(self._all_gather(tf.cast(sent, tf.float32), name), tensor.dtype)
-        return self._all_gather(sent, name)
+        return all_gather_within_limit(self._all_gather, self._no_constant, tensor, name, self.size)
 
     def _all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
+        if tensor.dtype == tf.bfloat16:  # Horovod has no kernel for it
+            return tf.cast(self._all_gather(tf.cast(tensor, tf.float32), name), tensor.dtype)
         return self._hvd.allgather(self._no_constant(tensor), name=name, ignore_name_scope=True)
 
     def _no_constant(self, tensor: tf.Tensor) -> tf.Tensor:
