@@ -148,6 +148,8 @@ def test_advice(files):
         (["network.json", "--network", "network.json"], "). Received: model='network.json'"),
         (["none.json", "--network", "network.json"], "(it is empty). Received: model='none.json'"),
         (["model.json", "--plot", "no/plan.png"], "an existing directory"),
+        (["model.json", "--update-s", "0.01"], "Received: options=['--update-s']"),
+        (["model.json", "--advise", "--update-s", "1"], "Received: update_s=1.0, step_s=0.1"),
         (["model.txt"], "with sizes in bytes. Received: model='model.txt'."),
         (["model.json", "--hosts", "4"], "--advise. Received: options=['--hosts']"),
         (["broken.keras", "--network", "network.json"], "Keras cannot load this model"),
@@ -367,3 +369,16 @@ def test_a_given_bandwidth_overrides_the_measured_one():
         estimate = find_network(gbit_per_s=0.008)
     assert not estimate.remark  # Nothing is assumed between two hosts.
     assert estimate.network.across.bytes_per_s == pytest.approx(1e6)
+
+
+@pytest.mark.slow
+def test_advice_counts_the_update(files):
+    def advice(*options):
+        argv = ["plan", files / "model.json", "--network", files / "network.json", "--advise"]
+        result = run(*argv, "--max-devices", 2, "--devices-per-host", 1, "--json", *options)
+        return json.loads(result.stdout)["advice"]
+
+    assert advice("--step-s", 10, "--update-s", 5)["advised"] == "shard_optimizer=True"
+    assert advice("--step-s", 10)["job"]["update_s"] > 0
+    # This step was timed on a faster device than the update.
+    assert advice("--step-s", 0.0001)["job"]["update_s"] == 0

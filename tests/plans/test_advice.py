@@ -189,3 +189,27 @@ def test_every_codec_is_within_25_percent_of_the_benchmark():
             1000 * predictions["sync=tfdist.sync.LocalSGD(8), compression='int8'"].high_s
             > case["measured_ms"]["local+int8"]
         )
+
+
+@pytest.mark.parametrize(
+    ("hosts", "ranks_per_host", "bytes_per_s", "update_s", "taken"),
+    [
+        (2, 1, 1.25e9, 0.4, "shard_optimizer=True"),
+        (2, 1, 1.25e9, 0.02, ""),  # little to save
+        (2, 1, 2e8, 0.4, ""),  # the all-gather costs more
+        (2, 1, 1e10, 0.04, ""),
+        (8, 1, 1e10, 0.04, "shard_optimizer=True"),  # more ranks save more
+        (1, 2, 2e8, 0.4, "shard_optimizer=True"),
+        (2, 4, 2e8, 0.4, "shard_optimizer='hosts'"),
+    ],
+)
+def test_sharding_is_advised_for_speed(hosts, ranks_per_host, bytes_per_s, update_s, taken):
+    job = Job(MODEL, hosts, ranks_per_host, step_s=1.0, update_s=update_s)
+    settings = predict_settings(job, network(bytes_per_s), {})
+    assert advise([setting for setting in settings if not setting.changes]).write == taken
+
+
+def test_sharding_divides_the_update_and_adds_an_exchange():
+    predictions = predicted({}, update_s=1.0, exchange_s=0.01)
+    assert predictions[""].step_s == pytest.approx(3 + 0.1 + 0.01)
+    assert predictions["shard_optimizer=True"].step_s == pytest.approx(2.5 + 0.05 + 0.5 + 0.02)

@@ -119,6 +119,13 @@ def plan(
         int | None,
         typer.Option(min=0, help="Optimizer state values per weight. Default: 2 (Adam)."),
     ] = None,
+    update_s: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            help="For --advise: the optimizer's part of --step-s. Default: measured on the CPU.",
+        ),
+    ] = None,
     pipeline: Annotated[
         bool, typer.Option(help="Report the step time of each pipeline layout instead.")
     ] = False,
@@ -176,6 +183,7 @@ def plan(
         )
         _check_output_paths(save_network, plot)
         _check_can_plot(plot)
+        _check_update(update_s, step_s, advised=advised)
         if not memory:
             if not advised:
                 _refuse_advice_options(None if pipeline else hosts, memory_gb, slots)
@@ -213,6 +221,10 @@ def plan(
         bucket_bytes = _bucket_bytes(sizes_bytes, fusion_bytes)
         job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots)
         compressions = costs.measure_compressions(shapes, job, control) if advised else {}
+        times_update = advised and update_s is None
+        if times_update:
+            update_s = costs.measure_update(shapes, num_slots, control)
+        job = job._replace(update_s=update_s or 0.0)
         if estimate.rank:
             return
         if not shapes and not pipeline:
@@ -243,7 +255,9 @@ def plan(
     if sync:
         sections["sync"] = reports.sync_policies(sum(sizes_bytes), reduce_s, step_s, spread_s)
     if advised:
-        sections["advice"] = reports.advice(job, compressions, estimate, _to_bytes(memory_gb))
+        sections["advice"] = reports.advice(
+            job, compressions, estimate, _to_bytes(memory_gb), is_update_measured=times_update
+        )
     if plot is not None:
         reports.draw(reduce_s, model, plot)
 
@@ -274,6 +288,18 @@ def _check_output_paths(*paths: pathlib.Path | None) -> None:
 def _check_can_plot(plot: pathlib.Path | None) -> None:
     if plot is not None and importlib.util.find_spec("matplotlib") is None:
         raise typer.BadParameter("--plot needs matplotlib: pip install 'tfdist[report]'.")
+
+
+def _check_update(update_s: float | None, step_s: float, *, advised: bool) -> None:
+    _check_finite(update_s)
+    if not advised:
+        _refuse_unused({"--update-s": update_s}, needed="--advise")
+    if update_s is not None and update_s >= step_s:
+        raise InvalidArgumentError(
+            "--update-s must be less than --step-s, which includes it.",
+            update_s=update_s,
+            step_s=step_s,
+        )
 
 
 def _refuse_advice_options(hosts: int | None, memory_gb: float | None, slots: int | None) -> None:

@@ -174,13 +174,17 @@ def advice(
     compressions: Mapping[str, Compression],
     estimate: NetworkEstimate,
     memory_bytes: float | None,
+    *,
+    is_update_measured: bool,
 ) -> Report:
     """Compares all settings, and recommends one."""
     from tfdist.cluster.devices import known_devices  # it starts TensorFlow
 
     has_gpus = bool(known_devices("GPU"))
     exchange_s = EXCHANGE_S if estimate.exchange_s is None else estimate.exchange_s
+    update_s, update_remark = _usable_update(job, is_measured=is_update_measured, has_gpus=has_gpus)
     job = job._replace(
+        update_s=update_s,
         exchange_s=exchange_s,
         copy_s=0 if has_gpus else COPY_PASSES / estimate.network.add_bytes_per_s,
     )
@@ -212,7 +216,21 @@ def advice(
     else:
         basis += "was measured."
     table = _settings_table(job, shown)
-    return Report(results, table, [basis, *_recommend(shown, best, memory_bytes)])
+    return Report(results, table, [basis, update_remark, *_recommend(shown, best, memory_bytes)])
+
+
+def _usable_update(job: Job, *, is_measured: bool, has_gpus: bool) -> tuple[float, str]:
+    """Returns the time of the update that the predictions may count on, and a remark on it."""
+    remark = f"The optimizer's update takes {format_ms(job.update_s)} ms"
+    if is_measured:
+        remark += f" ({'Adam' if job.slots >= 2 else 'SGD'} on this machine's CPUs, without XLA)"
+        if has_gpus or job.update_s >= job.step_s:
+            reason = "says nothing about GPUs" if has_gpus else "exceeds --step-s"
+            return 0.0, f"{remark}, which {reason}. Pass --update-s to see what sharding it saves."
+    remark += f", {job.update_s / job.step_s:.0%} of the step; shard_optimizer divides it."
+    if is_measured:
+        remark += " If you train otherwise, pass --update-s."
+    return job.update_s, remark
 
 
 def _settings_table(job: Job, settings: Sequence[Setting]) -> Table:

@@ -57,6 +57,7 @@ class Job(NamedTuple):
     # Overhead of each exchange besides the transfer, which overlaps with nothing.
     exchange_s: float = 0.0
     copy_s: float = 0.0  # the time that each byte sent takes from computing
+    update_s: float = 0.0  # the part of `step_s` in which the optimizer updates all weights
 
     @property
     def ranks(self) -> int:
@@ -104,8 +105,8 @@ def predict_settings(
                     packing and copying count as compute, and nothing hides the last bucket
     compressed      fewer bytes between hosts, plus the time to encode and decode;
                     "none" is the cost of packing alone
-    sharded         half of the all-reduce follows the step:
-                    the all-gather of the new weights, never compressed
+    sharded         each of N ranks runs 1/N of the update, but half of the all-reduce follows it
+                    as a second exchange: the all-gather of the new weights, never compressed
     sync policy     an all-reduce of all weights every H steps, without overlap
     ```
 
@@ -135,6 +136,7 @@ def predict_settings(
     }
     dgc = codecs.pop("dgc", None)
     settings += _sharded(job, "", plain, plain)
+    settings += _sharded_within_hosts(job, network, plain)
     settings += [
         _replicated(job, f"compression={name!r}", exchange) for name, exchange in codecs.items()
     ]
@@ -242,11 +244,26 @@ def _sharded(
         share * exchange.sent_bytes + plain.sent_bytes / 2,
     )
 
-    def step_s(factor: float) -> float:
-        return _overlapped_s(job, sharded, None, factor) + plain.wire_s / 2
-
+    step_s = functools.partial(_sharded_step_s, job, sharded, job.ranks, plain.wire_s / 2)
     if job.ranks > 1 and job.slots:
         yield _setting(job, f"shard_optimizer=True{suffix}", sharded, step_s, job.slots / job.ranks)
+
+
+def _sharded_within_hosts(job: Job, network: Network, plain: _Exchange) -> Iterator[Setting]:
+    """Predicts `shard_optimizer="hosts"`, whose all-gather does not cross the network."""
+    if job.hosts == 1 or job.ranks_per_host == 1 or not job.slots:
+        return
+    gather_s = _all_reduce_s(job._replace(hosts=1), network) / 2
+    sharded = plain._replace(wire_s=max(0.0, plain.wire_s - gather_s))
+    step_s = functools.partial(_sharded_step_s, job, sharded, job.ranks_per_host, gather_s)
+    yield _setting(job, "shard_optimizer='hosts'", sharded, step_s, job.slots / job.ranks_per_host)
+
+
+def _sharded_step_s(
+    job: Job, gradients: _Exchange, num_shards: int, gather_s: float, factor: float
+) -> float:
+    shortened = job._replace(step_s=job.step_s - job.update_s * (1 - 1 / num_shards))
+    return _overlapped_s(shortened, gradients, None, factor) + gather_s + factor * job.exchange_s
 
 
 def _with_sync_policy(job: Job, suffix: str, exchange: _Exchange) -> Iterator[Setting]:

@@ -1,4 +1,4 @@
-"""Measures the cost of compressing and exchanging gradients on this machine."""
+"""Measures the cost of compressing, exchanging and applying gradients on this machine."""
 
 import math
 import statistics
@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.local import LocalBackend
 from tfdist.comm.backends.subgroup import Subgroup
@@ -62,14 +63,7 @@ def measure_compressions(
     if not sample:
         return {}
     probes = trace_probes(sample)
-    rounds_s = []
-    for _ in range(_ROUNDS):
-        for probe in probes.values():
-            time_s = timeit.timeit(probe, number=1)
-            rounds_s.append(control.all_gather_array(np.array([time_s])).max())
-    sample_medians_s = np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0)
-    medians_s = sample_medians_s * elements / sum(map(math.prod, sample))
-    times_s = dict(zip(probes, medians_s.tolist(), strict=True))
+    times_s = _time_probes(probes, elements / sum(map(math.prod, sample)), control)
 
     compressions = {}
     for name in _ELEMENTWISE:
@@ -98,6 +92,44 @@ def measure_compressions(
             elements / sent, max(0.0, times_s["dgc"] - times_s["momentum"]), residuals=1, messages=2
         )
     return compressions
+
+
+def measure_update(shapes: Sequence[Sequence[int]], slots: int, control: ControlPlane) -> float:
+    """Times an uncompiled update on the CPU: Adam's, or with fewer than two `slots`, SGD's.
+
+    This is a collective: every rank must call it.
+    """
+    sample = sample_shapes(shapes)
+    if not sample:
+        return 0.0
+
+    def update(tensors: list[tf.Tensor]) -> None:
+        optimizer.apply_gradients(zip(tensors, weights, strict=True))
+
+    with tf.device("CPU:0"):
+        if slots >= 2:
+            optimizer = keras.optimizers.Adam()
+        else:
+            optimizer = keras.optimizers.SGD(momentum=0.9 if slots else 0.0)
+        gradients = [tf.random.stateless_normal(shape, [1, 2]) for shape in sample]
+        weights = [tf.Variable(tf.zeros(shape)) for shape in sample]
+        optimizer.build(weights)
+        probe = _traced(update, gradients)
+    scale = sum(map(math.prod, shapes)) / sum(map(math.prod, sample))
+    return _time_probes({"update": probe}, scale, control)["update"]
+
+
+def _time_probes(
+    probes: dict[str, Callable[[], object]], scale: float, control: ControlPlane
+) -> dict[str, float]:
+    """Returns the median time of each probe on the slowest rank, times `scale`."""
+    rounds_s = []
+    for _ in range(_ROUNDS):
+        for probe in probes.values():
+            time_s = timeit.timeit(probe, number=1)
+            rounds_s.append(control.all_gather_array(np.array([time_s])).max())
+    medians_s = scale * np.median(np.reshape(rounds_s, [_ROUNDS, -1]), axis=0)
+    return dict(zip(probes, medians_s.tolist(), strict=True))
 
 
 def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
