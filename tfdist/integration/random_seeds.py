@@ -13,7 +13,8 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist.spmd.markers import mark, Seed
-from tfdist.step.global_batch.tracing import is_tracing_globally
+from tfdist.spmd.op_seeds import record_seed
+from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
 _OWN_STREAMS = (
@@ -90,6 +91,9 @@ def patch_op_seeds(patch: Patch) -> None:
 
     def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
         first, second = original(op_seed)
+        # Each replica would number a loop, branch or nested function from 0.
+        if is_tracing_globally() and is_at_top_level() and not step_context().global_randomness:
+            record_seed(is_numbered=first is not None and op_seed is None)
         if first is not None and seed_offset():
             first = (first + seed_offset()) % 2**31
         return first, second

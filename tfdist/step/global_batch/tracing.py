@@ -13,6 +13,7 @@ from tensorflow.python.framework import func_graph
 from tfdist._compat.user_code import calling_module, is_library_module
 from tfdist._compat.variables import unwrap
 from tfdist.data.batches import is_batched
+from tfdist.spmd.op_seeds import record_merge_call
 from tfdist.step.replicas import as_one_process
 
 _IS_GLOBAL = "tfdist_is_global"
@@ -158,6 +159,7 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
         _record_if_user(COLLECTIVES)
+        record_merge_call()
         return value
 
     @tf.autograph.experimental.do_not_convert
@@ -173,6 +175,7 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
         kwargs: dict[str, object] | None = None,
     ) -> object:
         _record_if_user(COLLECTIVES)
+        record_merge_call()
         return merge_fn(self.strategy, *args, **(kwargs or {}))
 
 
