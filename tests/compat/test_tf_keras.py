@@ -15,6 +15,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.compat.tf_keras_steps import check_steps
 from tests.errors import refused
 from tests.harness import Layout, on_ranks, run_on_ranks
 from tests.preloaded import LEGACY_KERAS
@@ -137,6 +138,14 @@ def tf_keras_program():
 @pytest.mark.slow
 def test_tf_keras_trains_as_one_process():
     run_on_ranks(tf_keras_program, Layout(2, 2, "mpi"), 240, LEGACY_KERAS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layout", [Layout(2, 1, "mpi"), Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow")], ids=str
+)
+def test_tf_keras_steps_with_xla_and_sharded_weights(layout):
+    run_on_ranks(check_steps, layout, 240, LEGACY_KERAS)
 
 
 def keras_3_program():

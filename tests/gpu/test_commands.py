@@ -1,5 +1,5 @@
-"""The commands that users type: a large-batch recipe on two test hosts with two GPUs each, and
-`tfdist selftest`.
+"""The commands that users type: a large-batch recipe on two test hosts with two GPUs each,
+`tfdist selftest` and `tfdist verify`.
 """
 
 import json
@@ -20,6 +20,17 @@ from tests.references import cached
 TIMEOUT_S = 900
 RECIPE = [sys.executable, str(pathlib.Path(__file__).with_name("mnist_recipe.py"))]
 FLOAT16_ROUNDING = 2 * np.finfo("float16").eps
+VERIFIED_SCRIPT = """
+import keras, numpy as np
+from keras import layers
+
+x = np.random.normal(size=(27, 4)).astype("float32")
+hidden = [layers.Dense(4, "tanh"), layers.BatchNormalization(), layers.Dropout(0.5)]
+model = keras.Sequential([keras.Input((4,)), *hidden, layers.Dense(4)])
+assert "GPU" in model.weights[0].value.device
+model.compile("adam", "mse")
+model.fit(x, x, batch_size=9, verbose=0)
+"""
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 
@@ -99,3 +110,18 @@ def test_selftest(processes, tmp_path):
         "bandwidth",
         "scaling",
     }
+
+
+def test_verify(tmp_path):
+    (tmp_path / "train.py").write_text(VERIFIED_SCRIPT)
+    result = subprocess.run(
+        ["tfdist", "verify", "train.py"],
+        cwd=tmp_path,
+        env=launch_environ(tmp_path) | visible_gpus(2),
+        timeout=TIMEOUT_S,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout
+    assert "up to step 3" in result.stdout

@@ -1,13 +1,18 @@
 """Steps that depend on the global batch give one process's values on GPUs."""
 
+import numpy as np
 import pytest
+import tensorflow as tf
 
+import tfdist
 from tests.gpu.cases import CASES
 from tests.gpu.launch import on_gpus
 from tests.gpu.test_features import layout_of
 from tests.gpu.training import distribute
 from tests.programs.small_steps import check_small_steps
 from tests.step.global_batch.test_custom_steps import check_masked_dataset
+from tests.step.global_batch.test_data_parallel import decorate, train
+from tests.steps import assert_as_one_process, reports_of, X
 
 
 def check_on_rank(layout):
@@ -22,3 +27,34 @@ def test_small_steps_equal_one_process(layout):
 
 def test_masks_stay_on_shards():
     on_gpus(layout_of("2x2"), check_masked_dataset)
+
+
+def descend_through_python():
+    def scale(rows, factors):
+        scaled = tf.py_function(lambda x, w: tf.tanh(x * w), [rows, factors], rows.dtype)
+        return tf.ensure_shape(scaled, rows.shape)
+
+    function = tfdist.per_sample(scale) if tf.distribute.has_strategy() else scale
+    weights = tf.Variable([1.0, 2.0, 3.0, 4.0])
+
+    @decorate
+    def step(x):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean(function(x, weights))
+        weights.assign_sub(tape.gradient(loss, weights))
+        return loss
+
+    losses = [step(tf.constant(X[:size])) for size in (7, 3)]
+    return {"losses": np.array(losses), "weights": weights.numpy()}
+
+
+def check_decorators():
+    strategy = tfdist.HierarchicalStrategy()
+    assert "(NCCL)" in strategy.gradient_path
+    assert_as_one_process(strategy, "per sample on GPUs", descend_through_python)
+    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
+    assert_as_one_process(strategy, "compiled", lambda: train(jit=True))
+
+
+def test_data_parallel_and_per_sample():
+    on_gpus(layout_of("2x2"), check_decorators)

@@ -90,6 +90,12 @@ def test_tf_keras(layout, mode):
         np.testing.assert_allclose(result, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.skipif(not importlib.util.find_spec("tf_keras"), reason="needs tf_keras")
+def test_tf_keras_steps_with_xla_and_sharded_weights():
+    steps = importlib.import_module("tests.compat.tf_keras_steps")
+    on_gpus(Layout(2, 2, "mpi"), steps.check_steps, environ=LEGACY_KERAS)
+
+
 @pytest.mark.skipif(not importlib.util.find_spec("keras_hub"), reason="needs KerasHub")
 @pytest.mark.parametrize(
     ("layout", "jit_compile", "options"),
