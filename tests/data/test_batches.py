@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.errors import refused
-from tfdist.data.batches import count_samples, shard_bounds, take_shard
+from tfdist.data.batches import count_samples, divides_evenly, shard_bounds, take_shard, take_shards
 from tfdist.errors import UnsupportedError
 
 
@@ -26,6 +26,23 @@ def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
             shard_bounds(batch_size, replica, num_replicas) for batch_size in (size, size + 1)
         )
         assert end - start <= last - first
+
+
+def test_components_of_unknown_length_are_each_sharded_by_their_own():
+    @tf.function(input_signature=[tf.TensorSpec([None, 2, 1]), tf.TensorSpec([None], tf.int64)])
+    def shard(x, y):
+        shards = take_shards({"x": x, "y": y}, [0, 2, 3], 4)
+        assert shards[1]["x"].shape.as_list() == [None, 2, 1]
+        return shards, divides_evenly((x, y), 4)
+
+    for rows, labels in [(8, 8), (8, 4), (8, 7), (10, 4), (3, 1), (0, 0)]:
+        x = np.arange(2 * rows, dtype="float32").reshape(rows, 2, 1)
+        y = np.arange(labels)
+        shards, is_even = shard(x, y)
+        assert bool(is_even) == (rows % 4 == labels % 4 == 0)
+        for replica, part in zip([0, 2, 3], shards, strict=True):
+            np.testing.assert_array_equal(part["x"], np.array_split(x, 4)[replica])
+            np.testing.assert_array_equal(part["y"], np.array_split(y, 4)[replica])
 
 
 def test_count_samples():

@@ -94,6 +94,19 @@ def test_bytes_and_chunks_on_the_wire():
     assert [t.messages for t in transports] == [10, 10]
 
 
+@pytest.mark.parametrize(("is_one_host", "messages"), [(False, 8), (True, 2)])
+def test_a_short_array_is_chunked_only_between_hosts(is_one_host, messages):
+    def run(transport):
+        runner = PlanRunner(transport, is_one_host=is_one_host)
+        array = np.ones(2**18, np.float32)
+        runner.run(runner.compile(ring(2, array.size), 4), array)
+        return set(array.tolist())
+
+    sums, transports = run_ranks(2, run)
+    assert list(sums) == [{2}, {2}]
+    assert [transport.messages for transport in transports] == [messages] * 2
+
+
 def test_nan_and_infinity_reach_all_ranks():
     arrays = np.zeros((3, 8), np.float32)
     arrays[1, 0], arrays[0, 1], arrays[0, 2], arrays[2, 2] = np.nan, np.inf, np.inf, -np.inf
