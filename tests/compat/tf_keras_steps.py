@@ -14,7 +14,7 @@ def one_step(cls, labels, jit_compile):
     model = cls([keras.Input((1,)), layer])
     model.compile(keras.optimizers.SGD(0.1 * UNITS), "mse", jit_compile=jit_compile)
     y = np.array(labels, "float32")[:, None]
-    model.fit(np.ones_like(y), y.repeat(UNITS, 1), batch_size=4, shuffle=False, verbose=0)
+    model.fit(np.ones_like(y), y.repeat(UNITS, 1), batch_size=len(y), shuffle=False, verbose=0)
     return layer.kernel
 
 

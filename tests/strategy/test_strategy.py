@@ -3,6 +3,7 @@
 import logging
 import subprocess
 import sys
+import unittest
 
 import keras
 import numpy as np
@@ -76,8 +77,9 @@ def test_refusals_with_three_devices():
         {"x": x, "y": y, "batch_size": 2},
         {"x": tf.data.Dataset.from_tensor_slices((x, y)).batch(2), "shuffle": False},
     ):
-        with refused(UnsupportedError, batch_size=2, replicas=3):
+        with unittest.TestCase().assertLogs("tfdist.strategy.checks", "WARNING") as logs:
             model.fit(verbose=0, **data)
+        assert "only 2 of the 3 replicas" in logs.output[0]
     model.fit(x, y, batch_size=3, verbose=0)
     assert model.predict(x[:1], verbose=0).shape == (1, 1)  # fewer samples than replicas
 

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, is_compiled_outside, is_trained_on
+from tfdist._compat.calls import Call, is_compiled_outside
 from tfdist._compat.keras_version import keras
 from tfdist.cluster.topology import Topology
 from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
+_log = logging.getLogger(__name__)
 _KNOWN = np.arange(1, 8, dtype=np.float32)
 _TIMES = (1, 2000)
 
@@ -32,7 +34,6 @@ def check_same_device_type(have_gpus: Sequence[int]) -> None:
 def check_call(
     call: Call,
     element_spec: object,
-    batch_size: int | None,
     topology: Topology,
     *,
     is_partitioned: bool = False,
@@ -57,14 +58,19 @@ def check_call(
         _check_batched(model, element_spec)
         if not is_partitioned:
             _check_stateless(model)
-    # In validation, replicas may be without samples.
-    # The first axis of a partitioned step's batch need not be its samples.
-    is_too_small = batch_size is not None and batch_size < replicas and not is_partitioned
-    if is_trained_on(call) and is_too_small:
-        message = (
-            f"The batch size is global, so it must be at least the number of replicas ({topology})."
+
+
+def warn_of_idle_replicas(batch_size: int | None, topology: Topology) -> None:
+    """Warns if every batch leaves some replicas without a sample."""
+    if batch_size is not None and batch_size < topology.num_replicas:
+        _log.warning(
+            "The batch size %d is global, so only %d of the %d replicas get a sample (%s). "
+            "Raise it, or use fewer devices.",
+            batch_size,
+            batch_size,
+            topology.num_replicas,
+            topology,
         )
-        raise UnsupportedError(message, batch_size=batch_size, replicas=replicas)
 
 
 def _check_stateless(model: keras.Model) -> None:

@@ -22,7 +22,7 @@ from tfdist.state.seeds import share_seeds
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import callback_features, model_features, optimizer_features
 from tfdist.step.runner import StepRunner
-from tfdist.strategy.checks import check_call, check_reduction
+from tfdist.strategy.checks import check_call, check_reduction, warn_of_idle_replicas
 
 
 class Preflight:
@@ -156,10 +156,12 @@ class Preflight:
         check_call(
             call,
             getattr(dataset, "element_spec", None),
-            global_size,
             self._strategy.topology,
             is_partitioned=is_partitioned,
         )
+        # The first axis of a partitioned step's batch need not be its samples.
+        if trains and not is_partitioned and self._strategy.is_chief:
+            warn_of_idle_replicas(global_size, self._strategy.topology)
         self._check_features(call.model, trains=trains)
         make_replica_safe(optimizer)
         adopt(optimizer, self._strategy)
