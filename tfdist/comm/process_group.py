@@ -317,6 +317,7 @@ class ProcessGroup:
         owners: Sequence[int] | None = None,
         *,
         merges_slices: bool = True,
+        has_global_batch: bool = False,
     ) -> list[Gradient]:
         """Sums each value over this rank's devices and over all ranks.
 
@@ -331,6 +332,8 @@ class ProcessGroup:
                 others get None. With `SPLIT_BY_ROWS`, each rank needs some rows.
             merges_slices: Whether the slices of a sparse value that have the same index may be
                 added up.
+            has_global_batch: Whether the values come from shards of one batch. The number of
+                gathered slices then varies no more than in one process, so XLA may compile for it.
         """
         dense = [
             index
@@ -338,21 +341,26 @@ class ProcessGroup:
             if not isinstance(copies[0], tf.IndexedSlices)
         ]
         tensors = [values[index] for index in dense]
-        with outside_xla(Outside.DYNAMIC):
-            others = sorted(set(range(len(values))) - set(dense))
-            sparse = {}
-            for index in others:
-                sparse[index] = begin_sparse(
-                    values[index], self._executor, self.active_world.has_peers, merges_slices
-                )
+        sparse = sorted(set(range(len(values))) - set(dense))
+        # Shapes that depend on values stay out of XLA in either case: those of merged slices, and
+        # of the padded messages between devices.
+        reason = Outside.HOST if has_global_batch and not self.device else Outside.DYNAMIC
+        with outside_xla(reason):
+            finish_sparse = begin_sparse(
+                [values[index] for index in sparse],
+                self._executor,
+                has_peers=self.active_world.has_peers,
+                merges=merges_slices,
+            )
 
         if owners is None:
             sums = self._executor.all_reduce(tensors, state)
         else:
             sums = self._executor.to_owners(tensors, [owners[index] for index in dense], state)
         totals = dict(zip(dense, sums, strict=True))
-        with outside_xla(Outside.DYNAMIC):
-            return [totals[i] if i in totals else sparse[i]() for i in range(len(values))]
+        with outside_xla(reason):
+            totals.update(zip(sparse, finish_sparse(), strict=True))
+        return [totals[index] for index in range(len(values))]
 
     def sum_locally(self, values: list[Copies]) -> list[tf.Tensor]:
         """Sums each dense value over this rank's devices."""

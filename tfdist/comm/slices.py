@@ -62,15 +62,20 @@ class SliceMerger:
     """
 
     def __init__(self, copies: Sequence[tf.IndexedSlices], *, by_index: bool) -> None:
-        self._copies = copies
+        self.copies = copies
         self._by_index = by_index
         self._has_positions = not by_index and any(map(lookups_of, copies))
+
+    @property
+    def merges(self) -> bool:
+        """Whether any slices may be added, so that their number depends on the indices."""
+        return self._by_index or self._has_positions
 
     def keys(self) -> tf.Tensor:
         """Returns the concatenated keys of all local replicas."""
         if self._has_positions:
-            return tf.concat([_keys(copy) for copy in self._copies], 0)
-        return tf.concat([copy.indices for copy in self._copies], 0)
+            return tf.concat([_keys(copy) for copy in self.copies], 0)
+        return tf.concat([copy.indices for copy in self.copies], 0)
 
     def merge(self, keys: tf.Tensor) -> tuple[tf.Tensor, AddRows]:
         """Returns the keys that remain, and a function that adds up the rows of each."""
@@ -88,7 +93,7 @@ class SliceMerger:
     def indices(self, keys: tf.Tensor) -> tf.Tensor:
         """Returns the rows of the table that keys stand for."""
         if self._has_positions:
-            return tf.cast(keys % _ROWS, self._copies[0].indices.dtype)
+            return tf.cast(keys % _ROWS, self.copies[0].indices.dtype)
         return keys
 
 

@@ -205,7 +205,8 @@ class StepRunner:
             if not group.in_local_step:
                 self.sync.before_synchronous_step()
 
-            self._add_comparison(step, call, is_global=is_global)
+            step.has_global_batch = self._has_global_batch(call, is_global=is_global)
+            self._add_comparison(step)
             checks = self.options.checks_input
             if is_global and any(map(is_batched, tf.nest.flatten(batch))):
                 shards = shard_global_batch(batch, group, checks_input=checks)
@@ -271,15 +272,17 @@ class StepRunner:
         has_peers = self.group.global_world.has_peers
         return has_peers and self.options.checks_input and not self.inputs.first_stages
 
-    def _add_comparison(self, step: Step, call: Call | None, *, is_global: bool) -> None:
+    def _has_global_batch(self, call: Call | None, *, is_global: bool) -> bool:
+        if call is None or not self.is_called_by_keras:
+            return is_global
+        data = call.arguments.get("x")
+        return not is_per_rank(data) and type(data).__name__ != "DatasetCreator"
+
+    def _add_comparison(self, step: Step) -> None:
         """Makes the step's barrier, or that of its round, compare the ranks' constants."""
         if not self.compares_values or self.sync.has_client_data:
             return
-        if call is None or not self.is_called_by_keras:
-            may_differ = not is_global
-        else:
-            data = call.arguments.get("x")
-            may_differ = is_per_rank(data) or type(data).__name__ == "DatasetCreator"
+        may_differ = not step.has_global_batch
         step.comparison = StepComparison(self.agreement, step.name, may_differ=may_differ)
         if self.group.in_local_step:
             self.group.round_comparison = step.comparison
@@ -552,7 +555,13 @@ class StepRunner:
         if may_compress:
             state = self._reducer_state(step)
         step.record_reduction([copies[0] for copies in values])
-        return self.group.all_reduce(values, state, owners, merges_slices=step.merges_slices)
+        return self.group.all_reduce(
+            values,
+            state,
+            owners,
+            merges_slices=step.merges_slices,
+            has_global_batch=step.has_global_batch,
+        )
 
     def _reducer_state(self, step: Step) -> ReducerState:
         """Returns the compression residuals of the step's next reduction."""

@@ -26,6 +26,7 @@ class Step:
         name: Its name in messages, such as "Net.train_step".
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
+        has_global_batch: Whether the ranks are known to have shards of one batch.
         has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed
             step.
         are_nonempty: For each local replica, whether the shapes show that it has samples, even if
@@ -65,6 +66,7 @@ class Step:
         self.is_analyzed = False
         self.is_whole_batch = False
         self.is_in_stage = False
+        self.has_global_batch = False
         self.has_static_sizes = False
         self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
