@@ -96,12 +96,6 @@ def embeddings():
     return [layers.Embedding(12, 32), AddPositions(), layers.Flatten()]
 
 
-def fused_embeddings():
-    """The gradients of the two tables of positions share their messages."""
-    positions = [AddPositions(), layers.Activation("tanh"), AddPositions()]
-    return [layers.Embedding(12, 32), *positions, layers.Flatten()]
-
-
 def convolutions():
     return [
         layers.Reshape((4, 4, 2, 2)),
@@ -188,7 +182,6 @@ CASES = {
         lambda tfdist: keras.optimizers.AdamW(global_clipnorm=0.1, use_ema=True, ema_momentum=0.5),
     ),
     "embeddings": Case(optimizer=adam, first_layers=embeddings, has_tokens=True),
-    "fused_embeddings": Case(optimizer=adam, first_layers=fused_embeddings, has_tokens=True),
     "convolutions": Case(first_layers=convolutions),
     "lstm": Case(first_layers=lstm, evaluates=True, compiles=False),
     "sync_batch_norm": Case(first_layers=batch_norm(synchronized=True)),

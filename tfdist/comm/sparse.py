@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
 from tfdist.comm.executor import Executor
 from tfdist.comm.fused_gather import FusedGather
 from tfdist.comm.slices import SliceMerger
@@ -13,40 +14,33 @@ from tfdist.xla.scopes import is_compiled
 
 _ASSUMED_SLICES = 4096
 """The slices per table that a bucket is planned for. Their true number differs between ranks."""
-Finish = Callable[[], list[tf.IndexedSlices]]
 
 
 def begin_sparse(
     values: Sequence[Copies], executor: Executor, *, has_peers: bool, merges: bool
-) -> Finish:
+) -> Callable[[], list[tf.IndexedSlices]]:
     """Starts the all-reduce; the function that is returned finishes it.
 
     This is a collective: every rank must call it.
     """
-    mergers = [SliceMerger(copies, by_index=merges) for copies in values]
-    buckets = _plan(mergers, executor._fusion_bytes)
+    if not executor.local.first:
+        mergers = [SliceMerger(copies, by_index=merges) for copies in values]
+        return lambda: _on_host(mergers, executor, has_peers)
+    gather = executor.all_gather if has_peers else None
+    pending = [
+        begin_sparse_all_reduce(copies, executor.local, gather, merges=merges) for copies in values
+    ]
+    return lambda: [finish() for finish in pending]
 
-    def begin() -> list[Finish]:
-        return [
-            _begin_bucket([mergers[index] for index in bucket], executor, has_peers=has_peers)
-            for bucket in buckets
-        ]
 
-    # The indices decide on all shapes, so the host exchanges them during a device's backward pass.
-    begun = begin() if executor.local.first else None
-
-    def finish() -> list[tf.IndexedSlices]:
-        # On a CPU nothing would overlap with the indices, so they get no segment of their own.
-        rows = [copy.values for copies in values for copy in copies]
-        waits = [tf.group(rows)] if rows and not begun and is_compiled() else []
-        with tf.control_dependencies(waits):
-            pending = begun or begin()
-        totals: dict[int, tf.IndexedSlices] = {}
-        for bucket, finish_bucket in zip(buckets, pending, strict=True):
-            totals.update(zip(bucket, finish_bucket(), strict=True))
-        return [totals[index] for index in range(len(values))]
-
-    return finish
+def _on_host(
+    mergers: Sequence[SliceMerger], executor: Executor, has_peers: bool
+) -> list[tf.IndexedSlices]:
+    totals: dict[int, tf.IndexedSlices] = {}
+    for bucket in _plan(mergers, executor._fusion_bytes):
+        reduced = _reduce_bucket([mergers[index] for index in bucket], executor, has_peers)
+        totals.update(zip(bucket, reduced, strict=True))
+    return [totals[index] for index in range(len(mergers))]
 
 
 def _plan(mergers: Sequence[SliceMerger], fusion_bytes: int) -> list[list[int]]:
@@ -66,27 +60,24 @@ def _plan(mergers: Sequence[SliceMerger], fusion_bytes: int) -> list[list[int]]:
     return plan_buckets(sizes_bytes, kinds, fusion_bytes)
 
 
-def _begin_bucket(mergers: Sequence[SliceMerger], executor: Executor, *, has_peers: bool) -> Finish:
-    """Exchanges and merges the indices, and returns a function that does so for the rows."""
-    device = executor.local.first or mergers[0].copies[0].device
-    with tf.device("CPU:0" if executor.local.first else device):
-        own = [merger.merge(merger.keys()) for merger in mergers]
-        merged = own
-        if has_peers:
-            gather = FusedGather([keys for keys, _ in own], executor.all_gather)
-            merged = list(map(SliceMerger.merge, mergers, gather.keys))
-        indices = [merger.indices(keys) for merger, (keys, _) in zip(mergers, merged, strict=True)]
-
-    def finish() -> list[tf.IndexedSlices]:
-        with tf.device(device):
-            rows = [
-                add_rows(executor.local.concatenate([copy.values for copy in merger.copies]))
-                for merger, (_, add_rows) in zip(mergers, own, strict=True)
-            ]
-            if has_peers:
-                gathered = zip(merged, gather.rows(rows), strict=True)
-                rows = [add_rows(part) for (_, add_rows), part in gathered]
-        dense_shapes = [merger.copies[0].dense_shape for merger in mergers]
-        return list(map(tf.IndexedSlices, rows, indices, dense_shapes))
-
-    return finish
+def _reduce_bucket(
+    mergers: Sequence[SliceMerger], executor: Executor, has_peers: bool
+) -> list[tf.IndexedSlices]:
+    keys = []
+    rows = []
+    for merger in mergers:
+        values = [copy.values for copy in merger.copies]
+        # Indices are ready before the rows, and would get a compiled segment of their own.
+        with tf.device(values[0].device), tf.control_dependencies(values if is_compiled() else []):
+            own_keys, add_rows = merger.merge(merger.keys())
+            keys.append(own_keys)
+            rows.append(add_rows(executor.local.concatenate(values)))
+    if has_peers:
+        gather = FusedGather(keys, executor.all_gather)
+        for index, gathered in enumerate(gather.rows(rows)):
+            keys[index], add_rows = mergers[index].merge(gather.keys[index])
+            rows[index] = add_rows(gathered)
+    return [
+        tf.IndexedSlices(rows[index], merger.indices(keys[index]), merger.copies[0].dense_shape)
+        for index, merger in enumerate(mergers)
+    ]
