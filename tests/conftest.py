@@ -31,6 +31,8 @@ def pytest_collection_modifyitems(config, items):
 
 def pytest_configure(config):
     collect_seldom()
+    # Otherwise the log of a test, and of the processes that it starts, would depend on its speed.
+    os.environ["TFDIST_PROGRESS_AFTER_S"] = "0"
     # What a script starts with `&` ignores Ctrl-C, and so would the ranks that tests send it to.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for name, meaning in MARKERS.items():

@@ -26,6 +26,7 @@ from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.fit.jit_compile import requested_jit
+from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.losses.gradients import patch_optimizers
 from tfdist.integration.outside.other_strategies import patch_mixed_strategies
 from tfdist.integration.outside.primary import (
@@ -42,7 +43,7 @@ from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
 from tfdist.step.global_batch.mesh import register_copies
-from tfdist.step.global_batch.tracing import is_tracing_globally
+from tfdist.step.global_batch.tracing import is_tracing_globally, without_garbage_collection
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
 from tfdist.xla.compiler import Jit, run_compiled
@@ -183,7 +184,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
         owner = getattr(current_call(), "model", self._container_strategy())
         self.random_owner = weakref.ref(owner)
-        return self._run_step(fn, args, kwargs, requested_jit())
+        if tf.executing_eagerly():
+            return self._run_step(fn, args, kwargs, requested_jit())
+        with start_phase("tracing the step"), without_garbage_collection():
+            return self._run_step(fn, args, kwargs, requested_jit())
 
     def _run_step(
         self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit

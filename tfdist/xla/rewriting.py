@@ -14,6 +14,9 @@ from tfdist.xla.screening import doubtful_operation
 
 _MIN_OPERATIONS = 12
 """A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
+_MIN_REPEATED_SLICES = 16
+"""Fewer add less than a second of compilation, and a small step is faster with fewer inputs."""
+_ALIGNMENT_BYTES = 64
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 SEGMENT = "tfdist_segment"
 LEADING_SEGMENT = "tfdist_segment_leading"
@@ -113,6 +116,7 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
         sources = [*(tensor.op for tensor in placed.op.inputs), *_controls(placed.op)]
         needs.append([index[op] for op in sources if op in index])
     outside = {placed for placed in operations if placed.reason is not None}
+    outside.update(_repeated_slices(graph))
 
     def plan() -> list[Segment]:
         nodes = [
@@ -149,6 +153,32 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
     shared = {tensor.op for segment in segments for tensor in _inputs_of(segment)}
     segments = [_without_shared_reads(segment, shared) for segment in segments]
     return [segment for segment in segments if _is_worth_compiling(segment)]
+
+
+def _repeated_slices(graph: PlacedGraph) -> list[Placed]:
+    """Returns the slices that unpack buckets on a CPU, if many have the same length.
+
+    XLA compiles equal fusions once, such as the updates of all weights of one shape. With a slice
+    in it, each has another offset, and is compiled again. TensorFlow slices without a copy.
+    """
+    slices = [placed for placed in graph.operations.values() if _is_bucket_view(graph, placed)]
+    lengths = {placed.op.outputs[0].shape[0] for placed in slices}
+    return slices if len(slices) - len(lengths) >= _MIN_REPEATED_SLICES else []
+
+
+def _is_bucket_view(graph: PlacedGraph, placed: Placed) -> bool:
+    """Returns whether it takes an aligned slice of a vector that comes from outside of XLA."""
+    if placed.op.type != "Slice" or not (placed.device or "").startswith("CPU"):
+        return False
+    vector, *bounds = placed.op.inputs
+    source = graph.operations.get(vector.op)
+    if source is None or source.reason is not Outside.HOST or vector.shape.rank != 1:
+        return False
+    return all(
+        bound.op.type == "Const"
+        and int(tf.get_static_value(bound)[0]) * vector.dtype.size % _ALIGNMENT_BYTES == 0
+        for bound in bounds
+    )
 
 
 def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segment:

@@ -22,6 +22,7 @@ from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
+from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
@@ -208,6 +209,7 @@ def patch_epoch_iterator(patch: Patch) -> None:
     patch.set(trainer, "TFEpochIterator", Epochs)
     build = keras.Model._maybe_symbolic_build
 
+    @start_phase("building the model and the optimizer")
     def build_by_shapes(
         self: keras.Model, iterator: trainer.TFEpochIterator = None, data_batch: object = None
     ) -> None:

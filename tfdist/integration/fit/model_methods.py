@@ -17,6 +17,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
+from tfdist.integration.fit.start_progress import patch_start_progress, reporting_start
 from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.stop_hooks import patch_stopping
 from tfdist.integration.fit.unwrapped_model import check_distributed
@@ -57,6 +58,7 @@ def patch_model_methods(patch: Patch) -> None:
     patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
     patch.set(keras.callbacks.CallbackList, "on_train_begin", on_train_begin)
     patch_stopping()
+    patch_start_progress()
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
     else:
@@ -148,6 +150,7 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
         if call.method == "fit":
             if is_ours(strategy):
                 coordinator = strategy._coordinator
+                stack.enter_context(reporting_start(is_chief=strategy.is_chief))
             else:
                 coordinator = Coordinator(LocalControlPlane())
             stack.enter_context(PreemptionHandler(call, coordinator).running())
