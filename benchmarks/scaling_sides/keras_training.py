@@ -97,7 +97,7 @@ def train_by_hand(name: str, rank: int, turns: Turns, *, jit_compile: bool) -> N
         with tf.GradientTape() as tape:
             loss = loss_of(y, model(x, training=True)) / workloads.RANKS
         parts = [loss, *tape.gradient(loss, variables)]
-        return tf.concat([tf.reshape(part, [-1]) for part in parts], 0)
+        return [tf.reshape(part, [-1]) for part in parts]
 
     def all_reduce(local):
         total = np.empty_like(local)
@@ -113,7 +113,8 @@ def train_by_hand(name: str, rank: int, turns: Turns, *, jit_compile: bool) -> N
 
     @tf.function
     def step(x, y):
-        total = tf.numpy_function(all_reduce, [compute(x, y)], tf.float32)
+        # XLA concatenates slowly on a CPU, which tfdist avoids too.
+        total = tf.numpy_function(all_reduce, [tf.concat(compute(x, y), 0)], tf.float32)
         return update(tf.ensure_shape(total, [sum(sizes)]))
 
     for x, y in itertools.cycle(workloads.batches(name, rank)):
