@@ -157,7 +157,7 @@ class Hooked(keras.layers.Dense):
 # One small message, buckets in the background, and a pipeline.
 for number, widths in enumerate([(4,), (600, 600, 600), ()]):
     tf.distribute.experimental_set_strategy(None)
-    with tfdist.HierarchicalStrategy(pipelined=False if widths else 2).scope():
+    with tfdist.HierarchicalStrategy(pipelined=False if widths else 2, fusion_bytes=2**20).scope():
         model = create_hooked(*widths) if widths else create(keras.layers.Dense(4), Hooked(4))
         if not widths:
             model = PipelineModel(model, schedule="gpipe", microbatches=1, balance=[1, 2])

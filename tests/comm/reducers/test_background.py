@@ -15,11 +15,14 @@ class InOrder(Doubling):
 
 
 def create_executor(all_reduce_array):
-    total = BackgroundReducer(
-        types.SimpleNamespace(
-            begin=lambda array: types.SimpleNamespace(array=all_reduce_array(array), left=0)
-        )
-    )
+    class AllReduce:
+        def __call__(self, array):
+            return all_reduce_array(array)
+
+        def begin(self, array):
+            return types.SimpleNamespace(array=self(array), left=0)
+
+    total = BackgroundReducer(AllReduce())
     return Executor(InOrder(), FakeCoordinator(), 0, total, total)
 
 
@@ -70,10 +73,11 @@ def test_a_bucket_is_sent_while_later_ones_are_computed():
 
 
 @pytest.mark.slow
-def test_an_error_is_raised_where_it_is_waited_for():
+@pytest.mark.parametrize("num_buckets", [1, 2])
+def test_an_error_is_raised_where_it_is_waited_for(num_buckets):
     def fail(array):
         raise ValueError(f"no route for {array.size} elements")
 
     executor = create_executor(fail)
     with pytest.raises(tf.errors.InvalidArgumentError, match="no route for 16 elements"):
-        tf.function(lambda: executor.all_reduce([[tf.ones([4])]]))()
+        tf.function(lambda: executor.all_reduce([[tf.ones([4])]] * num_buckets))()
