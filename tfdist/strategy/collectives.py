@@ -95,7 +95,7 @@ def create_executor(
     if control.rank == 0:
         _report_unused_compression(options.compression, topology)
 
-    fills = _should_fill_buckets(backend, topology, on_gpus=on_gpus)
+    fills = _should_fill_buckets(backend, coordinator, topology, on_gpus=on_gpus)
     fusion_bytes = options.fusion_bytes
     if fills and backend.name == "horovod" and fusion_bytes == DEFAULT_FUSION_BYTES:
         fusion_bytes = _HOROVOD_FUSION_BYTES
@@ -133,8 +133,13 @@ def _report_unused_compression(compression: str | PowerSGD, topology: Topology) 
         notice(_log, message, compression)
 
 
-def _should_fill_buckets(backend: Backend, topology: Topology, *, on_gpus: bool) -> bool:
-    """Returns whether a few large buckets are faster than overlap with the backward pass."""
+def _should_fill_buckets(
+    backend: Backend, coordinator: Coordinator, topology: Topology, *, on_gpus: bool
+) -> bool:
+    """Returns whether a few large buckets are faster than overlap with the backward pass.
+
+    This is a collective: every rank must call it.
+    """
     if backend.is_elastic:
         # A worker that joins from another host would plan other buckets.
         return False
@@ -142,7 +147,11 @@ def _should_fill_buckets(backend: Backend, topology: Topology, *, on_gpus: bool)
         return False
     # On one host an all-reduce takes the cores that it would overlap with, and each of Horovod's
     # also has a fixed cost of milliseconds.
-    return backend.name == "horovod" or not has_cores_to_spare(os.cpu_count() or 1, topology.size)
+    if backend.name == "horovod" or backend.is_alone:
+        return True
+    # Containers on one host may see different numbers, and all ranks must plan the same buckets.
+    cores = min(coordinator.gather("count cores", os.cpu_count() or 1))
+    return not has_cores_to_spare(cores, topology.size)
 
 
 def describe_path(

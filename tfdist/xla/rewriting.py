@@ -14,8 +14,8 @@ from tfdist.xla.screening import doubtful_operation
 
 _MIN_OPERATIONS = 12
 """A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
-_MIN_REPEATED_SLICES = 16
-"""Fewer add less than a second of compilation, and a small step is faster with fewer inputs."""
+_MIN_REPEATED_SLICES = 64
+"""Fewer add under two seconds of compilation, and a small step is faster with fewer inputs."""
 _ALIGNMENT_BYTES = 64
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 SEGMENT = "tfdist_segment"
