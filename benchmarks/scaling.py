@@ -258,6 +258,8 @@ def applies(name: str, model: str, *, by_default: bool) -> bool:
     side = SIDES[name]
     if side.method == "by-hand":
         return model in MLPS
+    if not side.sparse_as_dense:
+        return model == "recommender"
     if model not in WITHOUT_PEERS:
         return True
     if by_default:

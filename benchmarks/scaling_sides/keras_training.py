@@ -56,7 +56,7 @@ def disable_thread_spinning() -> None:
 
 def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
     model = keras_models.build(name)
-    optimizer = horovod_adam() if side.method == "horovod" else keras_models.adam()
+    optimizer = horovod_adam(side) if side.method == "horovod" else keras_models.adam()
     model.compile(optimizer, keras_models.loss_function(), jit_compile=side.xla)
     if side.xla and not model.jit_compile:
         raise RuntimeError(f"Keras does not compile {name}.")
@@ -71,13 +71,15 @@ def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
     model.fit(x, y, batch_size, epochs=1000, shuffle=False, verbose=0, callbacks=[TakeTurns(turns)])
 
 
-def horovod_adam():
+def horovod_adam(side: Side):
     """All ranks have the same seed, so no broadcast is needed."""
     import horovod.tensorflow.keras as hvd
 
     hvd.init()
     # With one core nothing overlaps, so one group, which needs the fewest cycles, loses nothing.
-    return hvd.DistributedOptimizer(keras_models.adam(), groups=1, sparse_as_dense=True)
+    return hvd.DistributedOptimizer(
+        keras_models.adam(), groups=1, sparse_as_dense=side.sparse_as_dense
+    )
 
 
 def train_by_hand(name: str, rank: int, turns: Turns, *, jit_compile: bool) -> None:

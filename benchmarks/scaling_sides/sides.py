@@ -11,6 +11,7 @@ class Side(NamedTuple):
     baseline: str | None = None
     xla: bool = False
     hosts: int = 1
+    sparse_as_dense: bool = True  # for Horovod
 
 
 # Sides take turns in this order, which puts them next to their baselines.
@@ -34,4 +35,5 @@ SIDES = {
     "horovod": Side("keras2", "horovod", "plain-keras2"),
     "plain-keras2": Side("keras2"),
     "horovod-10g": Side("keras2", "horovod", "plain-keras2", hosts=2),
+    "horovod-sparse": Side("keras2", "horovod", "plain-keras2", sparse_as_dense=False),
 }

@@ -21,6 +21,7 @@ PEERS = {
     "PyTorch DDP": ("plain-torch", "ddp"),
     "Horovod": ("plain-keras2", "horovod"),
 }
+SPARSE = {"Horovod, gathering rows": ("plain-keras2", "horovod-sparse")}
 TWO_HOSTS = {
     "tfdist": ("plain*", "tfdist-10g*"),
     "PyTorch DDP": ("plain-torch", "ddp-10g"),
@@ -75,7 +76,7 @@ def _table(by_model: dict, title: str, models: tuple, rows: dict, cell=_ratio_ce
 
 
 def scaling(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED | PEERS)
+    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED | PEERS | SPARSE)
 
 
 def scaling_two_hosts(results: dict) -> Rows:
