@@ -1,4 +1,4 @@
-"""`compares_samples`, which saves planning a built-in loss, agrees with the loss's values."""
+"""`is_listed_per_sample`, which saves planning a built-in loss, agrees with its values."""
 
 import inspect
 
@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.step.replicas import compares_samples
 
-pytestmark = pytest.mark.skipif(not KERAS_3, reason="the cases are written for Keras 3")
+needs_keras_3 = pytest.mark.skipif(not KERAS_3, reason="the cases are written for Keras 3")
 SIZE = 4
 
 
@@ -26,8 +26,9 @@ def cases():
             yield pytest.param(cls, {"axis": 0}, id=f"{name}-batch")
 
 
+@needs_keras_3
 @pytest.mark.parametrize(("cls", "options"), list(cases()))
-def test_a_loss_depends_on_other_samples_only_if_listed(cls, options):
+def test_a_loss_is_listed_only_if_it_ignores_other_samples(cls, options):
     rng = np.random.default_rng(0)
     labels, predictions = rng.uniform(0.1, 0.9, (2, SIZE, SIZE)).astype("float32")
     if cls.__name__.startswith(("Sparse", "Circle", "CategoricalGeneralized")):
@@ -40,4 +41,11 @@ def test_a_loss_depends_on_other_samples_only_if_listed(cls, options):
     in_batch = loss.call(tf.constant(labels), tf.constant(predictions))
     first = [0] * SIZE
     alone = loss.call(tf.constant(labels[first]), tf.constant(predictions[first]))
-    assert compares_samples(loss, predictions.ndim) == (not np.isclose(in_batch[0], alone[0]))
+    assert is_listed_per_sample(loss, predictions.ndim) == np.isclose(in_batch[0], alone[0])
+
+
+def test_the_function_of_every_metric_class_is_listed():
+    base = keras.metrics.MeanMetricWrapper
+    for name, cls in inspect.getmembers(keras.metrics, inspect.isclass):
+        if issubclass(cls, base) and cls is not base:
+            assert is_listed_per_sample(cls(), 2), name

@@ -6,6 +6,7 @@ import sys
 
 import tensorflow as tf
 
+from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
 
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
@@ -108,7 +109,18 @@ def has_user_code(model: keras.Model) -> bool:
 
 def may_mix_samples(model: keras.Model) -> bool:
     """Returns False only for a model of built-in layers that are set to treat each sample alone."""
-    return has_user_code(model) or any(map(_may_mix, model._flatten_layers()))
+    if has_user_code(model) or _has_unreduced_custom_loss(model):
+        return True
+    return any(map(_may_mix, model._flatten_layers()))
+
+
+def _has_unreduced_custom_loss(model: keras.Model) -> bool:
+    """Returns whether a loss returns an array that may not have one row for each sample."""
+    for loss in tf.nest.flatten(getattr(model, "loss", None)):
+        is_unreduced = getattr(loss, "reduction", "sum") in (None, "none")
+        if is_unreduced and not is_listed_per_sample(loss, None):
+            return True
+    return False
 
 
 def _may_mix(layer: keras.layers.Layer) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -11,7 +10,8 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.keras_version import is_keras_module, keras
+from tfdist._compat.builtin_losses import is_listed_per_sample
+from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis import trace, why_not_per_sample
@@ -94,7 +94,7 @@ def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor)
 
     The result is "" if the loss has one value per sample that depends on that sample only.
 
-    It is traced again with an unknown batch size, and its graph analyzed; for a built-in loss, only
+    It is traced again with an unknown batch size, and its graph analyzed; for a listed loss, only
     its output shape.
     """
     if loss not in _reasons:
@@ -111,29 +111,9 @@ def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
         return f"cannot be analyzed ({type(error).__name__})"
     if any(tensor.shape.rank == 0 for tensor in function.graph.outputs):
         return "returns one number for a whole batch"
-    modules = (
-        type(loss).__module__,
-        str(getattr(getattr(loss, "fn", None), "__module__", "keras.")),
-    )
-    if not all(is_keras_module(module) for module in modules):
-        return why_not_per_sample(function.graph)
-    if compares_samples(loss, tf.nest.flatten(y_pred)[0].shape.rank):
-        return "compares samples"
-    return ""
-
-
-def compares_samples(loss: keras.losses.Loss, rank: int | None) -> bool:
-    """Returns whether a built-in loss mixes samples.
-
-    It may compare them, or sum over them before it divides, as `Dice(axis=(0, 1, 2))` does.
-    """
-    axes = getattr(loss, "_fn_kwargs", {}).get("axis")
-    if axes is None:
-        axes = ()
-    elif not isinstance(axes, list | tuple):
-        axes = (axes,)
-    is_circle = getattr(getattr(loss, "fn", None), "__name__", "") == "circle"
-    return is_circle or any(axis in (0, -(rank or math.inf)) for axis in axes)
+    if is_listed_per_sample(loss, tf.nest.flatten(y_pred)[0].shape.rank):
+        return ""
+    return why_not_per_sample(function.graph)
 
 
 def loss_of_global_batch(

@@ -123,8 +123,9 @@ def _choose_batch_size(
     if static_size:
         return static_size
 
+    activations = tf.nest.flatten([getattr(layer, "output", ()) for layer in _leaves(model)])
     sizes = []
-    for value in (*model.inputs, *variables):
+    for value in (*model.inputs, *variables, *(a for a in activations if hasattr(a, "shape"))):
         sizes += [length or sequence_length or 1 for length in value.shape]
     return min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.user_code import is_library_module, user_classes
@@ -31,7 +32,6 @@ from tfdist.dataflow.dependence import Form
 from tfdist.integration.losses.additive import is_additive
 from tfdist.step.replicas import (
     as_one_process,
-    compares_samples,
     corrector,
     current_step,
     in_replica,
@@ -167,14 +167,14 @@ def _update(
             return update(*args, **kwargs)
     arguments = _Arguments(current, args, kwargs)
     samples = arguments.tensors(arguments.samples)
-    compares = False
-    if is_builtin:
+    is_per_sample = is_builtin
+    if is_builtin and getattr(metric, "_fn", None) is not None:
         # The predictions are the second argument, or else the only one.
         prediction_rank = samples[:2][-1].shape.rank if samples else None
-        compares = compares_samples(metric, prediction_rank)
+        is_per_sample = is_listed_per_sample(metric, prediction_rank)
 
     with using(None):
-        if is_builtin and not compares and (samples or not arguments.is_changed):
+        if is_per_sample and (samples or not arguments.is_changed):
             return arguments.call(update, samples)
         if not samples and current is None:
             return arguments.call(update, samples)

@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.user_code import may_mix_samples
 from tfdist._compat.variables import depends_on_samples
 from tfdist.comm.process_group import is_ours
 from tfdist.dataflow.dependence import Dependence, Form
@@ -100,7 +101,8 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
             share = tf.cast(step_context().batch_share(), result.dtype)
             return tf.math.divide_no_nan(result, share)
         shape = tf.convert_to_tensor(loss).shape
-        if not shape.rank:
+        # The only arrays that built-in layers add come from regularizers of weights.
+        if not shape.rank or not may_mix_samples(self):
             return result
         # A regularizer may return one value per weight, with the batch size as its length; it
         # depends on variables only.
