@@ -143,6 +143,10 @@ group.add("LogicalNot", lambda x: ~(x > 0.5))
 group.add("Cast Invert", lambda x: ~ints(x))
 group.add("Bitcast", lambda x: tf.bitcast(x, tf.int32))
 group.add_raw("Bucketize", lambda op, x: op(x, [0.3, 0.6]))
+group.add_raw(
+    "Bincount DenseBincount",
+    lambda op, x: [op(ints(tf.reshape(x, [-1])), 9, w) for w in ([], frozen(tf.reshape(x, [-1])))],
+)
 group.add_raw("DenseBincount", lambda op, x: [op(ints(x), 9, frozen(x)), op(ints(x), 9, [])])
 group.add_raw("InTopKV2", lambda op, x: op(x, ints(x[:, 0], 3), 1))
 group.add_raw("LowerBound UpperBound", lambda op, x: op(tf.cumsum(x, 1), 2 * x))
@@ -211,6 +215,10 @@ group.add("GatherV2", lambda x: tf.gather(x, [2, 0], axis=1))
 group.add("GatherV2", lambda x: tf.gather(x, ints(x, 3), batch_dims=1))
 group.add("ResourceGather", lambda x: tf.gather(embeddings(), ints(x)))
 group.add("GatherNd", lambda x: tf.gather_nd(constant(9, 9, 2), ints(x[:, :2])))
+group.add_raw(
+    "TensorScatterAdd",
+    lambda op, x: [op(fill([3, 3]), ints(x[:, :1], 3), x) for fill in (tf.zeros, tf.ones)],
+)
 group.add("ScatterNd", lambda x: tf.scatter_nd(ints(x[:, :1], 3), x, [3, 3]))
 group.add_raw("UnsortedSegmentSum", lambda op, x: op(x, ints(x[:, 0], 3), 3))
 

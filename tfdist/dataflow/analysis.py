@@ -13,6 +13,7 @@ The original operations stay in the graph, and TensorFlow prunes those that noth
 """
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 
 import tensorflow as tf
@@ -23,6 +24,7 @@ from tfdist.dataflow.dependence import Dependence, Form, unknown
 from tfdist.dataflow.operations import as_recorded, can_replay, label_of, Operation, replay
 from tfdist.dataflow.propagation import Propagation
 from tfdist.dataflow.sources import Sources
+from tfdist.dataflow.symbolic import with_contents
 from tfdist.errors import UnsupportedStepError
 
 _BRANCHES, _LOOPS = (("If", "StatelessIf", "Case", "StatelessCase"), ("While", "StatelessWhile"))
@@ -211,11 +213,11 @@ class Analysis:
             and (value := self._inside(tensor, operation, inputs)) is not None
         ):
             return value
-        if (
-            dependence := _of_shapes(operation, [each.dependence for each in inputs], index)
-        ) is not None:
+        given = [each.dependence for each in inputs]
+        if (dependence := _of_shapes(operation, given, index)) is not None:
             return Value(
-                self.output(operation, inputs, index) if self.is_inlining else tensor, dependence
+                self.output(operation, inputs, index) if self.is_inlining else tensor,
+                with_contents(dependence, operation, given, index),
             )
         if tensor.dtype.is_floating and self.sources.is_gradient(operation):
             return Value(
@@ -224,7 +226,8 @@ class Analysis:
                     "it has a gradient that was not computed by tf.GradientTape or tf.gradients"
                 ),
             )
-        return Propagation(self).apply(operation, inputs, index)
+        value = Propagation(self).apply(operation, inputs, index)
+        return Value(value.tensor, with_contents(value.dependence, operation, given, index))
 
     def _leaf(
         self,
@@ -301,6 +304,8 @@ class Analysis:
             if not is_call or self.conversions is None:
                 raise
             return self._inline(graphs[0], inputs, index)
+        if not is_call:  # the elements of a shape may differ by branch or iteration
+            found = [each.but(symbolic=None) for each in found]
         found = [each for each in found if not each.is_zero] or found
         dependent = [each for each in found if not each.is_invariant] or found
         if len({each.scale for each in found}) > 1 or len({each.form for each in dependent}) > 1:
@@ -379,13 +384,10 @@ def _of_shapes(operation: Operation, inputs: list[Dependence], index: int) -> De
         like = inputs[0] if inputs[0].form is Form.SAMPLES and kind != "Rank" else Dependence()
         return Dependence(
             like.form,
-            0,
-            1,
-            like.axis,
-            (),
-            like.is_regular,
-            like.is_certain,
-            like.is_stacked,
+            axis=like.axis,
+            is_regular=like.is_regular,
+            assumption=like.assumption,
+            symbolic=like.symbolic and dataclasses.replace(like.symbolic, indexed_length=None),
             is_zero=kind == "ZerosLike",
         )
     forms = {each.form for each in inputs}

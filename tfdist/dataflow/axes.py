@@ -1,327 +1,240 @@
-"""What an operation does to the batch axis of its inputs, in a step that was traced on a shard.
+"""Asks `tfdist.spmd` what an operation does to the batch axis, in a step traced on a shard.
 
-The rules of `tfdist.spmd` answer that. This module adds what they cannot know: here shapes and
-indices count the replica's own samples, and a tensor of unknown rank cannot be gathered.
+This module has no rules. Where the partitioner would gather, it returns an `assumptions` flow.
 """
 
-import math
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Sequence
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist.dataflow.assumptions import assume_per_sample
 from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.flow import Batched, Effect, Flow, REDUCTIONS, static_axes
+from tfdist.dataflow.flow import Effect, Flow, REDUCTIONS
 from tfdist.dataflow.operations import Operation
-from tfdist.dataflow.signatures import follow_signature
-from tfdist.spmd.rules import elementwise
+from tfdist.dataflow.sizes import ASSUMED_RANK
+from tfdist.dataflow.symbolic import BATCH, describe, is_nonlinear_size, SELECTION
+from tfdist.spmd import layouts, positions
+from tfdist.spmd.operands import Operands, UnknownError
+from tfdist.spmd.placement import Multiple, Partial, Sharded
+from tfdist.spmd.plan import place_without_collectives
+from tfdist.spmd.program import Node, Value
+from tfdist.spmd.propagation import CONTROL_FLOW, IDENTITIES
+from tfdist.spmd.rules import elementwise, RULES
+from tfdist.spmd.signature import Signature
 
-Rule = Callable[[Operation, list[Batched], Sequence[Dependence]], Flow | None]
-ELEMENTWISE = elementwise.TYPES | frozenset(
-    "BiasAdd EnsureShape Identity IdentityN PreventGradient Snapshot StopGradient".split()
-)
-_IRREGULAR = frozenset(
-    (
-        "DynamicPartition RaggedRange RaggedTensorToSparse StringSplit StringSplitV2 Unique "
-        "UniqueV2 Where"
-    ).split()
-)
-SCATTERS = ("Bincount", "DenseBincount", "ScatterNd", "TensorScatterAdd", "UnsortedSegmentSum")
+_UNCHANGED = IDENTITIES | {"EnsureShape"}
+ELEMENTWISE = elementwise.TYPES | _UNCHANGED | {"BiasAdd"}
+# Along the batch axis, these are certain to combine samples. Of others, a rule only fails to show
+# that they do not.
+_MIXING = ("Cumprod", "Cumsum", "LogSoftmax", "ReverseV2", "Roll", "Softmax", "TopKV2")
 
 
 def follow(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
     """The batch axis of one output, where some input has such an axis, or holds the batch size."""
-    batched = [
-        Batched(arg, each.axis, operation.inputs[arg].shape.rank or 0)
-        for arg, each in enumerate(inputs)
-        if each.form is Form.SAMPLES
-    ]
-    if operation.type in _IRREGULAR:
-        return Flow(Effect.KEPT, is_certain=False, is_regular=False)
-    if not batched:
-        return _created(operation, inputs, index)
+    values = list(map(describe, operation.inputs, inputs))
+    node = Node(operation, values, list(map(Value.of, operation.outputs)), [])
+    axes = {arg: each.axis for arg, each in enumerate(inputs) if each.form is Form.SAMPLES}
+    has_lists = any(value.dtype == tf.variant for value in (*values, *node.outputs))
+
     flow = None
-    # An axis may have been guessed at an unknown rank.
-    if all(source.axis < source.rank or not source.rank for source in batched):
-        if operation.type in _ON_SHARDS:
-            flow = _ON_SHARDS[operation.type](operation, batched, inputs)
-        else:
-            flow = follow_signature(operation, batched, index)
-    shape = operation.outputs[index].shape
-    if (
-        flow
-        and flow.effect is Effect.KEPT
-        and shape.rank == 0
-        and operation.outputs[index].dtype != tf.variant
-    ):
-        return Flow(Effect.UNKNOWN)  # its input had no known shape, and turns out to be a scalar
-    is_guessed = not all(inputs[each.arg].is_certain for each in batched)
-    if (
-        flow
-        and is_guessed
-        and flow.effect not in (Effect.KEPT, Effect.COMPARED)
-        and shape.rank
-        and shape.num_elements() != 1
-    ):
-        # If the axis was guessed wrongly, this result still has it, and must not be combined with
-        # other replicas' results.
-        if not shape.is_fully_defined():
-            flow = None
-        elif operation.inputs[batched[0].arg].shape.is_fully_defined():
-            flow = Flow(Effect.UNKNOWN)
-    # A recurrent layer's loop holds the samples in a list over time, which says more than its
-    # initial state.
-    lists = [each for each in batched if operation.inputs[each.arg].dtype == tf.variant]
-    return flow or _by_shape(operation, (lists or batched)[0], index)
+    if operation.type in _UNCHANGED and index in axes:
+        flow = Flow(Effect.KEPT, axes[index], symbolic=values[index])
+    elif has_lists or operation.type in CONTROL_FLOW:
+        flow = _by_propagation(node, inputs, index)
+    elif any(values[arg].shape is None for arg in axes):
+        flow = _at_unknown_rank(node, axes, index)
+    elif all(values[arg].has_batch_axis for arg in axes):
+        flow = _by_positions(node) or _by_rule(node, axes, index)
+
+    if flow is None or _contradicts_shapes(flow, operation, inputs, index):
+        return assume_per_sample(operation, inputs, index)
+    if any(map(is_nonlinear_size, inputs)):
+        return flow._replace(is_assumed=True)
+    return flow
 
 
-def _by_shape(operation: Operation, source: Batched, index: int) -> Flow:
-    """Looks for an output dimension whose length, known or unknown, matches the batch axis."""
-    shape = operation.outputs[index].shape
-    is_list = operation.inputs[source.arg].dtype == tf.variant
-    if operation.outputs[index].dtype == tf.variant and "While" in operation.type and not is_list:
-        # A list with an element for each iteration, which may hold all samples.
-        return Flow(Effect.KEPT, 1, is_certain=False)
-    if shape.rank is None or operation.outputs[index].dtype == tf.variant:
-        return Flow(Effect.KEPT, source.axis, is_certain=False)
-    size = operation.inputs[source.arg].shape[source.axis] if source.axis < source.rank else None
-    candidates = [axis for axis, length in enumerate(shape) if length is None or length == size]
-    if operation.type == "TensorListStack" and source.axis:
-        candidates = [axis for axis in candidates if axis]
-    if not candidates:
-        return (
-            Flow(Effect.KEPT, is_certain=False)
-            if size is not None and shape.rank
-            else Flow(Effect.UNKNOWN)
-        )
-    axis = source.axis if source.axis in candidates else candidates[0]
-    return Flow(
-        Effect.KEPT,
-        axis,
-        is_certain=(size is None and len(candidates) == 1) or axis == source.axis == 0,
-    )
-
-
-def _created(operation: Operation, inputs: Sequence[Dependence], index: int) -> Flow:
-    """A tensor that is made in the size of the batch, as by `tf.random.normal` or `tf.tile`."""
-    size, shape = (
-        next(each for each in inputs if each.form is Form.SIZE),
-        operation.outputs[index].shape,
-    )
-    if operation.outputs[index].dtype == tf.variant:
-        is_length = operation.type == "TensorListReserve" and inputs[1].form is Form.SIZE
-        return Flow(Effect.KEPT, int(not is_length), is_certain=False)
-    if shape.rank == 0:
+def _by_propagation(node: Node, inputs: Sequence[Dependence], index: int) -> Flow | None:
+    """Follows a loop, a branch or an operation on a tensor list, which counts as stacked."""
+    if not isinstance(node.op, tf.Operation):
+        return None
+    for value, dependence in zip(node.inputs, inputs, strict=True):
+        if dependence.form is Form.SAMPLES and not value.has_batch_axis:
+            if dependence.assumption and dependence.symbolic is None:
+                return None
+    result = place_without_collectives(node.op, node.inputs, index)
+    if result is None:
+        return None
+    held = result.element or result
+    if isinstance(held.placement, Partial):
         return Flow(Effect.UNKNOWN)
-    if shape.rank in (None, len(size.degrees)):
-        axes = np.flatnonzero(size.degrees)
-        return Flow(Effect.KEPT, int(axes[0]), len(axes) == 1 and size.is_certain, size.is_regular)
-    return Flow(
-        Effect.KEPT,
-        next((axis for axis, length in enumerate(shape) if length is None), 0),
-        False,
-        size.is_regular,
-    )
+    if node.op.type in ("EmptyTensorList", "TensorListReserve") and inputs[1].form is not Form.SIZE:
+        return Flow(Effect.KEPT, 1, symbolic=result)  # its first write decides
+    flow = _of_result(held)
+    if flow is None or held is result:
+        return flow
+    return flow._replace(axis=flow.axis + 1, symbolic=result)
 
 
-def _first(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
-    return Flow(Effect.KEPT, batched[0].axis)
-
-
-def _broadcast(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
-    rank = operation.outputs[0].shape.rank
-    if rank is None:
-        return Flow(
-            Effect.KEPT, batched[0].axis, is_certain=len(batched) == 1 and batched[0].axis == 0
-        )
-    # An input of unknown rank, such as the result of a Python function, is taken to have the
-    # result's.
-    axes = {each.axis + rank - (each.rank or rank) for each in batched}
-    return Flow(Effect.KEPT, axes.pop()) if len(axes) == 1 else Flow(Effect.COMPARED)
-
-
-def _reduce(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    source, reduced = batched[0], REDUCTIONS.get(operation.type, Effect.UNKNOWN)
-    if operation.outputs[0].shape.rank == 0:
-        return Flow(reduced)
-    axes = static_axes(operation, 1, source.rank)
-    if axes is None:
-        # Of a tensor of unknown rank, `tf.reduce_sum(x)` takes `tf.range(tf.rank(x))`.
-        producer = (
-            getattr(operation.inputs[1], "op", None)
-            if tf.is_symbolic_tensor(operation.inputs[1])
-            else None
-        )
-        return Flow(reduced) if producer is not None and producer.type == "Range" else None
-    if source.axis in axes:
-        return Flow(reduced)
-    keeps_dims = not operation.type.startswith("Arg") and operation.get_attr("keep_dims")
-    return Flow(
-        Effect.KEPT, source.axis - (0 if keeps_dims else sum(axis < source.axis for axis in axes))
-    )
-
-
-def _reshape(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    source, shape = batched[0], operation.outputs[0].shape
-    if inputs[1].form is Form.SIZE:
-        flow = _created(operation, inputs, 0)
-        return flow._replace(is_regular=True if inputs[1].is_regular and flow.is_certain else None)
-    given = operation.inputs[0].shape
-    if not shape.is_fully_defined() or not given.is_fully_defined() or not shape.rank:
-        return Flow(Effect.KEPT) if source.axis == 0 and shape.rank and shape[0] is None else None
-    # The same for any number of samples, even 0 or 1, since all replicas must decide alike.
-    if source.axis == 0 and (given[0] <= 1 or shape[0] != 1):
-        return Flow(Effect.KEPT)
-    if given[source.axis] <= 1:
+def _by_positions(node: Node) -> Flow | None:
+    """Follows a mask, or a lookup or scatter at positions within the replica's own shard."""
+    result = node.outputs[0]
+    if node.op.type == "Where":
+        positions.select(node, [], [BATCH])
+    else:
+        positions.place_indexing(node)
+    if not node.layouts:
         return None
-    before = math.prod(given[: source.axis])
-    return Flow(
-        Effect.KEPT,
-        next((axis for axis in range(shape.rank) if math.prod(shape[: axis + 1]) > before), 0),
-    )
+    if node.op.type == "Where":
+        layouts.set_placement(result, Sharded(0, SELECTION))
+        result.refine((Multiple(SELECTION), None))
+    return _of_result(result)
 
 
-def _strided_slice(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    """Follows the batch axis past new, removed and skipped axes."""
-    source, count = batched[0], operation.inputs[1].shape.num_elements()
-    if not source.rank or not count:
+def _by_rule(node: Node, axes: dict[int, int], index: int) -> Flow | None:
+    kind = node.op.type
+    signature = _signature(node)
+    if signature is None:
         return None
-    new, shrink, ellipsis = (
-        operation.get_attr(f"{name}_mask") for name in ("new_axis", "shrink_axis", "ellipsis")
-    )
-    given = made = 0
-    for entry in range(count):
-        if new >> entry & 1:
-            made += 1
+    layouts.infer_shapes(signature, node.inputs, node.outputs)
+    result = node.outputs[index]
+    if not axes:
+        positions.track(node)
+        return _of_result(result)
+
+    labels = [signature.label_of(arg, axis) for arg, axis in axes.items()]
+    if None in labels:
+        # Integers along the batch axis are bookkeeping, such as the offsets of a ragged tensor.
+        if kind in _MIXING and node.inputs[0].dtype.is_floating:
+            return Flow(Effect.COMPARED)
+        if _picks_one_sample(node.op, axes):
+            return Flow(Effect.UNKNOWN)
+        if kind == "Reshape" and _readings_of_constant_shape(node):
+            return None  # the inferred shape would take the local batch size for a constant
+    elif len(set(labels)) > 1:
+        if kind not in (*positions.INDEX_INPUTS, "ConcatV2"):
+            return Flow(Effect.COMPARED)
+    elif labels[0] in signature.outputs[index]:
+        shardings = [v.placement for v in node.inputs if isinstance(v.placement, Sharded)]
+        blocks = signature.blocks or max(sharding.blocks for sharding in shardings)
+        axis = signature.outputs[index].index(labels[0])
+        result.placement = Sharded(axis, shardings[0].batch, blocks)
+        positions.track(node)
+        has_statistics = kind.startswith("FusedBatchNorm") and node.op.get_attr("is_training")
+        return Flow(Effect.KEPT, axis, is_assumed=bool(has_statistics), symbolic=result)
+    elif not any(isinstance(dim, Multiple) for dim in signature.shape or ()) or kind in REDUCTIONS:
+        return Flow(REDUCTIONS.get(signature.reduction, Effect.UNKNOWN))
+
+    # The rule does not keep samples apart, but may still know the length of the result.
+    flow = _of_result(result)
+    return None if flow is None else flow._replace(is_assumed=True)
+
+
+def _picks_one_sample(operation: Operation, axes: dict[int, int]) -> bool:
+    if operation.type == "StridedSlice" and 0 in axes:
+        return bool(operation.get_attr("shrink_axis_mask") >> axes[0] & 1)
+    return operation.type in ("ArgMax", "ArgMin")
+
+
+def _signature(node: Node) -> Signature | None:
+    rule = RULES.get(node.op.type)
+    if rule is None:
+        return None
+    with contextlib.suppress(UnknownError):
+        if node.op.type == "Reshape":
+            for shape in _readings_of_constant_shape(node):
+                signature = rule.signature(Operands(node.op, [node.inputs[0], shape]))
+                if signature.blocks is not None:
+                    return signature
+        return rule.signature(Operands(node.op, node.inputs))
+    return None
+
+
+def _readings_of_constant_shape(reshape: Node) -> list[Value]:
+    """Returns a static target shape once for each element that may hold the local batch size."""
+    source, target = reshape.inputs
+    sharding = source.placement
+    given = reshape.op.inputs[0].shape
+    made = reshape.op.outputs[0].shape
+    if not isinstance(sharding, Sharded) or not source.shape or not given.rank or not made.rank:
+        return []
+    if target.contents is not None and any(isinstance(d, Multiple) for d in target.contents.flat):
+        return []
+    length = given[sharding.axis]
+    dim = source.shape[sharding.axis]
+    if length is None or not isinstance(dim, Multiple):
+        return []
+
+    size = length // (dim.factor or 1)
+    shapes = []
+    # With one sample every reading fits, so the unchanged axis comes first.
+    for axis in sorted(range(made.rank), key=lambda a: (a, made[a]) != (sharding.axis, length)):
+        contents = np.array(made.as_list(), object)
+        if made[axis] == length:
+            contents[axis] = dim
+        elif size and made[axis] and made[axis] % size == 0:
+            contents[axis] = Multiple(dim.batch, made[axis] // size)
+        else:
             continue
-        width = (
-            source.rank - given - sum(not new >> later & 1 for later in range(entry + 1, count))
-            if ellipsis >> entry & 1
-            else 1
-        )
-        if given + width > source.axis:
-            if ellipsis >> entry & 1:
-                break
-            if shrink >> entry & 1:
-                return Flow(Effect.UNKNOWN)
-            return _part_of_batch(operation, inputs, entry)._replace(axis=made)
-        given, made = given + width, made + (0 if shrink >> entry & 1 else width)
-    return Flow(Effect.KEPT, made + source.axis - given)
+        shapes.append(Value(target.dtype, contents.shape, contents=contents))
+    return shapes
 
 
-def _part_of_batch(operation: Operation, inputs: Sequence[Dependence], entry: int) -> Flow:
-    """Classifies a slice along the batch axis.
+def _at_unknown_rank(node: Node, axes: dict[int, int], index: int) -> Flow | None:
+    """Applies the rule of an operation that accepts any rank, by supplying one."""
+    operation = node.op
+    result = node.outputs[index]
+    if operation.type in ELEMENTWISE or operation.type == "Transpose":
+        ranks = [len(value.shape or ()) for value in (result, *node.inputs)]
+        rank = max(*ranks, max(axes.values()) + 1)
+        # Broadcasting may add axes in front.
+        is_assumed = result.shape is None and sum(v.shape != () for v in node.inputs) > 1
+    elif operation.type in (*REDUCTIONS, "ArgMax", "ArgMin", "EuclideanNorm", "L2Loss", "Prod"):
+        rank = ASSUMED_RANK
+        reduced = node.inputs[-1]
+        tensor = operation.inputs[-1]
+        if reduced.contents is None and tensor.op.type == "Range":  # `tf.range(tf.rank(x))`
+            reduced.contents = np.arange(rank).astype(object)
+        is_assumed = reduced.contents is not None and -1 in reduced.contents
+    else:
+        return _by_rule(node, axes, index)
 
-    It takes the full axis, a multiple of the batch size, or samples chosen by position.
-    """
-    is_whole = operation.get_attr("begin_mask") & operation.get_attr("end_mask") & 1 << entry
-    strides = tf.get_static_value(operation.inputs[3])
-    by_size = [each for each in inputs[1:3] if each.form is Form.SIZE]
-    is_multiple = by_size and not any(
-        math.isnan(degree) for each in by_size for degree in each.degrees
-    )
-    is_plain = strides is not None and strides[entry] == 1 and (is_whole or is_multiple)
-    if is_plain or not operation.inputs[0].dtype.is_floating:
-        return Flow(Effect.KEPT)
-    return Flow(Effect.COMPARED, is_certain=False)
-
-
-def _gather(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    """The result has the batch axis of the indices if they have one, else that of the values."""
-    axes = (
-        [0]
-        if operation.type == "ResourceGather"
-        else static_axes(operation, 2, operation.inputs[0].shape.rank or 0)
-    )
-    if axes is None:
+    for arg, value in enumerate(node.inputs):
+        if value.shape is None:
+            value.shape = (None,) * rank if arg in axes else ()
+    flow = _by_rule(node, axes, index)
+    if flow is None or flow.effect is Effect.COMPARED:
         return None
-    if batched[-1].arg == 1:
-        picks_samples = (
-            len(batched) == 2
-            and axes[0] == batched[0].axis
-            and operation.outputs[0].dtype.is_floating
-        )
-        # A mask's positions keep the order, and a shuffle is random in one process too.
-        if (
-            picks_samples
-            and inputs[0].is_regular
-            and inputs[1].is_regular
-            and not inputs[1].is_random
-        ):
-            return Flow(Effect.COMPARED, is_certain=False)
-        offset = 0 if operation.get_attr("batch_dims") else axes[0]
-        return Flow(Effect.KEPT, offset + batched[-1].axis, is_regular=inputs[1].is_regular)
-    return Flow(Effect.KEPT, batched[0].axis) if axes[0] > batched[0].axis else None
+    return flow._replace(is_assumed=is_assumed or flow.is_assumed, symbolic=None)
 
 
-def _scatter(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow | None:
-    """Classifies a sum into bins, which are per sample or, as in a confusion matrix, per batch."""
-    shape = operation.outputs[0].shape
-    if operation.type == "UnsortedSegmentSum" and batched[0].arg == 0:
-        indexed = operation.inputs[1].shape.rank
-        if indexed is not None and batched[0].axis >= indexed:
-            return Flow(Effect.KEPT, batched[0].axis - indexed + 1)
-    elif operation.type in ("ScatterNd", "TensorScatterAdd") and len(batched) == 1:
-        source, indices = batched[0], int(operation.type == "TensorScatterAdd")
-        # All samples are scattered to the same places.
-        if source.arg == indices + 1 and shape.rank and source.rank:
-            return Flow(
-                Effect.KEPT, max(0, source.axis + shape.rank - source.rank), is_certain=False
-            )
-    bins = inputs[{"Bincount": 1, "DenseBincount": 1, "TensorScatterAdd": 0}.get(operation.type, 2)]
-    is_per_sample = operation.type == "DenseBincount" and batched[0].rank != 1
-    if bins.form is Form.SHARED and not is_per_sample and shape[1:].is_fully_defined():
-        return Flow(Effect.SUMMED)
-    return Flow(
-        Effect.KEPT,
-        is_certain=False,
-        is_regular=True if bins.form is Form.SIZE and bins.is_regular else None,
-    )
+def _of_result(result: Value) -> Flow | None:
+    """Returns the axis that is sharded, or whose length is a multiple of the batch size."""
+    lengths = {a: dim for a, dim in enumerate(result.shape or ()) if isinstance(dim, Multiple)}
+    if isinstance(result.placement, Sharded):
+        lengths = {result.placement.axis: Multiple(result.placement.batch)}
+    if not lengths:
+        return None
+    axis = min(lengths)
+    is_regular = not lengths[axis].batch.is_selection
+    return Flow(Effect.KEPT, axis, len(lengths) > 1, is_regular, result)
 
 
-def _split(operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]) -> Flow:
-    """Classifies a split, which along the batch axis undoes a concatenation or picks samples."""
-    source = batched[0]
-    axes = static_axes(operation, 0 if operation.type == "Split" else 2, source.rank) or []
-    is_by_position = (
-        source.axis in axes
-        and operation.outputs[0].dtype.is_floating
-        and not inputs[source.arg].is_stacked
-    )
-    return (
-        Flow(Effect.COMPARED, is_certain=False)
-        if is_by_position
-        else Flow(Effect.KEPT, source.axis)
-    )
-
-
-def _broadcast_to(
-    operation: Operation, batched: list[Batched], inputs: Sequence[Dependence]
-) -> Flow:
-    return _broadcast(operation, batched[:1], inputs)
-
-
-_ON_SHARDS: dict[str, Rule] = {
-    # These must be followed at an unknown rank too.
-    **dict.fromkeys(ELEMENTWISE, _broadcast),
-    **dict.fromkeys([*REDUCTIONS, "ArgMax", "ArgMin", "EuclideanNorm", "Prod"], _reduce),
-    "L2Loss": lambda *_: Flow(Effect.SUMMED),
-    # These take shapes or indices.
-    **dict.fromkeys(["ConcatV2", "Slice", "Tile"], _first),
-    **dict.fromkeys(["GatherV2", "ResourceGather"], _gather),
-    **dict.fromkeys(["Split", "SplitV"], _split),
-    **dict.fromkeys(SCATTERS, _scatter),
-    "BroadcastTo": _broadcast_to,
-    "Reshape": _reshape,
-    "StridedSlice": _strided_slice,
-}
+def _contradicts_shapes(
+    flow: Flow, operation: Operation, inputs: Sequence[Dependence], index: int
+) -> bool:
+    """Returns whether the result shows that an earlier assumption may have been wrong."""
+    output = operation.outputs[index]
+    if flow.effect is Effect.KEPT:
+        return output.shape.rank == 0 and output.dtype != tf.variant
+    if flow.effect not in REDUCTIONS.values() or not output.shape.rank:
+        return False
+    if output.shape.is_fully_defined():
+        return False
+    # If the result still has the batch axis, it must not be combined with other replicas' results.
+    for tensor, source in zip(operation.inputs, inputs, strict=True):
+        if source.form is Form.SAMPLES and source.assumption:
+            if source.axis or not source.is_regular or tensor.shape[:1].is_fully_defined():
+                return True
+    return False

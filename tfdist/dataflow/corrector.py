@@ -41,6 +41,14 @@ def using(corrector: Corrector | None) -> Iterator[None]:
         _thread.corrector = before
 
 
+def declaring_per_sample(arguments: object) -> contextlib.AbstractContextManager[None]:
+    """Returns a context whose operations need no warning, if the step is analyzed per replica."""
+    corrector = current_corrector()
+    if corrector is None:
+        return contextlib.nullcontext()
+    return corrector.sources.declaring_per_sample(arguments)
+
+
 class Corrector:
     """Makes one replica's step contribute what it must for the result of one process."""
 
@@ -121,7 +129,7 @@ class Corrector:
                 found.form is Form.SAMPLES
                 and found.axis == 0
                 and found.is_regular
-                and found.is_certain
+                and not found.assumption
                 and not found.doubt
             )
         return False
@@ -415,7 +423,7 @@ class Corrector:
     def _written(self, copy: tf.Variable, value: Value) -> Value:
         dependence = value.dependence
         if dependence.form is Form.SAMPLES:
-            self._refuse_samples(copy, is_certain=dependence.is_certain)
+            self._refuse_samples(copy, is_certain=not dependence.assumption)
             return value
         if not (dependence.is_invariant and dependence.is_random):
             return self.as_degree(value, 0)

@@ -18,6 +18,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 
+from tfdist.spmd.program import Value
+
 OVERRIDE = 'pass loss_reduction="mean" or "sum" to the strategy'
 """The remedy that the errors and warnings of the analysis name."""
 
@@ -49,9 +51,8 @@ class Dependence:
             size.
         is_regular: Whether the batch axis is proportional to the number of samples, unlike after
             `tf.boolean_mask`.
-        is_stacked: Whether the batch axis holds several batches behind each other, which may be
-            split again.
-        is_certain: Whether `axis` is known, and not inferred from shapes alone.
+        assumption: What `axis` rests on; empty if rules show it.
+        symbolic: What the rules have inferred of its shape or, if it is a shape, of its elements.
         is_constant: Whether it is made of Python numbers alone.
         is_zero: Whether it is a constant zero, which has any degree.
         is_state: Whether it is the value of a variable.
@@ -68,8 +69,8 @@ class Dependence:
     axis: int = 0
     degrees: tuple[float, ...] = ()
     is_regular: bool = True
-    is_certain: bool = True
-    is_stacked: bool = False
+    assumption: str = ""
+    symbolic: Value | None = dataclasses.field(default=None, compare=False)
     is_constant: bool = False
     is_zero: bool = False
     is_state: bool = False
@@ -80,7 +81,10 @@ class Dependence:
 
     def but(self, **changes: object) -> Dependence:
         """A copy with some attributes changed."""
-        return dataclasses.replace(self, **changes)  # type: ignore[arg-type]
+        # `dataclasses.replace` is several times slower, and eager steps copy for each operation.
+        copy = object.__new__(Dependence)
+        vars(copy).update(vars(self), **changes)
+        return copy
 
     @property
     def scale(self) -> tuple[float, float]:

@@ -71,6 +71,12 @@ class Recorder:
         """
         return tensor.op if tf.is_symbolic_tensor(tensor) else self._producers.get(id(tensor))
 
+    def operations(self) -> list[Operation]:
+        """Returns what has run eagerly or been added to the current graph, oldest first."""
+        if tf.executing_eagerly():
+            return list(self._producers.values())
+        return list(tf.compat.v1.get_default_graph().get_operations())
+
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Records the eager operations that run in this context.

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING
 import tensorflow as tf
 
 from tfdist.dataflow import axes, sizes
+from tfdist.dataflow.assumptions import DECLARED, warning_about
 from tfdist.dataflow.conversions import CannotConvertError, multiply, Value
 from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, REDUCED, unknown
 from tfdist.dataflow.flow import Effect, Flow
 from tfdist.dataflow.operations import Operation
 from tfdist.errors import UnsupportedStepError
+from tfdist.spmd.propagation import CONTROL_FLOW
 
 if TYPE_CHECKING:
     from tfdist.dataflow.analysis import Analysis
@@ -24,6 +26,14 @@ if TYPE_CHECKING:
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
 # The scopes in which TensorFlow lays out a ragged or repeated tensor.
 _LAYOUTS = ("Repeat", "Ragged", "bincount")
+# For each sum into bins: the inputs that choose the bins, and that decide their number.
+_BINS = {
+    "Bincount": (0, 1),
+    "DenseBincount": (0, 1),
+    "ScatterNd": (0, 2),
+    "TensorScatterAdd": (1, 0),
+    "UnsortedSegmentSum": (1, 2),
+}
 _FORMS = {Effect.MAXIMUM: Form.MAXIMUM, Effect.MINIMUM: Form.MINIMUM}
 # The operations that pass a sum or mean on unchanged, or multiplied.
 _PRODUCTS = frozenset("BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul Mul MulNoNan".split())
@@ -215,36 +225,25 @@ class Propagation:
         self, operation: Operation, inputs: list[Value], value: Value, index: int
     ) -> Value:
         given, result = [each.dependence for each in inputs], value.dependence
-        flow = axes.follow(operation, given, index)
+        flow = self._follow(operation, given, index)
         batched = [each for each in given if each.form is Form.SAMPLES]
-        is_certain = flow.is_certain and all(each.is_certain for each in batched)
         is_regular = (
             all(each.is_regular for each in batched) if flow.is_regular is None else flow.is_regular
         )
-        if _reduces_ragged_rows(operation):
-            flow = Flow(Effect.KEPT)
-        if (
-            flow.effect is Effect.SUMMED
-            and operation.type in axes.SCATTERS
-            and self._analysis.sources.has_read_sizes()
-        ):
-            flow = Flow(Effect.UNKNOWN)  # the number of bins may be the local batch size
+        assumption = self._assumption(operation, given, flow)
         if flow.effect is Effect.COMPARED:
-            self._refuse_comparison(operation, is_certain=is_certain and is_regular)
-            return Value(value.tensor, result.but(form=Form.SAMPLES, is_certain=False))
+            self._refuse_comparison(operation, is_certain=not assumption and is_regular)
+            assumption = assumption or warning_about(operation)
+            return Value(value.tensor, result.but(form=Form.SAMPLES, assumption=assumption))
         if flow.effect is Effect.KEPT:
-            shape = operation.outputs[index].shape
-            result = result.but(
-                is_stacked=any(each.is_stacked for each in batched)
-                or operation.type in ("ConcatV2", "Tile")
-            )
-            is_certain |= bool(shape.rank) and [
-                axis for axis, length in enumerate(shape) if length is None
-            ] == [flow.axis]
             return Value(
                 value.tensor,
                 result.but(
-                    form=Form.SAMPLES, axis=flow.axis, is_certain=is_certain, is_regular=is_regular
+                    form=Form.SAMPLES,
+                    axis=flow.axis,
+                    is_regular=is_regular,
+                    assumption=assumption,
+                    symbolic=flow.symbolic,
                 ),
             )
         if flow.effect is Effect.UNKNOWN:
@@ -277,6 +276,38 @@ class Propagation:
         return Value(
             multiply(value.tensor, weight), result.but(degree=result.degree + 1, constants=None)
         )
+
+    def _follow(self, operation: Operation, inputs: list[Dependence], index: int) -> Flow:
+        sources = self._analysis.sources
+        if operation.type in CONTROL_FLOW:
+            key = (operation, index, tuple(inputs))
+            if key not in sources.flows:
+                sources.flows[key] = axes.follow(operation, inputs, index)
+            return sources.flows[key]
+
+        flow = axes.follow(operation, inputs, index)
+        if _reduces_ragged_rows(operation):
+            return Flow(Effect.KEPT, is_assumed=True, is_regular=flow.is_regular)
+        if flow.effect is Effect.SUMMED and operation.type in _BINS:
+            # The rule adds up bins that all replicas share, but here they may be the replica's own.
+            indices, count = (inputs[arg] for arg in _BINS[operation.type])
+            is_by_position = "Scatter" in operation.type and indices.form is not Form.SAMPLES
+            is_static = operation.outputs[0].shape[1:].is_fully_defined()
+            if count.form is not Form.SHARED or is_by_position or not is_static:
+                return Flow(Effect.KEPT, is_assumed=True)
+            if sources.has_read_sizes():
+                return Flow(Effect.UNKNOWN)
+        return flow
+
+    def _assumption(self, operation: Operation, inputs: list[Dependence], flow: Flow) -> str:
+        """Returns what the batch axis of a result rests on, and warns if no rule has shown it."""
+        earlier = [each.assumption for each in inputs if each.assumption]
+        # Of a chain of such operations, only the first is named.
+        first = next((reason for reason in earlier if reason != DECLARED), "")
+        if flow.is_assumed and operation not in self._analysis.sources.declared:
+            first = first or warning_about(operation)
+            self._analysis.warn(first)
+        return first or (DECLARED if earlier or flow.is_assumed else "")
 
     def _refuse_comparison(self, operation: Operation, *, is_certain: bool) -> None:
         if not is_certain:

@@ -12,23 +12,24 @@ from tfdist.dataflow.operations import Operation
 MEASURES = ("Shape", "ShapeN", "Size")
 _ARITHMETIC = frozenset(
     (
-        "Add AddV2 Cast ConcatV2 ExpandDims FloorDiv FloorMod GatherV2 Identity Maximum Minimum "
-        "Mul Neg Pack Prod Reshape SelectV2 Slice Squeeze StopGradient StridedSlice Sub Unpack"
+        "Add AddV2 BroadcastArgs Cast ConcatV2 ExpandDims FloorDiv FloorMod GatherV2 Identity "
+        "Maximum Minimum Mul Neg Pack Prod Reshape SelectV2 Slice Squeeze StopGradient "
+        "StridedSlice Sub Unpack"
     ).split()
 )
-_ASSUMED_RANK = 8
+ASSUMED_RANK = 8
 
 
 def measure(kind: str, tensor: tf.Tensor, source: Dependence) -> Dependence:
     """The shape or size of a tensor."""
     if source.form is not Form.SAMPLES:
         return Dependence()
-    rank = tensor.shape.rank or _ASSUMED_RANK
+    rank = tensor.shape.rank or ASSUMED_RANK
     degrees = (
         (1.0,) if kind == "Size" else tuple(float(axis == source.axis) for axis in range(rank))
     )
     return Dependence(
-        Form.SIZE, degrees=degrees, is_regular=source.is_regular, is_certain=source.is_certain
+        Form.SIZE, degrees=degrees, is_regular=source.is_regular, assumption=source.assumption
     )
 
 
@@ -67,7 +68,7 @@ def compute(operation: Operation, inputs: Sequence[Dependence], index: int) -> D
         else sizes[0].factor,
         degrees=tuple(degrees),
         is_regular=all(each.is_regular for each in sizes),
-        is_certain=all(each.is_certain for each in sizes),
+        assumption=max(each.assumption for each in sizes),
     )
 
 
@@ -98,6 +99,9 @@ def _degrees(operation: Operation, inputs: list[np.ndarray], index: int) -> list
         return list(np.concatenate(inputs if kind == "Pack" else inputs[:-1]))
     if kind == "Unpack":
         return [first[index]]
+    if kind == "BroadcastArgs":
+        rank = max(map(len, inputs))
+        return list(np.max([np.pad(shape, (rank - len(shape), 0)) for shape in inputs], 0))
     if kind == "Prod":
         return [first.sum()]
     if kind in ("GatherV2", "Slice", "StridedSlice"):

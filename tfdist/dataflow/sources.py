@@ -1,12 +1,15 @@
 """The starting points of the analysis: constants, captures, function arguments and variables."""
 
+import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist.dataflow.assumptions import ARGUMENT
 from tfdist.dataflow.dependence import Dependence, Form
+from tfdist.dataflow.flow import Flow
 from tfdist.dataflow.operations import label, label_of, Operation, Recorder
 from tfdist.spmd.graphs import called_graphs
 
@@ -23,14 +26,34 @@ class Sources:
             batch.
         reads_metrics: Whether a metric's state is taken for the partial sum that it is; else it is
             left alone.
+        declared: The operations of functions that are declared per-sample.
+        flows: The effects of loops and branches, which are costly to follow again.
     """
 
     def __init__(self, has_read_sizes: Callable[[], bool] = lambda: False) -> None:
         self.has_read_sizes = has_read_sizes
         self.recorder = Recorder(self._note_read)
         self.reads_metrics = True
+        self.declared: set[Operation] = set()
+        self.flows: dict[tuple[Operation, int, tuple[Dependence, ...]], Flow] = {}
         self._written: dict[int, Dependence] = {}
         self._captures: dict[tf.Graph, dict[int, tf.Tensor]] = {}
+
+    @contextlib.contextmanager
+    def declaring_per_sample(self, arguments: object) -> Iterator[None]:
+        """Declares the operations in here per-sample, unless they use other tensors of the step."""
+        start = len(self.recorder.operations())
+        yield
+        operations = set(self.recorder.operations()[start:])
+        given = set(map(id, tf.nest.flatten(arguments, expand_composites=True)))
+        for operation in operations:
+            for tensor in operation.inputs:
+                if id(tensor) in given or tensor.dtype == tf.resource:
+                    continue
+                producer = self.recorder.producer(tensor)
+                if producer and producer not in operations and producer.type != "Const":
+                    return
+        self.declared |= operations
 
     def captured(self, tensor: tf.Tensor) -> tf.Tensor | None:
         """Returns the outer tensor that a function's placeholder or constant captures, if any."""
@@ -56,7 +79,7 @@ class Sources:
                 tensor.shape.rank > 0 and tensor.shape[0] is None
             )
             return (
-                Dependence(Form.SAMPLES, is_certain=False)
+                Dependence(Form.SAMPLES, assumption=ARGUMENT)
                 if is_batch and tensor.dtype != tf.resource
                 else Dependence()
             )

@@ -174,6 +174,23 @@ def plan_graph(
     return plan
 
 
+def place_without_collectives(
+    op: tf.Operation, inputs: Sequence[Value], index: int
+) -> Value | None:
+    """Returns one output of an operation; None if replicas must communicate to compute it."""
+    scheduler = Scheduler(global_randomness=False)
+    try:
+        block = Propagation([]).block_of_operation(op, inputs)
+        result = block.outputs[index]
+        scheduler.need(result, result.placement, None)
+        scheduler.schedule(block)
+    except NotPartitionableError:
+        return None
+    if any(communicates(value.placement, placement) for value, placement in scheduler.uses):
+        return None
+    return result
+
+
 def _gathers(uses: Sequence[tuple[Value, Placement]]) -> list[Gather]:
     gathers: dict[Value, Gather] = {}
     for value, placement in uses:

@@ -27,12 +27,12 @@ from tfdist.spmd.rules import RULES
 from tfdist.spmd.shape_arithmetic import evaluate
 from tfdist.spmd.signature import Layout, Signature
 
-_IDENTITIES = frozenset(("Identity", "IdentityN", "PreventGradient", "Snapshot", "StopGradient"))
+IDENTITIES = frozenset(("Identity", "IdentityN", "PreventGradient", "Snapshot", "StopGradient"))
 _SHAPE_CHECKS = ("EnsureShape", "PlaceholderWithDefault")
 _CALLS = ("PartitionedCall", "StatefulPartitionedCall")
 _BRANCHES = ("Case", "If", "StatelessCase", "StatelessIf")
 _LOOPS = ("StatelessWhile", "While")
-_CONTROL_FLOW = frozenset(_CALLS + _BRANCHES + _LOOPS)
+CONTROL_FLOW = frozenset(_CALLS + _BRANCHES + _LOOPS)
 _MAY_GROW = frozenset(("ConcatV2", "Pack", "Pad", "Reshape", "StridedSliceGrad", "Sum"))
 _MAX_ROUNDS = 12
 
@@ -79,6 +79,12 @@ class Propagation:
         self._nodes = outer
         return block
 
+    def block_of_operation(self, op: tf.Operation, inputs: Sequence[Value]) -> Block:
+        """Propagates through one operation and the graphs that it calls."""
+        self._nodes = []
+        self._depth = 1
+        return Block(list(inputs), self._nodes, self._visit(op, list(inputs)))
+
     def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[Value]:
         if graph not in self.graphs:
             self.graphs[graph] = in_order(graph)
@@ -94,13 +100,13 @@ class Propagation:
         marker = marker_of(op) if kind == "IdentityN" else None
         if marker is not None:
             return self._marked(op, inputs, marker)
-        if kind in _IDENTITIES or (kind in _SHAPE_CHECKS and inputs[0].placement != REPLICATED):
+        if kind in IDENTITIES or (kind in _SHAPE_CHECKS and inputs[0].placement != REPLICATED):
             if self._depth == 1:  # within a branch, a shape may hold for that branch only
                 for value, tensor in zip(inputs, op.outputs, strict=True):
                     value.refine(static_shape(tensor))
             return inputs
         # Functions of TensorFlow 1 have no graph to look into.
-        if kind in _CONTROL_FLOW and all(called_graphs(op)) and not effects.is_assertion(op):
+        if kind in CONTROL_FLOW and all(called_graphs(op)) and not effects.is_assertion(op):
             was_logged = self._in_logged_call
             self._in_logged_call = was_logged or op in self._logged_only
             results = self._control_flow(op, inputs)

@@ -3,6 +3,8 @@
 from collections.abc import Hashable
 from typing import NamedTuple
 
+import tensorflow as tf
+
 from tfdist.spmd.operands import integers, Operands, UnknownError
 from tfdist.spmd.placement import add, are_equal, Batch, Dim, factor_of, Multiple, Shape
 from tfdist.spmd.rules.registry import FIRST, labels, leading, rule, SECOND
@@ -176,6 +178,16 @@ def _scatter(op: Operands) -> Signature:
         raise UnknownError
     indices = labels(op.rank() - 1)
     return Signature([indices, indices], [[None] * len(op.sizes(2))], shape=op.sizes(2))
+
+
+@rule("TensorScatterAdd")
+def _scatter_into_zeros(op: Operands) -> Signature:
+    # Any other initial value would be counted once for each replica.
+    initial = tf.get_static_value(op.op.inputs[0])
+    if initial is None or not op.values[0].dtype.is_numeric or initial.any():
+        raise UnknownError
+    indices = labels(op.rank(1) - 1)
+    return Signature([[], indices, indices], [[None] * op.rank()], shape=op.shape())
 
 
 @rule("UnsortedSegmentSum", FIRST)

@@ -66,8 +66,19 @@ def _resizing_last_axis(op: Operands) -> Signature:
     return Signature([axes], [axes] * len(op.op.outputs))
 
 
+@rule("Bincount")
+def _count(op: Operands) -> Signature:
+    axes = labels(op.rank())
+    # Empty weights mean ones, so a dynamic length proves nothing.
+    if 0 not in op.shape(2) and not op.values[2].has_batch_axis:
+        raise UnknownError
+    return Signature([axes, [], [] if 0 in op.shape(2) else axes], [[None]], shape=op.sizes(1))
+
+
 @rule("DenseBincount")
 def _count_in_rows(op: Operands) -> Signature:
+    if op.rank() == 1 and not op.attr("binary_output"):
+        return _count(op)
     if op.rank() != 2:
         raise UnknownError
     weights: list[Hashable] = [0, None] if op.rank(2) == 2 else []

@@ -28,6 +28,9 @@ class Notices:
                 OVERRIDE,
             )
 
+    def suppress(self, model: object | None, reason: str) -> None:
+        self._is_new(model, reason)
+
     def warn_once(self, model: object | None, message: str) -> None:
         if self._is_new(model, message):
             _log.warning(message)

@@ -10,6 +10,7 @@ from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.user_code import has_unbuilt_layers
 from tfdist.comm.graph_state import graph_state
+from tfdist.dataflow.assumptions import COMPOSITE
 from tfdist.dataflow.conversions import Replica
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
@@ -132,10 +133,10 @@ def _label_component(value: object) -> None:
         label(value, Dependence(Form.SAMPLES))
     elif isinstance(value, tf.RaggedTensor):
         for component in tf.nest.flatten(value, expand_composites=True):
-            label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
+            label(component, Dependence(Form.SAMPLES, is_regular=False, assumption=COMPOSITE))
     elif isinstance(value, tf.SparseTensor):
         for component in (value.indices, value.values):
-            label(component, Dependence(Form.SAMPLES, is_regular=False, is_certain=False))
+            label(component, Dependence(Form.SAMPLES, is_regular=False, assumption=COMPOSITE))
         other_degrees = [0.0] * ((value.shape.rank or 1) - 1)
         label(value.dense_shape, Dependence(Form.SIZE, degrees=(1.0, *other_degrees)))
 

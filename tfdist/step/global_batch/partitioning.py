@@ -15,6 +15,7 @@ from tfdist._compat.user_code import has_unbuilt_layers
 from tfdist._compat.variables import extra_optimizers
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.dataflow.assumptions import lacks_rule
 from tfdist.errors import UnsupportedStepError, UsageError
 from tfdist.step.analysis.python_reads import recording_batch_size_reads
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
@@ -277,6 +278,9 @@ class Partitioning:
         doubt = _UNVERIFIED
         if attempt.step is not None:
             doubt = replica_style.doubt_about(attempt.step.plan)
+            for gather in attempt.step.plan.gathers[:1]:  # which the doubt names
+                name = f"{gather.operation} at {gather.line}"
+                self._context.suppress_warning(step.model, lacks_rule(name))
         step.on_success.append(lambda: self._reporter.per_replica(step.name, reason, doubt))
 
 

@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis import why_not_pure
+from tfdist.dataflow.corrector import declaring_per_sample
 from tfdist.errors import UsageError
 from tfdist.spmd.effects import is_random, is_stateful
 from tfdist.spmd.graphs import called_graphs
@@ -37,7 +38,8 @@ def per_sample(function: _Function) -> _Function:
     function(concat(a, b)) = concat(function(a), function(b))
     ```
 
-    It has no effect in one process, or inside a loop, branch or nested `tf.function`.
+    It has no effect in one process, or inside a loop, branch or nested `tf.function`. In a step
+    that runs per replica, it silences the warning about operations without a rule.
 
     Args:
         function: Takes and returns dense tensors, possibly nested, with one row for each sample.
@@ -68,7 +70,8 @@ def per_sample(function: _Function) -> _Function:
         if is_tracing_globally() and is_at_top_level():
             name = getattr(function, "__name__", repr(function))
             return call_per_sample(converted, (args, kwargs), name, is_declared=True)
-        return converted(*args, **kwargs)
+        with declaring_per_sample((args, kwargs)):
+            return converted(*args, **kwargs)
 
     wrapper.autograph_info__ = None  # type: ignore[attr-defined]
     return cast(_Function, wrapper)

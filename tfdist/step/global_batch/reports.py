@@ -82,7 +82,7 @@ class Reporter:
     def per_replica(self, name: str, reason: str, doubt: str = "") -> None:
         """Reports a step that runs on each shard; `doubt` says why that may change the result."""
         self._add(StepReport(name, "per replica", reason))
-        if doubt and self._is_new(name, reason):
+        if doubt and self._is_new(name, reason, doubt):
             _log.warning(
                 "%s may differ from one process. It runs on each replica's shard, because it %s, "
                 'and %s. If that is intended, pass loss_reduction="mean" or "sum" to the strategy.',
