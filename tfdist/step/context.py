@@ -103,6 +103,10 @@ class StepContext:
         if self.step is not None and self.group.global_world.rank == 0:
             self._notices.warn(self.step.model, reason)
 
+    def suppress_warning(self, model: object, reason: str) -> None:
+        """Keeps `warn` from repeating what another warning says."""
+        self._notices.suppress(model, reason)
+
     def warn_once(self, message: str) -> None:
         """Logs a warning about the step, once for each model."""
         if self.step is not None and self.group.global_world.rank == 0:
