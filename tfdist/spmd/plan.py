@@ -124,6 +124,7 @@ def plan_graph(
     *,
     global_randomness: bool = False,
     shards_selections: bool = False,
+    has_gathered_inputs: bool = False,
     obstacle: str = "",
 ) -> Plan:
     """Plans a function graph that was traced on the global batch.
@@ -134,6 +135,7 @@ def plan_graph(
         result_placement: Chooses the placement in which an output is returned.
         global_randomness: Whether random numbers are always drawn for the global batch.
         shards_selections: Whether the rows that a mask selects may stay on their replicas.
+        has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
         obstacle: A reason to run on the whole batch, if the caller knows one.
     """
     batches = [value.placement.batch for value in inputs if isinstance(value.placement, Sharded)]
@@ -150,7 +152,10 @@ def plan_graph(
             for value in values:
                 value.placement = REPLICATED
         propagation = Propagation(
-            batches, uses_rules=not obstacle, shards_selections=shards_selections
+            batches,
+            uses_rules=not obstacle,
+            shards_selections=shards_selections,
+            has_gathered_inputs=has_gathered_inputs,
         )
         block = propagation.block(graph, values)
 

@@ -44,6 +44,7 @@ class Propagation:
         batches: The batches of the inputs.
         uses_rules: False to run everything replicated.
         shards_selections: Whether the rows that a mask selects may stay on their replicas.
+        has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
 
     Attributes:
         batches: Those, and the batches into which replicated tensors were divided again.
@@ -52,8 +53,14 @@ class Propagation:
     """
 
     def __init__(
-        self, batches: Sequence[Batch], *, uses_rules: bool = True, shards_selections: bool = False
+        self,
+        batches: Sequence[Batch],
+        *,
+        uses_rules: bool = True,
+        shards_selections: bool = False,
+        has_gathered_inputs: bool = False,
     ) -> None:
+        self._has_gathered_inputs = has_gathered_inputs
         self._shards_selections = shards_selections
         self._has_selections = False
         self._uses_rules = uses_rules
@@ -126,6 +133,8 @@ class Propagation:
         elif not (may_index and positions.place_indexing(node)):
             self._place(node)
         self._add(node)
+        if may_index and self._has_gathered_inputs and _makes_rows_dense(node):
+            self._divide_first_axis(op, outputs[0])
         positions.track(node)
         if all(value.placement == REPLICATED for value in outputs):
             evaluate(Operands(op, inputs), outputs)
@@ -224,7 +233,8 @@ class Propagation:
         has_batch = any(value.has_batch_axis for value in node.inputs)
         if not has_batch and len(data) == 1 and self._depth == 1:
             label = signature.label_of(data[0], 0)
-            if label is not None and label in signature.outputs[0][:1]:
+            is_whole = node.inputs[data[0]].placement == REPLICATED
+            if is_whole and label is not None and label in signature.outputs[0][:1]:
                 self._divide_first_axis(node.op, node.inputs[data[0]])
                 layouts.infer_shapes(signature, node.inputs, node.outputs)
 
@@ -236,8 +246,8 @@ class Propagation:
         return None
 
     def _divide_first_axis(self, op: tf.Operation, value: Value) -> None:
-        """Declares the first axis of a replicated value a batch: any axis may be divided."""
-        if not value.shape or value.shape[0] in (0, 1) or value.placement != REPLICATED:
+        """Declares the first axis of an unsharded value a batch: any axis may be divided."""
+        if not value.shape or value.shape[0] in (0, 1):
             return
         size = value.shape[0] if isinstance(value.shape[0], int) else None
         batch = next((batch for batch in self.batches if size and batch.size == size), None)
@@ -246,7 +256,7 @@ class Propagation:
             batch = Batch(number, size, is_input=False)
             self.batches.append(batch)
             inputs = [] if size else [value]
-            layout = Layout([REPLICATED] * len(inputs), [], batch)
+            layout = Layout([value.placement] * len(inputs), [], batch)
             node = Node(op, inputs, [], [layout], Kind.NEW_BATCH, has_effect=True)
             # With a static size, the operations before it may come to run on shards too.
             self._nodes.insert(0 if size else len(self._nodes), node)
@@ -418,6 +428,21 @@ class Propagation:
         node.has_effect = _have_effect(node.blocks)
         self._add(node)
         return with_invariants(outputs)
+
+
+def _makes_rows_dense(node: Node) -> bool:
+    """Returns whether a node pads or pools ragged or sparse rows, in the forward pass.
+
+    The next costly operation may see them flattened, which is too late to find the samples.
+    """
+    op = node.op
+    is_pooling = op.type.startswith("UnsortedSegment") and "RaggedReduce" in op.name
+    if not is_pooling and op.type not in ("RaggedTensorToTensor", "SparseToDense"):
+        return False
+    (rows,) = node.outputs
+    if node.is_estimate or "gradient" in op.name or rows.has_batch_axis:
+        return False
+    return rows.is_data and (rows.placement == REPLICATED or is_sum(rows.placement))
 
 
 def _loop_variable(*values: Value) -> Value:

@@ -66,6 +66,7 @@ class PartitionedStep:
             global_randomness=context.global_randomness,
             # XLA would compile the rest of the step again for each number of selected rows.
             shards_selections=not is_compiled(),
+            has_gathered_inputs=bool(self.gathered_inputs),
             obstacle=obstacle,
         )
 
