@@ -48,11 +48,12 @@ def test_run_with_hosts_warns_on_all_nodes_but_the_first():
         assert ("a separate job" in result.output) == (rank == 1)
 
 
-def test_run_refuses_an_incomplete_job():
-    runner = CliRunner(env={"RANK": "1", "WORLD_SIZE": "2"})
+@pytest.mark.parametrize(("given", "missing"), [("RANK", "MASTER_ADDR"), ("NODE_RANK", "RANK")])
+def test_run_refuses_an_incomplete_job(given, missing):
+    runner = CliRunner(env={given: "1", "WORLD_SIZE": "2"})
     result = runner.invoke(app, ["run", "--dry-run", "-np", "2", "train.py"])
     assert result.exit_code == 2
-    assert "MASTER_ADDR" in result.output
+    assert missing in result.output
 
 
 @pytest.mark.parametrize(

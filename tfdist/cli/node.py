@@ -37,7 +37,8 @@ def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
     """Returns this command's task in the job around it, with a `master` if one is known."""
     if SAVES in environ:  # a rank of another `tfdist run` has started this one
         return None
-    if "RANK" not in environ and environ.get("WORLD_SIZE") == str(processes):
+    has_rank = "RANK" in environ or environ.get("NODE_RANK", "0") != "0"
+    if not has_rank and environ.get("WORLD_SIZE") == str(processes):
         # As in `tfdist run -np $WORLD_SIZE`, it counts the command's own processes.
         environ = {name: value for name, value in environ.items() if name != "WORLD_SIZE"}
     launch = read_launch(environ)
