@@ -25,6 +25,11 @@ def hang_nccl() -> None:
     _library().mockgpu_hang_nccl()
 
 
+def hold_kernels_after(number: int | None) -> None:
+    """Keeps kernels with a higher number in the trace from running; None lets all run."""
+    _library().mockgpu_hold_kernels_after(ctypes.c_uint64(-1 if number is None else number))
+
+
 def set_jitter(microseconds: int) -> None:
     """Delays each piece of work in this process's streams by a random time up to `microseconds`; 0
     turns that off.

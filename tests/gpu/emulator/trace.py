@@ -11,6 +11,7 @@ class Event(NamedTuple):
     device: int  # among the process's visible GPUs; -1 for a mark
     size: int  # in bytes
     detail: str
+    last_kernel: int = 0  # a launch's number, or that of the latest one that it waits for
 
 
 def read_trace(path: str | Path) -> list[Event]:
@@ -18,6 +19,6 @@ def read_trace(path: str | Path) -> list[Event]:
     events = []
     complete_lines = Path(path).read_text().split("\n")[:-1]
     for line in complete_lines:
-        kind, device, size, detail = line.split(" ", 3)
-        events.append(Event(kind, int(device), int(size), detail))
+        kind, device, size, last_kernel, detail = line.split(" ", 4)
+        events.append(Event(kind, int(device), int(size), detail, int(last_kernel)))
     return events

@@ -7,7 +7,7 @@
 
 namespace mockgpu {
 
-void trace(const char* kind, int device, u64 bytes, std::string_view detail) {
+void trace(const char* kind, int device, u64 bytes, std::string_view detail, u64 last_kernel) {
   const char* folder = getenv("MOCKGPU_TRACE");
   if (!folder || !*folder) {
     return;
@@ -30,7 +30,8 @@ void trace(const char* kind, int device, u64 bytes, std::string_view detail) {
     open_path = path;
   }
   // Unbuffered, so that the trace of a killed process is complete.
-  dprintf(file, "%s %d %lu %.*s\n", kind, device, bytes, int(detail.size()), detail.data());
+  dprintf(file, "%s %d %lu %lu %.*s\n", kind, device, bytes, last_kernel, int(detail.size()),
+          detail.data());
 }
 
 API(mockgpu_mark, const char* text) {

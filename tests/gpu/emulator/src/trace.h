@@ -4,6 +4,7 @@
 
 namespace mockgpu {
 
-void trace(const char* kind, int device, u64 bytes = 0, std::string_view detail = "");
+void trace(const char* kind, int device, u64 bytes = 0, std::string_view detail = "",
+           u64 last_kernel = 0);
 
 }  // namespace mockgpu

@@ -12,6 +12,8 @@ namespace mockgpu {
 
 namespace {
 
+std::atomic<u64> num_kernels = 0;
+std::atomic<u64> last_allowed_kernel = UINT64_MAX;
 std::recursive_mutex streams_lock;
 auto& streams = leaked<std::vector<Stream*>>();
 
@@ -67,12 +69,27 @@ void Stream::push(std::function<void()> work) {
 
 void Stream::launch(std::string_view name, std::function<void()> work) {
   constexpr size_t kMaxNameLength = 200;  // Eigen's run to thousands of characters
-  trace("launch", device, 0, name.substr(0, kMaxNameLength));
-  push(std::move(work));
+  u64 number = ++num_kernels;
+  trace("launch", device, 0, name.substr(0, kMaxNameLength), number);
+  push([number, work = std::move(work)] {
+    while (number > last_allowed_kernel) {
+      usleep(1000);
+    }
+    work();
+  });
+  last_kernel_ = number;
 }
 
 Event Stream::record() {
-  return {this, pushed_};
+  return {this, pushed_, last_kernel_};
+}
+
+void Stream::wait_for(Event event) {
+  if (!event.is_complete()) {
+    push([event] { event.wait(); });
+  }
+  std::lock_guard guard(lock_);
+  last_kernel_ = std::max<u64>(last_kernel_, event.last_kernel);
 }
 
 void Stream::run() {
@@ -128,6 +145,11 @@ void synchronize_device() {
   }
 }
 
+API(mockgpu_hold_kernels_after, u64 number) {
+  last_allowed_kernel = number;
+  return kSuccess;
+}
+
 API(cuCtxGetStreamPriorityRange, int* least, int* greatest) {
   if (least) {
     *least = 0;
@@ -168,10 +190,7 @@ API(cuStreamIsCapturing, Unused stream, int* out) {
 
 API(cuStreamWaitEvent, Stream* stream, Event* event) {
   // A copy, since the event may be recorded again before the stream gets there.
-  Event recorded = *event;
-  if (!recorded.is_complete()) {
-    resolve(stream).push([recorded] { recorded.wait(); });
-  }
+  resolve(stream).wait_for(*event);
   return kSuccess;
 }
 
@@ -199,6 +218,10 @@ API(cuEventRecord, Event* event, Stream* stream) {
 }
 
 API(cuEventQuery, Event* event) {
+  if (event->stream && !event->was_polled) {
+    event->was_polled = true;
+    trace("poll", event->stream->device, 0, "", event->last_kernel);
+  }
   bool is_complete = event->is_complete();
   pace_polling(is_complete);
   return is_complete ? CUDA_SUCCESS : CUDA_ERROR_NOT_READY;

@@ -10,6 +10,8 @@ class Stream;
 struct Event {
   Stream* stream = nullptr;
   u64 position = 0;
+  u64 last_kernel = 0;  // the number of the latest kernel that must end before it
+  bool was_polled = false;
 
   bool is_complete() const;
   void wait() const;
@@ -24,6 +26,8 @@ class Stream {
   // Pushes work that the trace shows as a kernel.
   void launch(std::string_view name, std::function<void()> work);
   Event record();
+  // Makes later work wait for an event.
+  void wait_for(Event event);
 
   const int device;
 
@@ -38,6 +42,7 @@ class Stream {
   std::deque<std::function<void()>> queue_;
   std::atomic<u64> pushed_ = 0;
   std::atomic<u64> finished_ = 0;
+  std::atomic<u64> last_kernel_ = 0;
   u64 earliest_awaited_ = UINT64_MAX;  // spares the waiters a wake-up for every kernel
 };
 

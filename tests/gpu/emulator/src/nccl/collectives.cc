@@ -79,7 +79,7 @@ int collective(Call call, Communicator* comm, Stream* handle, std::function<void
   char text[sizeof Slot::call];
   snprintf(text, sizeof text, "%s:count=%zu,type=%d,option=%d", call.name, call.count, call.type,
            call.option);
-  comm->trace_call("nccl", bytes, text);
+  comm->trace_call("nccl", bytes, text, stream.record().last_kernel);
   comm->enqueue(stream, [=] {
     Slot& own = comm->slot(comm->rank);
     strcpy(own.call, text);

@@ -61,8 +61,9 @@ void Communicator::abort() {
   notify();
 }
 
-void Communicator::trace_call(const char* kind, size_t bytes, const std::string& call) const {
-  trace(kind, device, bytes, id_ + " " + std::to_string(rank) + " " + call);
+void Communicator::trace_call(const char* kind, size_t bytes, const std::string& call,
+                              u64 last_kernel) const {
+  trace(kind, device, bytes, id_ + " " + std::to_string(rank) + " " + call, last_kernel);
 }
 
 void Communicator::enqueue(Stream& stream, std::function<void()> operation) {

@@ -29,7 +29,8 @@ class Communicator {
   int connect();
   void abort();
 
-  void trace_call(const char* kind, size_t bytes, const std::string& call) const;
+  void trace_call(const char* kind, size_t bytes, const std::string& call,
+                  u64 last_kernel = 0) const;
   // As in NCCL, operations run in the order of their calls, even in different streams.
   void enqueue(Stream& stream, std::function<void()> operation);
 
