@@ -45,11 +45,13 @@ def on_cpus(layout, function, *arguments, environ=None):
     return _on_ranks(layout, function, arguments, _NO_GPUS | (environ or {}))
 
 
-def in_plain_process(function, *arguments, legacy_keras=False):
-    """Returns the result of one CPU process that starts without tfdist."""
+def in_plain_process(function, *arguments, legacy_keras=False, on_gpu=False):
+    """Returns the result of one process that starts without tfdist, by default on the CPU."""
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
         environ = launch_environ(folder) | _NO_GPUS | _write_call(folder, function, arguments)
+        if on_gpu:
+            environ |= visible_gpus(1) | {"MOCKGPU_TRACE": name}
         if legacy_keras:
             server = preloaded(legacy_keras=True)
             environ |= LEGACY_KERAS

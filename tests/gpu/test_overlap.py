@@ -1,10 +1,13 @@
 """Which kernels of the backward pass a bucket's all-reduce waits for.
 
 TensorFlow makes NCCL wait for all kernels that were queued before its call, so only later ones can
-overlap with it. The emulator's trace shows that order.
+overlap with it. The emulator's trace shows that order, and holding kernels back fixes it.
 """
 
 import os
+import pathlib
+import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import keras
@@ -16,47 +19,86 @@ from tests.gpu import tracing
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
 from tests.harness import Layout
+from tests.rank import this_rank
+from tfdist.xla import rewriting
 from tfdist.xla.placement import needed_operations
 from tfdist.xla.scopes import NCCL_OVERLAP
 
 WIDTH = 32
-NUM_LAYERS = 8
+NUM_LAYERS = 4
 LAYER_BYTES = 4 * WIDTH * WIDTH
 # The first layer's input needs no gradient.
 NUM_PRODUCTS = 3 * NUM_LAYERS - 1
 
 
-def train(*, jit_compile, jitter_us=0):
-    """Takes two steps, the second on a GPU that lags behind its host; returns the weights."""
+def train(*schedules, jit_compile="auto"):
+    """Takes a first step, and then one for each schedule, which lets its kernels run."""
+    futures = []
+
+    def run(schedule):
+        try:
+            schedule()
+        finally:
+            control.hold_kernels_after(None)
 
     def begin_step(batch, logs):
         tracing.begin_step()
-        control.set_jitter(jitter_us * batch)
+        if batch:
+            control.hold_kernels_after(max(event.last_kernel for event in tracing.events()))
+            futures.append(pool.submit(run, schedules[batch - 1]))
 
-    keras.utils.set_random_seed(0)
-    layers = [keras.layers.Dense(WIDTH, "tanh", use_bias=False) for _ in range(NUM_LAYERS)]
+    layers = [
+        keras.layers.Dense(WIDTH, "tanh", use_bias=False, kernel_initializer="ones")
+        for _ in range(NUM_LAYERS)
+    ]
     model = keras.Sequential([keras.Input((WIDTH,)), *layers])
     model.compile("sgd", "mse", jit_compile=jit_compile)
-    x = np.random.default_rng(0).normal(size=(64, WIDTH)).astype("float32")
+    x = np.ones((32 * (1 + len(schedules)), WIDTH), "float32")
     callback = keras.callbacks.LambdaCallback(
         on_train_batch_begin=begin_step,
-        on_train_batch_end=lambda batch, logs: control.set_jitter(0),
+        on_train_batch_end=lambda batch, logs: [future.result() for future in futures],
     )
-    model.fit(x, x, 32, shuffle=False, verbose=0, callbacks=[callback])
-    return model.get_weights()
+    with ThreadPoolExecutor(1) as pool:
+        model.fit(x, x, 32, shuffle=False, verbose=0, callbacks=[callback])
 
 
-def products_queued_before_buckets():
-    counts = []
-    num_products = 0
-    for event in tracing.last_epoch()[-1]:
-        if event.detail == "gemm":
-            num_products += 1
-        if event.kind == "nccl" and event.size >= LAYER_BYTES:
-            counts.append(num_products)
-    print("matrix products queued before each bucket:", counts, "of", num_products)
-    assert num_products == NUM_PRODUCTS
-    return counts
+def products():
+    return [event for event in tracing.last_epoch()[-1] if event.detail == "gemm"]
+
+
+def all_reduces():
+    return [event for event in tracing.last_epoch()[-1] if event.kind == "nccl"]
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline, tracing.last_epoch()[-1]
+        time.sleep(0.02)
+
+
+def slow_gpu():
+    """Runs only the kernels that an all-reduce waits for, which must be those of its layers."""
+    for bucket in range(NUM_LAYERS):
+        wait_until(lambda bucket=bucket: len(all_reduces()) > bucket)
+        last = all_reduces()[bucket].last_kernel
+        assert sum(event.last_kernel <= last for event in products()) == NUM_LAYERS + 1 + 2 * bucket
+        control.hold_kernels_after(last)
+
+
+def slow_peer():
+    """Keeps rank 1 out of the first all-reduce until rank 0 has queued its backward pass."""
+    done = pathlib.Path(os.environ["MOCKGPU_TRACE"], "backward")
+    if this_rank() == 0:
+        control.hold_kernels_after(None)
+        wait_until(lambda: len(products()) == NUM_PRODUCTS and len(all_reduces()) == 1)
+        done.touch()
+    wait_until(done.exists)
+
+
+def stopped_gpu():
+    """Runs no kernel until the host has queued the backward pass and the first all-reduce."""
+    wait_until(lambda: len(products()) == NUM_PRODUCTS and all_reduces())
 
 
 def check_dependencies():
@@ -78,18 +120,14 @@ def check_dependencies():
 
 def check_overlap():
     tfdist.distribute(fusion_bytes=LAYER_BYTES + 64)
-    expected = train(jit_compile=True, jitter_us=30_000)
-    by_default = products_queued_before_buckets()
-    with mock.patch.dict(os.environ, {NCCL_OVERLAP: "1"}):
-        weights = train(jit_compile=True, jitter_us=30_000)
-    paced = products_queued_before_buckets()
-
+    # The guards of the XLA fallback must not wait for the GPU either.
+    with mock.patch.object(rewriting, "doubtful_operation", return_value="any"):
+        train(slow_gpu, slow_peer)
+        with mock.patch.dict(os.environ, {NCCL_OVERLAP: "0"}):
+            train(stopped_gpu)
     check_dependencies()
-    assert by_default[1:] == [NUM_PRODUCTS] * (NUM_LAYERS - 1), (by_default, paced)
-    np.testing.assert_allclose(weights, expected, atol=1e-6)
-    assert paced[1] < NUM_PRODUCTS, (by_default, paced)
 
 
 @needs_emulator
-def test_buckets_start_within_the_backward_pass_only_if_the_host_waits_for_the_gpu():
+def test_buckets_start_within_the_backward_pass_which_does_not_wait_for_them():
     on_gpus(Layout(2, 1, "tensorflow"), check_overlap)

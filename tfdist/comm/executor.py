@@ -4,7 +4,7 @@ import collections
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import numpy as np
@@ -38,7 +38,7 @@ from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import plan_buckets, plan_gradients
 from tfdist.plans.owners import Route, SPLIT_BY_ROWS
-from tfdist.xla.scopes import cut_after_buckets, is_compiled, is_paced, outside_xla
+from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
 
 _Result = TypeVar("_Result")
 _SMALL_BYTES = 32 * 2**10
@@ -67,7 +67,6 @@ class Sequencer:
         self._coordinator = coordinator
         self.clock: StepClock | None = None
         self.mismatch: RankMismatchError | None = None
-        self._shared_token: tf.Tensor | None = None
         if not backend.is_alone:
             self._token = host_variable(0, tf.int64)
 
@@ -262,22 +261,7 @@ class Sequencer:
             self._token.assign_add(1)
         return result
 
-    @contextlib.contextmanager
-    def _ordered_by_devices(self) -> Iterator[None]:
-        """Orders messages after all earlier ones, but leaves their own order to their devices.
-
-        The token is on the host, and an edge to or from a GPU waits for its queued kernels.
-        """
-        with outside_xla():
-            self._shared_token = self._read_token()
-        try:
-            yield
-        finally:
-            self._shared_token = None
-
     def _read_token(self) -> tf.Tensor:
-        if self._shared_token is not None:
-            return self._shared_token
         with tf.device("CPU:0"):
             return self._token.read_value()
 
@@ -357,7 +341,7 @@ class Executor(Sequencer):
         gradients and may be compressed.
         """
         if self._backend.is_alone or not values:
-            return self.local.all_reduce(values)
+            return self.local.all_reduce(values, overlaps=True)
         return reduce_in_parts(values, lambda parts: self._all_reduce_parts(parts, state))
 
     def _all_reduce_parts(
@@ -400,10 +384,9 @@ class Executor(Sequencer):
         if self.fills_buckets or (state is not None and self.is_low_rank):
             return self._in_buckets(values, steps, plan_buckets)
         are_on_devices = isinstance(exact_reducer, DeviceReducer) and not self.compresses
-        if is_paced() and are_on_devices and self._backend.in_order:
-            with self._ordered_by_devices():
-                return self._in_buckets(values, steps, plan_gradients)
-        return self._in_buckets(values, steps, plan_gradients)
+        # Horovod, which needs no order, waits only for the kernels before a bucket's own.
+        waits = are_on_devices and self._backend.in_order
+        return self._in_buckets(values, steps, plan_gradients, waits=waits)
 
     def to_owners(
         self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
@@ -500,10 +483,11 @@ class Executor(Sequencer):
         plan: Callable[..., list[list[int]]],
         *,
         is_bounded: bool = False,
+        waits: bool = False,
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan.
 
-        Returns the results in the order of `values`.
+        Returns the results in the order of `values`. For `waits`, see `cut_after_buckets`.
 
         This is a collective: every rank must call it.
         """
@@ -517,7 +501,7 @@ class Executor(Sequencer):
             self._fusion_bytes,
         )
         if self.overlaps and is_compiled():
-            cut_after_buckets(on_wire, buckets)
+            cut_after_buckets(on_wire, buckets, waits=waits)
         with tf.device(self.local.first):
             bucket_steps = [
                 steps(number, bucket, [on_wire[index] for index in bucket])

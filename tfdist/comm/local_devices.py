@@ -26,8 +26,8 @@ class LocalDevices:
 
     first = ""
 
-    def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
-        """Returns the sum of each value's copies."""
+    def all_reduce(self, values: list[Copies], *, overlaps: bool = False) -> list[tf.Tensor]:
+        """Sums each value's copies; if it `overlaps`, while a backward pass computes the rest."""
         return sum_copies(values)
 
     def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
@@ -50,10 +50,10 @@ class LocalCollectives(LocalDevices):
         self._fusion_bytes = fusion_bytes
         self.first = group.devices[0]
 
-    def all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
-        return reduce_in_parts(values, self._all_reduce)
+    def all_reduce(self, values: list[Copies], *, overlaps: bool = False) -> list[tf.Tensor]:
+        return reduce_in_parts(values, lambda parts: self._all_reduce(parts, overlaps=overlaps))
 
-    def _all_reduce(self, values: list[Copies]) -> list[tf.Tensor]:
+    def _all_reduce(self, values: list[Copies], *, overlaps: bool) -> list[tf.Tensor]:
         totals: dict[int, tf.Tensor] = {}
         sent = [
             index
@@ -69,7 +69,7 @@ class LocalCollectives(LocalDevices):
         values = list(values)
         buckets = [[sent[position] for position in bucket] for bucket in plan]
         if is_compiled():
-            cut_after_buckets(values, buckets)
+            cut_after_buckets(values, buckets, waits=overlaps)
         for bucket in buckets:
             bucket_values = [values[index] for index in bucket]
             packed = join_on_devices(self._group.devices, bucket_values)

@@ -24,6 +24,7 @@ from tfdist.integration.losses.scaling import (
     patch_regularization_loss,
 )
 from tfdist.integration.optimizers.adoption import patch_nadam
+from tfdist.integration.optimizers.deferred_update import patch_update_order
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
 from tfdist.integration.outside.losses import patch_undistributed_losses
 from tfdist.integration.outside.optimizers import patch_undistributed_updates
@@ -59,6 +60,7 @@ def patch_keras() -> None:
     if KERAS_3:
         patch_seeds()
         patch_keras_3_optimizers()
+        patch_update_order()
         patch_jit_compile()
         patch_direct_calls()
         patch_single_batches()

@@ -1,38 +1,48 @@
 """Runs the phases of a step under XLA."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import tensorflow as tf
 
 from tfdist.comm.graph_state import graph_state
 from tfdist.step.context import StepContext
+from tfdist.step.outputs import StepResults
 from tfdist.step.step import Step
 from tfdist.xla.compiler import Jit, run_compiled
-
-_Result = TypeVar("_Result")
 
 
 def run_with_xla(
     context: StepContext,
     step: Step,
-    run_phases: Callable[[], _Result],
+    run_phases: Callable[[], StepResults],
     jit: Jit,
     *,
     is_repeatable: bool,
-) -> _Result:
+) -> StepResults:
     """Has XLA compile compute and update; the exchange runs between them."""
     notes = graph_state()
+    repeated: list[str] = []
 
-    def traced() -> tuple[_Result, tf.Tensor | None]:
+    def traced() -> StepResults:
         step.restart()
-        return run_phases(), notes.get("barrier")
+        outputs, logs = run_phases()
+        if type(outputs) is dict:
+            # XLA would copy each value that is returned twice.
+            repeated.extend(name for name in logs if outputs.get(name) is logs[name])
+            outputs = outputs | dict.fromkeys(repeated)
+        return outputs, logs
 
     devices = tf.distribute.get_strategy().extended.worker_devices
-    results, barrier = run_compiled(
+    graph = tf.compat.v1.get_default_graph()
+    num_earlier_ops = len(graph.get_operations())
+    outputs, logs = run_compiled(
         traced, devices, jit, context.log_fallback, is_repeatable=is_repeatable
     )
-    if barrier is not None:
-        # What the outer graph sends after the step needs no barrier of its own.
-        notes["barrier"] = barrier
-    return results
+    if "barrier" in notes:
+        # What the outer graph sends after the step needs no barrier of its own. As a result of the
+        # step, the barrier's tensor would be copied to the GPU.
+        with tf.control_dependencies(graph.get_operations()[num_earlier_ops:]):
+            notes["barrier"] = tf.identity(0)
+    if isinstance(outputs, dict):
+        outputs.update({name: logs[name] for name in repeated})
+    return outputs, logs

@@ -6,10 +6,14 @@ from typing import TypeAlias
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
+from tfdist._compat.user_code import has_custom_step
 from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Copies, copies_of, Gradient, scale
+from tfdist.state.placement import placement_of
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
+from tfdist.xla.scopes import COMPILED
 
 AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
 StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
@@ -82,20 +86,32 @@ def _number(value: tf.Tensor | tf.Variable) -> tf.Tensor:
     return value
 
 
-def pending_metrics(step: Step, context: StepContext) -> tuple[list[tf.Variable], list[Copies]]:
-    """Returns the updated metric variables that can be reduced now, and this rank's values."""
+def pending_variables(step: Step, context: StepContext) -> tuple[list[tf.Variable], list[Copies]]:
+    """Returns the updated metrics and statistics that can be reduced now, and this rank's terms."""
     # A branch may not be taken.
     if context.group.in_local_step or step.graph is not tf.compat.v1.get_default_graph():
         return [], []
-    variables = [variable for variable in step.written.values() if variable.aggregation == _SUM]
-    # Like gradients, they have one copy per local replica.
-    return variables, [[copy.read_value() for copy in variable.values] for variable in variables]
+    # Other steps than Keras's own may go on to use their replicas' statistics.
+    are_final = (
+        step.model is not None
+        and type(step.model).train_step is keras.Model.train_step
+        and not has_custom_step(step.model)
+        and context.group.active_world.has_peers
+        and not context.group.compresses
+    )
+    variables = [
+        variable
+        for variable in step.written.values()
+        if variable.aggregation == _SUM
+        or (are_final and not variable.trainable and not placement_of(variable).is_sharded)
+    ]
+    return variables, [_weighted_copies(variable, context) for variable in variables]
 
 
-def store_metrics(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
-    """Stores the metrics' sums over all ranks, so that `publish_variables` skips them."""
-    for variable, total in zip(variables, totals, strict=True):
-        variable.tfdist_total.assign(total)
+def store_pending(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
+    """Stores the sums of `pending_variables`, so that `publish_variables` skips them."""
+    _store(variables, totals)
+    for variable in variables:
         del step.written[id(variable)]
 
 
@@ -114,14 +130,36 @@ def publish_variables(step: Step, context: StepContext, all_reduce: AllReduce) -
     if not written:
         return
     totals = all_reduce([_weighted_copies(variable, context) for variable in written])
-    for variable, value in zip(written, totals, strict=True):
+    _store(written, totals)
+
+
+def _store(variables: list[tf.Variable], totals: list[tf.Tensor]) -> None:
+    for variable, value in zip(variables, totals, strict=True):
         if variable.aggregation == _SUM:
             variable.tfdist_total.assign(value)
             continue
         per_device = copies_of(value) or itertools.repeat(value)
         for copy, own in zip(variable.values, per_device, strict=False):
             with tf.device(copy.device):
-                copy.assign(own)
+                write = _last_write(copy)
+                if write is None:
+                    copy.assign(own)
+                else:
+                    write._update_input(1, own)
+
+
+def _last_write(copy: tf.Variable) -> tf.Operation | None:
+    """Returns a compiled step's assignment to a variable, if nothing depends on it yet.
+
+    It can store the mean instead of the replica's value, which saves a kernel for each variable.
+    """
+    graph = tf.compat.v1.get_default_graph()
+    if not hasattr(graph, COMPILED):
+        return None
+    last = max(graph.capture(copy.handle).consumers(), key=lambda op: op._id, default=None)
+    if last is None or last.type != "AssignVariableOp" or last._control_outputs:
+        return None
+    return last if last.inputs[1].shape == copy.shape else None
 
 
 def _weighted_copies(variable: tf.Variable, context: StepContext) -> Copies:
@@ -133,5 +171,7 @@ def _weighted_copies(variable: tf.Variable, context: StepContext) -> Copies:
         weights = [weight + (1 - tf.add_n(weights)) / len(weights) for weight in weights]
     for copy, weight in zip(variable.values, weights, strict=True):
         with tf.device(copy.device):  # a replica without samples has weight 0, and may hold NaN
-            copies.append(tf.math.multiply_no_nan(copy.read_value(), tf.cast(weight, copy.dtype)))
+            write = _last_write(copy)
+            value = copy.read_value() if write is None else write.inputs[1]
+            copies.append(tf.math.multiply_no_nan(value, tf.cast(weight, copy.dtype)))
     return copies

@@ -23,7 +23,6 @@ from tfdist.data.datasets.cache_files import taking_turns
 from tfdist.data.datasets.global_input import explain_dataset, InputCheck
 from tfdist.errors import UsageError
 from tfdist.integration.extended import HierarchicalExtended
-from tfdist.integration.fit.logs import global_metrics
 from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.integration.rank_zero import register_group
@@ -31,6 +30,7 @@ from tfdist.integration.trackers.install import track_on_rank_zero
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.step.analysis.tracing import Batch
 from tfdist.step.global_batch.tracing import record_replica_use
+from tfdist.step.logs import global_metrics
 from tfdist.step.runner import Keywords
 from tfdist.strategy.assembly import assemble, Options
 from tfdist.strategy.object_collectives import ObjectCollectives
@@ -402,11 +402,13 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     ) -> object:
         if self.extended.group.global_world.has_other_replicas:
             check_keras_package()
+        runner = self.extended.runner
+        runner.has_global_metrics = False  # a cached `tf.function` skips the runner
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs
         final = dict(self.extended.means)
-        if not self.extended.runner.has_global_outputs:
+        if not (runner.has_global_outputs or runner.has_global_metrics):
             final |= global_metrics(current_call(), outputs, self.extended.means)
         if final:
             outputs = {**outputs, **final}

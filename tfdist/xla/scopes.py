@@ -12,6 +12,8 @@ NCCL_OVERLAP = "TFDIST_NCCL_OVERLAP"
 _ATTRIBUTE = "_tfdist_outside_xla"
 COMPILED = "tfdist_is_compiled"
 """The attribute that is set on the graph of a compiled step."""
+WAITS_FOR_GPU = "_tfdist_waits_for_gpu"
+"""The attribute of a boundary at which the host waits until the GPU has run the segment."""
 
 
 class Outside(enum.IntEnum):
@@ -64,35 +66,32 @@ def end_segment(tensors: Sequence[tf.Tensor | tf.Operation]) -> tf.Operation:
         return tf.no_op("tfdist_end_segment")
 
 
-def cut_after_buckets(values: list[list[tf.Tensor]], buckets: list[list[int]]) -> None:
+def cut_after_buckets(
+    values: list[list[tf.Tensor]], buckets: list[list[int]], *, waits: bool = False
+) -> None:
     """Cuts the compiled backward pass into one segment for each bucket.
 
     A compiled function hands over all of its results at once.
+
+    Args:
+        values: The copies of each gradient, which are replaced.
+        buckets: The indices of each bucket's values.
+        waits: Whether the host waits for a GPU to run each segment before it queues the next,
+            unless the environment says otherwise. TensorFlow makes NCCL wait for all queued
+            kernels, and if the host ran ahead, those would be the whole backward pass.
     """
+    waits = {"0": False, "1": True}.get(os.environ.get(NCCL_OVERLAP, ""), waits)
+    graph = tf.compat.v1.get_default_graph()
     for earlier, later in itertools.pairwise(buckets):
         finished = [copy for index in earlier for copy in values[index]]
-        if is_paced():
-            finished += map(_wait_for_device, values[earlier[-1]])
-        boundary = end_segment(finished)
+        attributes = {}
+        if waits and any("GPU" in copy.device for copy in finished):
+            attributes[WAITS_FOR_GPU] = tf.compat.v1.AttrValue(b=True)
+        with graph._attr_scope(attributes):
+            boundary = end_segment(finished)
         with tf.control_dependencies([boundary]):
             for index in later:
                 values[index] = list(map(_identity, values[index]))
-
-
-def is_paced() -> bool:
-    """Returns whether the host waits for each segment of the backward pass that is being traced."""
-    return os.environ.get(NCCL_OVERLAP) == "1" and is_compiled()
-
-
-def _wait_for_device(tensor: tf.Tensor) -> tf.Operation:
-    """Creates an operation that ends when the device has computed a tensor, not just queued it.
-
-    TensorFlow makes NCCL wait for all kernels that are queued. If the host ran ahead, those would
-    be the whole backward pass.
-    """
-    with outside_xla(Outside.BOUNDARY), tf.device(tensor.device):
-        # An assertion takes its data in host memory, and is never pruned.
-        return tf.raw_ops.Assert(condition=True, data=[tf.reshape(tensor, [-1])[:1]])
 
 
 def _identity(tensor: tf.Tensor) -> tf.Tensor:

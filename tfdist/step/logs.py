@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import tensorflow as tf
 
@@ -10,6 +10,16 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.user_code import has_custom_step
 from tfdist._compat.variables import unwrap
+from tfdist.step.outputs import StepResults
+
+
+def with_global_metrics(call: Call | None, run_step: Callable[[], StepResults]) -> StepResults:
+    """Runs a step and computes its metrics, so that XLA compiles these and not each replica's."""
+    outputs, means = run_step()
+    if not isinstance(outputs, Mapping):
+        return outputs, means
+    logs = means | global_metrics(call, outputs, means)
+    return ({**outputs, **logs} if logs else outputs), logs
 
 
 def global_metrics(
