@@ -39,14 +39,15 @@ from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.partitioning import Partitioning
 from tfdist.step.global_batch.tracing import without_garbage_collection
 from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
+from tfdist.step.logs import with_global_metrics
 from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
 from tfdist.step.outputs import (
     mean_outputs,
-    pending_metrics,
+    pending_variables,
     publish_variables,
     StepResults,
-    store_metrics,
+    store_pending,
 )
 from tfdist.step.step import Step
 from tfdist.step.weights import Weights
@@ -109,6 +110,7 @@ class StepRunner:
         replica_count_reads: Tracks where the user's code has read the number of replicas.
         partitioning: Traces steps on the global batch, and decides how they run.
         has_global_outputs: Whether the last step has returned the values of one process.
+        has_global_metrics: Whether it has computed its metrics from their state over all ranks.
         is_called_by_keras: Whether Keras is calling `Strategy.run`. Whoever else does, such as a
             callback, has written the function for replicas.
         dummies: Supplies a sample to replicas that have none.
@@ -133,6 +135,7 @@ class StepRunner:
         self.replica_count_reads = ReplicaCountReads()
         self.partitioning = Partitioning(self.context, self.replica_count_reads, self.all_reduce)
         self.has_global_outputs = False
+        self.has_global_metrics = False
         self.is_called_by_keras = False
         self.dummies = DummySamples(group)
         self.compression_state = CompressionState(group)
@@ -194,6 +197,7 @@ class StepRunner:
         step = Step(fn, call, averages=is_custom and self.options.loss_reduction != "sum")
         step.check_weights = self.initial_values.warn_if_uncompared
         self.context.step = step
+        self.has_global_metrics = False
         self.has_global_outputs = False
         if self.inputs.shards_may_change and mentions_replicas(call):
             # The user's code may bake in the number of replicas: trace again when that changes.
@@ -243,6 +247,9 @@ class StepRunner:
                 )
             else:
                 run_step = functools.partial(phases, fn, shards)
+                if jit and user_model is not None and group.active_world.has_peers:
+                    run_step = functools.partial(with_global_metrics, call, run_step)
+                    self.has_global_metrics = True
             is_sharded = self.weights.begin_step()
             if is_sharded:
                 run_step = functools.partial(self.weights.partition, step, run_step)
@@ -470,12 +477,12 @@ class StepRunner:
         return self.sync.exchange(totals, variables, samples)
 
     def _reduce_with_metrics(self, step: Step, gradients: list[Gradient]) -> list[Gradient]:
-        """Sends the metrics with uncompressed gradients, which saves a collective."""
-        variables, values = pending_metrics(step, self.context)
+        """Sends metrics and statistics with uncompressed gradients, which saves a collective."""
+        variables, values = pending_variables(step, self.context)
         if not values or self.group.compresses or not self.group.active_world.has_peers:
             return self._reduce(gradients)
         totals = self._reduce(gradients, extra=values)
-        store_metrics(step, variables, totals[len(gradients) :])
+        store_pending(step, variables, totals[len(gradients) :])
         return totals[: len(gradients)]
 
     def _reduce(

@@ -7,6 +7,7 @@ import tensorflow as tf
 from tensorflow.core.framework.function_pb2 import FunctionDef
 
 from tfdist.plans.segments import Node, plan_segments
+from tfdist.xla.control_edges import relay_control_edges
 from tfdist.xla.fallback import can_guard, guard, merged_result, MUST_COMPILE
 from tfdist.xla.placement import Placed, PlacedGraph
 from tfdist.xla.scopes import Outside
@@ -377,6 +378,8 @@ class _Function:
         if compiles:
             definition.attr[MUST_COMPILE].b = True
             definition.attr["_noinline"].b = True
+        else:
+            relay_control_edges(definition)
         digest = hashlib.sha256(definition.SerializeToString(deterministic=True)).hexdigest()[:16]
         signature.name = f"{kind}_{digest}"
         return functions.setdefault(signature.name, definition)
