@@ -61,7 +61,7 @@ def assert_gathered(strategy, num_buckets):
             )
 
 
-@pytest.mark.slow(except_for=["mpi-3x1"])
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "horovod"))
 def test_tables_with_equal_rows_share_bounded_messages():
     assert_gathered(tfdist.HierarchicalStrategy(), num_buckets=4)

@@ -309,7 +309,7 @@ class Executor(Sequencer):
         super().__init__(backend, coordinator)
         self.local = LocalDevices()
         self.host_reducer = exact_reducer
-        self._fusion_bytes = fusion_bytes
+        self.fusion_bytes = fusion_bytes
         self.overlaps = False
         self.fills_buckets = False
         self._exact_reducer = exact_reducer
@@ -455,7 +455,7 @@ class Executor(Sequencer):
         dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
         ranks = self._owner_reducer.size
         chunks = Chunks(
-            values, dtypes, owners, self._fusion_bytes, ranks, has_residuals=has_residuals
+            values, dtypes, owners, self.fusion_bytes, ranks, has_residuals=has_residuals
         )
 
         def steps(number: int, message: list[int], on_wire: list[Copies]) -> Steps:
@@ -498,7 +498,7 @@ class Executor(Sequencer):
         buckets = plan(
             [size_bytes(tensor) for tensor in firsts],
             [tensor.dtype.name for tensor in firsts],
-            self._fusion_bytes,
+            self.fusion_bytes,
         )
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets, waits=waits)

@@ -37,7 +37,7 @@ def _on_host(
     mergers: Sequence[SliceMerger], executor: Executor, has_peers: bool
 ) -> list[tf.IndexedSlices]:
     totals: dict[int, tf.IndexedSlices] = {}
-    for bucket in _plan(mergers, executor._fusion_bytes):
+    for bucket in _plan(mergers, executor.fusion_bytes):
         reduced = _reduce_bucket([mergers[index] for index in bucket], executor, has_peers)
         totals.update(zip(bucket, reduced, strict=True))
     return [totals[index] for index in range(len(mergers))]

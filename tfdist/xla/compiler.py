@@ -48,7 +48,7 @@ def run_compiled(
     Raises:
         CompilationError: If `jit` is True, and the step has an operation that XLA cannot compile.
     """
-    graph = _trace(step)
+    graph = _trace(step, devices)
     replicas = [name for name in map(short_name, devices) if name]
     captured = graph.external_captures
     placed = PlacedGraph(
@@ -112,14 +112,14 @@ def _guarded_kinds(jit: Jit) -> list[str]:
     return [SEGMENT, LEADING_SEGMENT]
 
 
-def _trace(step: Callable[[], object]) -> tf.Graph:
+def _trace(step: Callable[[], object], devices: Sequence[str]) -> tf.Graph:
     """Traces a step as `tf.function(jit_compile=True)` does.
 
     The gradients of branches and loops differ in XLA's context.
     """
     graph = func_graph.FuncGraph("tfdist_step")
     in_xla = control_flow_ops.XLAControlFlowContext()
-    setattr(graph, COMPILED, True)
+    setattr(graph, COMPILED, tuple(devices))
     in_xla.Enter()
     try:
         return func_graph.func_graph_from_py_func(graph.name, step, (), {}, func_graph=graph)

@@ -11,7 +11,7 @@ import tensorflow as tf
 NCCL_OVERLAP = "TFDIST_NCCL_OVERLAP"
 _ATTRIBUTE = "_tfdist_outside_xla"
 COMPILED = "tfdist_is_compiled"
-"""The attribute that is set on the graph of a compiled step."""
+"""The attribute of a compiled step's graph that holds the devices of its replicas."""
 WAITS_FOR_GPU = "_tfdist_waits_for_gpu"
 """The attribute of a boundary at which the host waits until the GPU has run the segment."""
 
@@ -32,11 +32,20 @@ class Outside(enum.IntEnum):
 
 def is_compiled(graph: tf.Graph | None = None) -> bool:
     """Returns whether a graph, by default the current one, is part of a compiled step."""
+    return bool(_compiled_devices(graph))
+
+
+def is_compiled_for_gpus() -> bool:
+    """Returns whether the current graph is part of a compiled step that runs on GPUs."""
+    return any("GPU" in device for device in _compiled_devices(None))
+
+
+def _compiled_devices(graph: tf.Graph | None) -> Sequence[str]:
     if graph is None and not tf.executing_eagerly():
         graph = tf.compat.v1.get_default_graph()
     while graph is not None and not getattr(graph, COMPILED, False):
         graph = getattr(graph, "outer_graph", None)
-    return graph is not None
+    return getattr(graph, COMPILED, ())
 
 
 def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextManager[None]:

@@ -12,7 +12,7 @@ from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
 from tfdist.comm.tensors import Copies, host_variable, size_bytes
 from tfdist.errors import InvalidArgumentError
-from tfdist.xla.scopes import is_compiled, outside_xla
+from tfdist.xla.scopes import is_compiled, is_compiled_for_gpus, outside_xla
 
 _SMALL_BYTES = 2**17
 """Handing a tensor to Python takes as long as copying this much."""
@@ -176,7 +176,7 @@ def concatenate(parts: Sequence[tf.Tensor], axis: int = 0) -> tf.Tensor:
     XLA fuses a concatenation with what computes its parts. On a GPU that saves kernel launches. On
     a CPU it gives one loop that branches for each element, and can take longer than the step.
     """
-    if not _is_compiled_for_gpus():
+    if not is_compiled_for_gpus():
         with outside_xla():
             return tf.concat(parts, axis)
     return tf.concat(parts, axis)
@@ -206,11 +206,7 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
 def _is_fused(values: list[Copies]) -> bool:
     """Returns whether TensorFlow's operations pack them."""
     are_small = sum(size_bytes(copies[0]) for copies in values) <= _SMALL_BYTES * len(values)
-    return _are_static(values) and (_is_compiled_for_gpus() or are_small)
-
-
-def _is_compiled_for_gpus() -> bool:
-    return is_compiled() and "GPU" in tf.distribute.get_strategy().extended.worker_devices[0]
+    return _are_static(values) and (is_compiled_for_gpus() or are_small)
 
 
 def _are_static(values: list[Copies]) -> bool:
