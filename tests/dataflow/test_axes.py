@@ -4,6 +4,7 @@ import keras
 import pytest
 import tensorflow as tf
 
+from tests.spmd.rule_cases import fused_layer_norm
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.dependence import Form
 from tfdist.dataflow.sources import Sources
@@ -44,6 +45,7 @@ def shifted(x):
 PROVEN = {
     "reshape": (lambda x: tf.reshape(time_major(x), [4, tf.shape(x)[0], 2, 3]), 1),
     "two_batches": (lambda x: tf.split(tf.concat([x, -x], 0), 2)[1], 0),
+    "layer_normalization": (fused_layer_norm, 0),
     "mask": (lambda x: x[x > 0], 0),
     "scan": (lambda x: tf.scan(tf.add, time_major(x)), 1),
     "loop": (lambda x: looped(tf.tanh, time_major(x)), 1),

@@ -276,6 +276,21 @@ group.add("DepthToSpace SpaceToDepth", lambda x: tf.nn.space_to_depth(x, 2))
 group.add("BatchToSpaceND SpaceToBatchND", lambda x: tf.space_to_batch(x, [2], [[0, 0]]))
 group.add("FusedBatchNormGradV3 FusedBatchNormV3", frozen_batch_norm)
 
+
+def fused_layer_norm(x):
+    """Normalizes the last axis as Keras 2 does."""
+    shape = tf.shape(x)
+    rows = tf.reduce_prod(shape[:2])
+    channels = tf.reshape(x, [1, rows, tf.reduce_prod(shape[2:]), 1])
+    normalized, _, _ = tf.compat.v1.nn.fused_batch_norm(
+        channels, tf.ones([rows]), tf.zeros([rows]), data_format="NCHW"
+    )
+    return tf.reshape(normalized, shape)
+
+
+group = new_group("layer_normalization", 2, 6)
+group.add("FusedBatchNormGradV3 FusedBatchNormV3", fused_layer_norm)
+
 group = new_group("volumes", 3, 2, 2, 1)
 group.add(
     "Conv3D Conv3DBackpropFilterV2 Conv3DBackpropInputV2",

@@ -121,8 +121,7 @@ def _by_rule(node: Node, axes: dict[int, int], index: int) -> Flow | None:
         axis = signature.outputs[index].index(labels[0])
         result.placement = Sharded(axis, shardings[0].batch, blocks)
         positions.track(node)
-        has_statistics = kind.startswith("FusedBatchNorm") and node.op.get_attr("is_training")
-        return Flow(Effect.KEPT, axis, is_assumed=bool(has_statistics), symbolic=result)
+        return Flow(Effect.KEPT, axis, is_assumed=signature.has_statistics, symbolic=result)
     elif not any(isinstance(dim, Multiple) for dim in signature.shape or ()) or kind in REDUCTIONS:
         return Flow(REDUCTIONS.get(signature.reduction, Effect.UNKNOWN))
 

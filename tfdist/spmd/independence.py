@@ -274,8 +274,7 @@ def _fixes_first_axis(op: tf.Operation) -> bool:
 def _needs_rebuilding(node: Node, layout: Layout) -> bool:
     """Returns whether an operation may be wrong on a shard, even if its inputs fit the layout."""
     if node.signature is not None and layout.batch is not None:
-        has_statistics = node.op.type.startswith("FusedBatchNorm")
-        if node.signature.needs_check or (has_statistics and node.op.get_attr("is_training")):
+        if node.signature.needs_check or node.signature.has_statistics:
             return True
     return _misuses_batch_size(node, layout)
 

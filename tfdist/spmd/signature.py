@@ -54,6 +54,7 @@ class Signature:
         is_random: Whether a shard gets other numbers than the same part of a global draw.
         keeps_dims: Whether the operation must run with `keep_dims`.
         needs_check: Whether only a check at run time shows that samples stay apart.
+        has_statistics: Whether a shard is normalized by its own statistics, and not the batch's.
     """
 
     inputs: Sequence[Labels]
@@ -66,6 +67,7 @@ class Signature:
     is_random: bool = False
     keeps_dims: bool = False
     needs_check: bool = False
+    has_statistics: bool = False
 
     def label_of(self, index: int, axis: int) -> Hashable:
         """Returns the label of an input's axis; None if it cannot be sharded."""

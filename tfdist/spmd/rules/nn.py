@@ -5,7 +5,7 @@ from collections.abc import Hashable, Sequence
 from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import divide, multiply, product
 from tfdist.spmd.rules.registry import leading, rule
-from tfdist.spmd.signature import Signature
+from tfdist.spmd.signature import Labels, Signature
 
 
 def _batched(
@@ -72,16 +72,38 @@ def _cross_entropy(op: Operands) -> Signature:
 
 @rule("FusedBatchNormV3")
 def _batch_normalization(op: Operands) -> Signature:
+    if _has_samples_as_channels(op, 0):
+        axes = [1 if axis == 1 else None for axis in range(op.rank())]
+        moving = [] if op.shape(3) == (0,) else [1]
+        outputs: list[Labels] = [axes, [1], [1], [1], [1], []]
+        return Signature([axes, [1], [1], moving, moving], outputs, reduction="PerReplica")
+
     # Synchronized batch normalization is never fused.
     statistics: list[list[Hashable]] = [[]] * 5
-    return Signature([[0]], [leading(1, op.rank()), *statistics], reduction="PerReplica")
+    outputs = [leading(1, op.rank()), *statistics]
+    is_training = bool(op.attr("is_training"))
+    return Signature([[0]], outputs, reduction="PerReplica", has_statistics=is_training)
 
 
 @rule("FusedBatchNormGradV3")
 def _batch_normalization_gradient(op: Operands) -> Signature:
-    if op.attr("is_training") and op.sharding(1) is None:  # the statistics were global
+    if _has_samples_as_channels(op, 1):
+        axes = [1 if axis == 1 else None for axis in range(op.rank(1))]
+        return Signature([axes, axes, [1], [1], [1]], [axes, [1], [1], [], []])
+
+    is_training = bool(op.attr("is_training"))
+    if is_training and op.sharding(1) is None:  # the statistics were global
         raise UnknownError
-    return Signature([[0], [0]], [leading(1, op.rank()), [], [], [], []])
+    outputs = [leading(1, op.rank()), [], [], [], []]
+    return Signature([[0], [0]], outputs, has_statistics=is_training)
+
+
+def _has_samples_as_channels(op: Operands, index: int) -> bool:
+    """Returns whether each sample has its own statistics, as in Keras 2's layer normalization."""
+    sharding = op.sharding(index)
+    if sharding is None or not op.attr("is_training"):
+        return False
+    return sharding.axis == 1 and bool(op.attr("data_format") == b"NCHW")
 
 
 @rule("CudnnRNNV3")
