@@ -114,8 +114,8 @@ def _unfusing(fused: Callable[..., object]) -> Callable[..., object]:
         channels = named["data_format"].index("C")
         axes = [axis for axis in range(x.shape.rank) if axis != channels]
         mean, variance = tf.nn.moments(x, axes, keepdims=True)
-        offset = tf.reshape(named["offset"], mean.shape)
-        scale = tf.reshape(named["scale"], mean.shape)
+        offset = tf.reshape(named["offset"], tf.shape(mean))
+        scale = tf.reshape(named["scale"], tf.shape(mean))
         y = tf.nn.batch_normalization(x, mean, variance, offset, scale, named["epsilon"])
 
         count = tf.cast(tf.size(x) // tf.size(mean), tf.float32)
