@@ -43,6 +43,6 @@ def run_with_xla(
         # step, the barrier's tensor would be copied to the GPU.
         with tf.control_dependencies(graph.get_operations()[num_earlier_ops:]):
             notes["barrier"] = tf.identity(0)
-    if isinstance(outputs, dict):
+    if type(outputs) is dict:  # a subclass may refuse `update`, as Hugging Face's outputs do
         outputs.update({name: logs[name] for name in repeated})
     return outputs, logs

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import is_keras_module, keras
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import is_library_module, user_classes
+from tfdist._compat.user_code import calling_module, is_library_module, user_classes
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.step.components import Pairs
 
@@ -24,10 +24,13 @@ def patch_update_order(patch: Patch) -> None:
     """Defers the optimizer's call in Keras's own `train_step` until that has returned."""
     plain_step = keras.Model.train_step
     plain_apply = keras.optimizers.Optimizer.apply_gradients
+    if not is_keras_module(getattr(plain_step, "__globals__", {}).get("__name__", "")):
+        return  # the user has replaced it, and may return other logs
 
     @functools.wraps(plain_apply)
     def apply_gradients(self: keras.optimizers.Optimizer, grads_and_vars: Pairs) -> object:
-        if getattr(_thread, "optimizer", None) is not self:
+        # The user's `call` or `compute_loss` may take a step too, and read its result.
+        if getattr(_thread, "optimizer", None) is not self or not is_keras_module(calling_module()):
             return plain_apply(self, grads_and_vars)
         _thread.updates.append(list(grads_and_vars))
         return None
