@@ -147,7 +147,7 @@ def trace(
 
     @tf.function(autograph=False)
     def traced(gradients: list[tf.Tensor]) -> None:
-        setattr(tf.compat.v1.get_default_graph(), COMPILED, xla)
+        setattr(tf.compat.v1.get_default_graph(), COMPILED, ("GPU:0",) if xla else ())
         step(gradients)
 
     specs = [tf.TensorSpec(shape) for shape in shapes]
