@@ -79,7 +79,12 @@ class HorovodBackend(Backend):
     def _all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         if tensor.dtype == tf.bfloat16:  # Horovod has no kernel for it
             return tf.cast(self._all_gather(tf.cast(tensor, tf.float32), name), tensor.dtype)
-        return self._hvd.allgather(self._no_constant(tensor), name=name, ignore_name_scope=True)
+        # Grappler replaces any tensor that it knows to be empty by a constant; see `_no_constant`.
+        with tf.device(tensor.device):
+            hidden = tf.reshape(tensor, tf.shape(tensor) + self._zero.read_value())
+        gathered = self._hvd.allgather(hidden, name=name, ignore_name_scope=True)
+        gathered.set_shape(tf.TensorShape([None]).concatenate(tensor.shape[1:]))
+        return gathered
 
     def _no_constant(self, tensor: tf.Tensor) -> tf.Tensor:
         """Hides a tensor's value from constant folding.
