@@ -32,7 +32,7 @@ def check_steps():
 
     assert tf.keras.Model.__module__.startswith("tf_keras")
     for options in ({}, {"shard_weights": True, "fusion_bytes": 0}):
-        tfdist.distribute(**options)
+        strategy = tfdist.distribute(**options)
         for jit_compile in (False, True):
             # Three labels make uneven shards on two replicas, and an empty one on four.
             for cls, labels in ((Custom, [1, 1, 1, 1]), (tf.keras.Sequential, [0, 0, 10])):
@@ -43,3 +43,5 @@ def check_steps():
                     kernel.numpy(), 0.2 * np.mean(labels), 1e-5, err_msg=case
                 )
         tf.distribute.experimental_set_strategy(None)
+        if len(strategy.extended.worker_devices) > 1:
+            break  # `shard_weights` takes one device in each process
