@@ -29,7 +29,10 @@ def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
 
 
 def test_components_of_unknown_length_are_each_sharded_by_their_own():
-    @tf.function(input_signature=[tf.TensorSpec([None, 2, 1]), tf.TensorSpec([None], tf.int64)])
+    @tf.function(
+        input_signature=[tf.TensorSpec([None, 2, 1]), tf.TensorSpec([None], tf.int64)],
+        autograph=False,
+    )
     def shard(x, y):
         shards = take_shards({"x": x, "y": y}, [0, 2, 3], 4)
         assert shards[1]["x"].shape.as_list() == [None, 2, 1]

@@ -110,7 +110,7 @@ def _dynamic_sizes(components: Sequence[tf.Tensor]) -> tf.Tensor | None:
     if not components or not all(map(_has_dynamic_size, components)):
         return None
     ranks = [component.shape.rank for component in components]
-    shapes = tf.concat(tf.shape_n(components, tf.int64), 0)
+    shapes = tf.concat([tf.shape(component, tf.int64) for component in components], 0)
     return tf.gather(shapes, [0, *itertools.accumulate(ranks[:-1])])
 
 
