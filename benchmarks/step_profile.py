@@ -1,6 +1,6 @@
 """Where does the time of a step go?
 
-    tfdist run -np 2 python benchmarks/step_profile.py          about 4 minutes
+    tfdist run -np 2 python benchmarks/step_profile.py          about 2 minutes
 
 Trains models of `scaling.py` with one thread a rank, and records an epoch by TensorFlow's profiler.
 Prints, for each kind of thread of rank 0, the operations that took longest, in milliseconds a step
@@ -24,7 +24,8 @@ from tensorflow.tsl.profiler.protobuf import xplane_pb2
 
 import tfdist
 
-MODELS = ("mlp", "gpt2", "resnet50")
+# Each column has a model, and whether it is compiled.
+COLUMNS = {"MLP": ("mlp", False), "MLP, XLA": ("mlp", True), "ViT, XLA": ("vit", True)}
 EPOCHS = 8
 SHOWN = 10
 
@@ -131,17 +132,16 @@ def main() -> None:
         choices=workloads.WORKLOADS,
         help="only these; nothing is written then",
     )
-    parser.add_argument("--no-xla", action="store_true", help="nothing is written then")
+    parser.add_argument("--no-xla", action="store_true", help="do not compile the --models")
     options = parser.parse_args()
     tf.config.threading.set_intra_op_parallelism_threads(1)
     tf.config.threading.set_inter_op_parallelism_threads(1)
     strategy = tfdist.distribute()
-    profiles = {
-        name: profile(name, jit_compile=not options.no_xla) for name in options.models or MODELS
-    }
+    columns = {name: (name, not options.no_xla) for name in options.models or ()} or COLUMNS
+    profiles = {title: profile(name, jit_compile=jit) for title, (name, jit) in columns.items()}
     if strategy.is_chief:
         pprint.pp(profiles)
-        if not options.models and not options.no_xla:
+        if not options.models:
             common.write("step_profile", {"found": profiles}, threads="one for each rank")
 
 
