@@ -17,6 +17,7 @@ from tfdist.cli.verify.results import RANKS, REFERENCE, Result, Settings, Worksp
 from tfdist.cli.workers import end_processes
 
 _WORKER = ("-m", "tfdist.cli.verify.worker")
+_PROGRESS_S = 30
 _LOG_LINES = 60
 _DEFAULT = Tolerance()
 
@@ -133,10 +134,23 @@ def _run(job: Job, launcher: str, timeout_s: float) -> list[str]:
         except OSError as error:
             raise typer.BadParameter(f"{argv[0]} cannot be started: {error.strerror}.") from error
         try:
-            process.wait(timeout_s)
+            _wait(process, timeout_s)
         except subprocess.TimeoutExpired:
             typer.echo(f"  Stopped after {timeout_s:g} s; --timeout-s sets this limit.")
         finally:
             end_processes([process], 0)
         log.seek(0)
         return log.read().splitlines()
+
+
+def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> None:
+    """Waits for a job and reports the elapsed time, since the job's own output is hidden."""
+    waited_s = 0.0
+    while waited_s + _PROGRESS_S < timeout_s:
+        try:
+            process.wait(_PROGRESS_S)
+            return
+        except subprocess.TimeoutExpired:
+            waited_s += _PROGRESS_S
+            typer.echo(f"  Still running after {waited_s:g} s of at most {timeout_s:g}.", err=True)
+    process.wait(timeout_s - waited_s)
