@@ -66,5 +66,5 @@ def test_an_unknown_check_is_refused():
 def test_a_wrong_sum_fails():
     from tfdist.comm.local_devices import LocalDevices
 
-    LocalDevices.all_reduce = lambda self, values: [copies[0] for copies in values]
+    LocalDevices.all_reduce = lambda self, values, **_: [copies[0] for copies in values]
     assert equality.check("plain", tfdist.HierarchicalStrategy()).status == "failed"

@@ -67,7 +67,10 @@ UNPROVEN = {
 def test_rules_find_the_axis(name, batch_size):
     function, axis = PROVEN[name]
     result, warnings = analyze(function, batch_size)
-    assert (result.form, result.axis, warnings) == (Form.SAMPLES, axis, set())
+    assert (result.form, result.axis) == (Form.SAMPLES, axis)
+    # Reshaped to [1, 4, 6, 1], a single sample looks like the input of a batch normalization.
+    is_ambiguous = name == "layer_normalization" and batch_size == 1
+    assert bool(warnings) == is_ambiguous, warnings
 
 
 def test_a_recurrent_layer_needs_no_assumption():

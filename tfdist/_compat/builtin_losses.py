@@ -43,7 +43,7 @@ def is_listed_per_sample(wrapper: object, rank: int | None) -> bool:
     if axes is None:
         if name in ("dice", "tversky"):  # they sum over all axes
             return False
-        axes = [-1] if name.endswith(("_similarity", "_correlation")) else []
+        axes = [-1] if name.endswith(("similarity", "correlation")) else []
     elif not isinstance(axes, list | tuple):
         axes = [axes]
     if rank is None:

@@ -234,6 +234,10 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """One line that names the devices, the backend, and how gradients travel.
 
         On GPUs it is logged at the start.
+
+        Example:
+            >>> "gradients" in HierarchicalStrategy().gradient_path
+            True
         """
         return self._gradient_path
 
