@@ -77,8 +77,10 @@ def horovod_adam(side: Side):
 
     hvd.init()
     # With one core nothing overlaps, so one group, which needs the fewest cycles, loses nothing.
+    # Horovod fails on a group of both dense and sparse gradients.
+    groups = 1 if side.sparse_as_dense else None
     return hvd.DistributedOptimizer(
-        keras_models.adam(), groups=1, sparse_as_dense=side.sparse_as_dense
+        keras_models.adam(), groups=groups, sparse_as_dense=side.sparse_as_dense
     )
 
 
