@@ -101,7 +101,9 @@ class PlacedGraph:
             if spec.is_dynamic
         }
         self.operations: dict[tf.Operation, Placed] = {}
-        for op in needed_operations(graph):
+        # A small eager tensor is captured as a constant, which segments copy like any other.
+        captured = [tensor.op for tensor in graph.inputs if tensor.op.type == "Const"]
+        for op in (*captured, *needed_operations(graph)):
             self.operations[op] = self._place(op)
 
     def unsupported(self) -> list[tf.Operation]:
