@@ -31,6 +31,8 @@ def refresh(text: str) -> str:
 
 def _format_table(name: str, rows: tables.Rows) -> str:
     header, *body = rows
+    if not body:
+        return f"<!-- figures:{name} -->\n"
     lines = [f"<!-- figures:{name} -->", _format_row(header), "|---" * len(header) + "|"]
     lines.extend(_format_row(row) for row in body)
     return "\n".join(lines) + "\n"

@@ -120,6 +120,13 @@ def scaling_first_step(results: dict) -> Rows:
     return _table(by_model, title, tuple(by_model), rows, cell)
 
 
+def _best_ratios(comparisons: dict, pair: tuple[str, str]) -> list[float]:
+    """Returns a pair's efficiencies; for Horovod on one host, those of its better setting."""
+    pairs = [pair, *SPARSE.values()] if pair == PEERS["Horovod"] else [pair]
+    measured = filter(None, (_ratios(*_times(comparisons, sides)) for sides in pairs))
+    return max(measured, key=median, default=[])
+
+
 def draw(results: dict, path: pathlib.Path) -> None:
     """Plots the median efficiencies and their ranges."""
     from matplotlib.figure import Figure
@@ -134,7 +141,7 @@ def draw(results: dict, path: pathlib.Path) -> None:
     for axis, (title, rows) in zip(figure.subplots(2, sharey=True), panels.items(), strict=True):
         for column, model in enumerate(MAIN):
             for index, (label, pair) in enumerate(rows.items()):
-                if ratios := _ratios(*_times(results["step"].get(model, {}), pair)):
+                if ratios := _best_ratios(results["step"].get(model, {}), pair):
                     x = column + width * (index - (len(rows) - 1) / 2)
                     axis.bar(x, median(ratios), width, color=COLORS[label])
                     axis.vlines(x, min(ratios), max(ratios), color="black", linewidth=0.8)

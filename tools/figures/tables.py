@@ -35,11 +35,12 @@ def milliseconds(ms: float, below_100: str) -> str:
 
 def step_profile(results: dict) -> Rows:
     profiles = results["found"]
-    yield ["Milliseconds per step on rank 0", *(MODELS.get(m, m.title()) for m in profiles)]
+    yield ["Milliseconds per step on rank 0", *profiles]
     for title, read in {
         "Whole step, under the profiler": lambda ms: ms["profiled_step_ms"],
-        "XLA's kernels": lambda ms: ms["tf_numa_Eigen"]["all"],
-        "All-reduce": lambda ms: ms["tf_Compute"]["tfdist.reduce.:PyFunc"],
+        "All-reduce": lambda ms: sum(
+            time for name, time in ms["tf_Compute"].items() if name.startswith("tfdist.reduce")
+        ),
         "Barrier": lambda ms: ms["tf_Compute"]["tfdist_barrier:PyFunc"],
         "Input threads": lambda ms: sum(
             ms[thread]["all"] for thread in ms if thread.startswith("tf_data")
