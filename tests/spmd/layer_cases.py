@@ -228,7 +228,10 @@ add("TextVectorization", "longest", SENTENCES, vocabulary=["a", "b", "c"])
 add("Normalization", "", VECTORS, mean=[0.1, 0.2, 0.3, 0.4], variance=[1.0, 2.0, 3.0, 4.0])
 add("Rescaling", "", VECTORS, scale=2.0, offset=0.5)
 add("Pipeline", "", IMAGES, layers=[Sublayer("Rescaling", scale=2.0), Sublayer("RandomFlip")])
-add("MelSpectrogram", "", floats(32), fft_length=16, sequence_stride=8, num_mel_bins=3)
+MEL = {"fft_length": 16, "sequence_stride": 8, "num_mel_bins": 3}
+add("MelSpectrogram", "", floats(32), **MEL)
+add("MelSpectrogram", "clipped", floats(32), top_db=3, **MEL)
+add("MelSpectrogram", "power", floats(32), power_to_db=False, **MEL)
 add("STFTSpectrogram", "", floats(16, 1), frame_length=8, frame_step=4)
 
 # Preprocessing of images

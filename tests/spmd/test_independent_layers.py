@@ -1,4 +1,4 @@
-"""A built-in layer that `may_mix_samples` clears gives a sample the same result in any batch."""
+"""A built-in layer that its rule clears gives a sample the same result in any batch."""
 
 import keras
 import numpy as np
@@ -7,7 +7,7 @@ import tensorflow as tf
 
 from tests.spmd.layer_cases import LAYERS
 from tfdist._compat.keras_version import KERAS_3
-from tfdist._compat.user_code import may_mix_samples
+from tfdist.spmd.rules.keras_layers import is_per_sample_model
 
 pytestmark = [
     pytest.mark.slow,
@@ -43,7 +43,7 @@ def test_a_cleared_layer_treats_samples_alone(case):
     layer, fn, inputs, variables = build(case)
     if case.endswith("-batch") and len(inputs) == 1:  # in a model, it would know its input's rank
         layer(keras.Input(batch_shape=inputs[0].shape, dtype=inputs[0].dtype.name))
-    if may_mix_samples(keras.Sequential([layer])):
+    if not is_per_sample_model(keras.Sequential([layer])):
         return
     if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable:
         pytest.skip("its statistics are per replica by default")

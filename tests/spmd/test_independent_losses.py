@@ -1,4 +1,4 @@
-"""`is_listed_per_sample`, which saves planning a built-in loss, agrees with its values."""
+"""`is_per_sample_loss`, which saves planning a built-in loss, agrees with its values."""
 
 import inspect
 
@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 
 needs_keras_3 = pytest.mark.skipif(not KERAS_3, reason="the cases are written for Keras 3")
 SIZE = 4
@@ -41,11 +41,11 @@ def test_a_loss_is_listed_only_if_it_ignores_other_samples(cls, options):
     in_batch = loss.call(tf.constant(labels), tf.constant(predictions))
     first = [0] * SIZE
     alone = loss.call(tf.constant(labels[first]), tf.constant(predictions[first]))
-    assert is_listed_per_sample(loss, predictions.ndim) == np.isclose(in_batch[0], alone[0])
+    assert is_per_sample_loss(loss, predictions.ndim) == np.isclose(in_batch[0], alone[0])
 
 
 def test_the_function_of_every_metric_class_is_listed():
     base = keras.metrics.MeanMetricWrapper
     for name, cls in inspect.getmembers(keras.metrics, inspect.isclass):
         if issubclass(cls, base) and cls is not base:
-            assert is_listed_per_sample(cls(), 2), name
+            assert is_per_sample_loss(cls(), 2), name

@@ -11,8 +11,8 @@ traced graph ──► propagation ──► scheduling ──► builder ──
 ```
 
 Start with `placement`, then `signature` and `propagation`. The first two passes are pure and
-see no shard sizes, so all ranks arrive at the same collectives. Nothing here knows Keras or the
-process group: `tfdist.step.global_batch` connects both.
+see no shard sizes, so all ranks arrive at the same collectives. The passes know neither Keras nor
+the process group: `tfdist.step.global_batch` connects both.
 
 Reference:
     Xu et al. 2021, "GSPMD", arXiv 2105.04663.

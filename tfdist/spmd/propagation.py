@@ -93,6 +93,11 @@ class Propagation:
         return Block(list(inputs), self._nodes, self._visit(op, list(inputs)))
 
     def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[Value]:
+        values = self.values_of(graph, inputs)
+        return [values[id(tensor)] for tensor in graph.outputs]
+
+    def values_of(self, graph: tf.Graph, inputs: Sequence[Value]) -> dict[int, Value]:
+        """Propagates through a graph, and returns the value of each of its tensors, by id."""
         if graph not in self.graphs:
             self.graphs[graph] = in_order(graph)
             self._logged_only |= effects.logged_only(graph, self.graphs[graph])
@@ -100,7 +105,7 @@ class Propagation:
         for op in self.graphs[graph]:
             outputs = self._visit(op, [values[id(tensor)] for tensor in op.inputs])
             values.update(zip(map(id, op.outputs), outputs, strict=False))
-        return [values[id(tensor)] for tensor in graph.outputs]
+        return values
 
     def _visit(self, op: tf.Operation, inputs: list[Value]) -> list[Value]:
         kind = op.type

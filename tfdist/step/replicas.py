@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import keras
 from tfdist._compat.user_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis import trace, why_not_per_sample
 from tfdist.dataflow.corrector import Corrector, current_corrector
 from tfdist.errors import UsageError
+from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
@@ -94,7 +94,7 @@ def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor)
 
     The result is "" if the loss has one value per sample that depends on that sample only.
 
-    It is traced again with an unknown batch size, and its graph analyzed; for a listed loss, only
+    It is traced again with an unknown batch size, and its graph analyzed; if it has a rule, only
     its output shape.
     """
     if loss not in _reasons:
@@ -111,7 +111,7 @@ def _analyze(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor) -> str:
         return f"cannot be analyzed ({type(error).__name__})"
     if any(tensor.shape.rank == 0 for tensor in function.graph.outputs):
         return "returns one number for a whole batch"
-    if is_listed_per_sample(loss, tf.nest.flatten(y_pred)[0].shape.rank):
+    if is_per_sample_loss(loss, tf.nest.flatten(y_pred)[0].shape.rank):
         return ""
     return why_not_per_sample(function.graph)
 

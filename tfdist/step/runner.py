@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step, has_user_code, may_mix_samples
+from tfdist._compat.user_code import has_custom_step, has_user_code
 from tfdist._compat.variables import training_variables_of
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -22,6 +22,7 @@ from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import TfdistError
+from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.placement import placement_of
@@ -397,7 +398,9 @@ class StepRunner:
             return False
         if not options.partition_steps:
             return has_user_code(model)
-        return options.sync_batch_norm or options.global_randomness or may_mix_samples(model)
+        if options.sync_batch_norm or options.global_randomness:
+            return True
+        return not is_per_sample_model(model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

@@ -12,11 +12,15 @@ from tfdist._compat.variables import first_copy, model_variables, unwrap, variab
 from tfdist.cli.sources.gradients import load_model
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.memory import Layer, Size, Weight
+from tfdist.spmd.independence import samples_like
+from tfdist.spmd.placement import Batch, Multiple, NotPartitionableError, REPLICATED
+from tfdist.spmd.program import Value
+from tfdist.spmd.propagation import Propagation
 
 _VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
 _SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
-# A prime batch size shows which tensors grow with the batch.
-_PRIMES = (211, 223, 227, 229, 233, 239, 241)
+# Any size works. A static one also gives a shape to the results of operations without a rule.
+_BATCH_SIZE = 211
 _BACKWARD = "tfdist_backward"
 
 
@@ -55,9 +59,10 @@ def layers_of(
         id(first_copy(unwrap(variable)).handle): variable for variable in model_variables(model)
     }
     _check_traceable(model, variables.values(), sequence_length)
-    samples = _choose_batch_size(model, variables.values(), sequence_length)
+    samples = model.inputs[0].shape[0] or _BATCH_SIZE
     function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
     graph = function.graph
+    sizes = _Sizes(graph, len(model.inputs), samples)
     operations = function.graph.get_operations()
     forward = operations[: operations.index(graph.get_operation_by_name(_BACKWARD))]
     saved = _saved(operations[len(forward) :], graph.outputs)
@@ -66,7 +71,7 @@ def layers_of(
     trained = set(map(id, model.trainable_variables))
     owners = {id(variable): layer for layer in _leaves(model) for variable in layer.variables}
     weights = {
-        key: _weight(variable, id(variable) in trained, handles.get(key), samples)
+        key: _weight(variable, id(variable) in trained, handles.get(key), sizes)
         for key, variable in variables.items()
     }
     keys = {inner.name: key for key, inner in handles.items()}
@@ -81,7 +86,7 @@ def layers_of(
             if previous is not None and owner is not previous:
                 layers.append(Layer([], []))
             layers[-1].weights.append(weights[key])
-        for size in _saved_sizes(op, saved, samples):
+        for size in _saved_sizes(op, saved, sizes):
             if size is None:
                 unknown += 1
             else:
@@ -115,27 +120,12 @@ def _check_traceable(
         raise InvalidArgumentError(message, input_shapes=shapes, sequence_length=sequence_length)
 
 
-def _choose_batch_size(
-    model: keras.Model, variables: Collection[tf.Variable], sequence_length: int | None
-) -> int:
-    """Returns the model's static batch size, or the prime that divides the fewest dimensions."""
-    static_size: int | None = model.inputs[0].shape[0]
-    if static_size:
-        return static_size
-
-    activations = tf.nest.flatten([getattr(layer, "output", ()) for layer in _leaves(model)])
-    sizes = []
-    for value in (*model.inputs, *variables, *(a for a in activations if hasattr(a, "shape"))):
-        sizes += [length or sequence_length or 1 for length in value.shape]
-    return min(_PRIMES, key=lambda prime: sum(size % prime == 0 for size in sizes))
-
-
-def _saved_sizes(op: tf.Operation, saved: set[str], samples: int) -> list[Size | None]:
+def _saved_sizes(op: tf.Operation, saved: set[str], sizes: _Sizes) -> list[Size | None]:
     """Returns the size of each output that is kept for the backward pass; None if unknown."""
     if op.type in ("ReadVariableOp", "Const"):
         return []
     return [
-        _size(tensor, samples)
+        sizes.of(tensor)
         for tensor in op.outputs
         if tensor.name in saved and tensor.dtype != tf.resource and not _is_scratch(tensor)
     ]
@@ -213,15 +203,15 @@ def _leaves(model: keras.Model) -> Iterator[keras.layers.Layer]:
 
 
 def _weight(
-    variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, samples: int
+    variable: tf.Variable, is_trainable: bool, handle: tf.Tensor | None, sizes: _Sizes
 ) -> Weight:
     dtype = unwrap(variable).dtype
     readers = [] if handle is None else list(_readers(handle))
-    sizes = [
-        _size(op.outputs[0], samples) if op.type in ("GatherV2", "ResourceGather") else None
+    results = [
+        sizes.of(op.outputs[0]) if op.type in ("GatherV2", "ResourceGather") else None
         for op in readers
     ]
-    lookups = [size for size in sizes if size] if all(sizes) else []
+    lookups = [size for size in results if size] if all(results) else []
     is_embedding = (
         len(variable.shape) == 2 and variable_path(variable).rpartition("/")[2] == "embeddings"
     )
@@ -249,15 +239,35 @@ def _is_scratch(tensor: tf.Tensor) -> bool:
     return bool(tensor.op.type.startswith("FusedBatchNorm") and tensor.value_index)
 
 
-def _size(tensor: tf.Tensor, samples: int) -> Size | None:
-    count = tensor.shape.num_elements()
-    power = 0
-    if count is None or tensor.dtype == tf.variant:
-        return None
-    while count and count % samples == 0 and (not power or samples in _PRIMES):
-        count = count // samples
-        power = power + 1
-    is_cast_weight = (
-        tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
-    )
-    return Size(count * tensor.dtype.size, power, is_cast_weight)
+class _Sizes:
+    """The sizes of a graph's tensors, as functions of the batch size.
+
+    The first `num_inputs` arguments of the graph hold `samples` samples.
+    """
+
+    def __init__(self, graph: tf.Graph, num_inputs: int, samples: int) -> None:
+        self._samples = samples
+        batch = Batch(0, samples)
+        inputs = [samples_like(tensor, batch) for tensor in graph.inputs[:num_inputs]]
+        inputs += map(Value.of, graph.inputs[num_inputs:])
+        try:
+            self._values = Propagation([batch]).values_of(graph, inputs)
+        except NotPartitionableError:
+            for value in inputs:
+                value.placement = REPLICATED
+            self._values = Propagation([batch], uses_rules=False).values_of(graph, inputs)
+
+    def of(self, tensor: tf.Tensor) -> Size | None:
+        """Returns the size of a tensor; None if its shape is dynamic."""
+        count = tensor.shape.num_elements()
+        if count is None or tensor.dtype == tf.variant:
+            return None
+        value = self._values[id(tensor)]
+        power = sum(isinstance(dim, Multiple) for dim in value.shape or ())
+        if not power and value.is_data and count % self._samples == 0:
+            # After an operation without a rule, or for noise: the estimate errs on the high side.
+            power = 1
+        is_cast_weight = (
+            tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
+        )
+        return Size(count // self._samples**power * tensor.dtype.size, power, is_cast_weight)

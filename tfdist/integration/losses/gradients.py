@@ -151,8 +151,8 @@ def _note_lookups(gradients: object) -> None:
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
     """Returns the factor that cancels the replica's share of a per-sample loss, or else 1.
 
-    It applies to steps that are not analyzed. Either their losses are built in, and have the
-    samples on axis 0, or the user has turned the analysis off.
+    It goes by the leading dimension, and so is only for steps that run on shards as they are
+    written, as with `loss_reduction="mean"`.
     """
     if loss.shape.rank == 0:
         return tf.ones([])

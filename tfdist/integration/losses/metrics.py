@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.builtin_losses import is_listed_per_sample
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.user_code import is_library_module, user_classes
@@ -30,6 +29,7 @@ from tfdist.dataflow import sizes
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Form
 from tfdist.integration.losses.additive import is_additive
+from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.replicas import (
     as_one_process,
     corrector,
@@ -171,7 +171,7 @@ def _update(
     if is_builtin and getattr(metric, "_fn", None) is not None:
         # The predictions are the second argument, or else the only one.
         prediction_rank = samples[:2][-1].shape.rank if samples else None
-        is_per_sample = is_listed_per_sample(metric, prediction_rank)
+        is_per_sample = is_per_sample_loss(metric, prediction_rank)
 
     with using(None):
         if is_per_sample and (samples or not arguments.is_changed):

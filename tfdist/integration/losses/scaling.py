@@ -12,13 +12,13 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import may_mix_samples
 from tfdist._compat.variables import depends_on_samples
 from tfdist.comm.process_group import is_ours
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
 from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
+from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
 
 # Passes facts around Keras's code within a replica, which is a thread.
@@ -102,7 +102,7 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
             return tf.math.divide_no_nan(result, share)
         shape = tf.convert_to_tensor(loss).shape
         # The only arrays that built-in layers add come from regularizers of weights.
-        if not shape.rank or not may_mix_samples(self):
+        if not shape.rank or is_per_sample_model(self):
             return result
         # A regularizer may return one value per weight, with the batch size as its length; it
         # depends on variables only.

@@ -8,6 +8,9 @@ from tfdist.spmd.placement import Shape
 from tfdist.spmd.signature import Signature
 
 Labeling: TypeAlias = Callable[[Operands], Signature]
+Ranks: TypeAlias = Collection[int | None]
+KerasRule: TypeAlias = Callable[[object, Ranks], bool]
+"""Returns whether a built-in layer, loss or metric keeps apart the samples of such inputs."""
 
 FIRST = (slice(0, 1),)
 SECOND = (slice(1, 2),)
@@ -29,6 +32,7 @@ class Rule(NamedTuple):
 
 
 RULES: dict[str, Rule] = {}
+KERAS_RULES: dict[str, KerasRule] = {}
 
 
 def rule(types: str, linear: Sequence[slice] = ()) -> Callable[[Labeling], Labeling]:
@@ -36,6 +40,16 @@ def rule(types: str, linear: Sequence[slice] = ()) -> Callable[[Labeling], Label
 
     def register(function: Labeling) -> Labeling:
         RULES.update(dict.fromkeys(types.split(), Rule(function, linear)))
+        return function
+
+    return register
+
+
+def keras_rule(names: str) -> Callable[[KerasRule], KerasRule]:
+    """Registers a function as the rule of Keras's layer classes or loss functions."""
+
+    def register(function: KerasRule) -> KerasRule:
+        KERAS_RULES.update(dict.fromkeys(names.split(), function))
         return function
 
     return register

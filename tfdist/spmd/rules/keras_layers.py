@@ -1,0 +1,151 @@
+"""Rules for whole layers of Keras, by which a model of such layers needs no global trace.
+
+A layer without a rule, such as one that a newer Keras has added, is partitioned operation by
+operation like the user's code. tests/spmd/test_independent_layers.py checks the rules numerically.
+"""
+
+from __future__ import annotations
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import is_keras_module, keras
+from tfdist._compat.user_code import has_user_code
+from tfdist.spmd.rules.keras_losses import is_per_sample_loss
+from tfdist.spmd.rules.registry import keras_rule, KERAS_RULES, Ranks
+
+_FUNCTIONS = (
+    "activation",
+    "recurrent_activation",
+    "activity_regularizer",
+    "_standardize",
+    "_split",
+)
+
+
+def is_per_sample_model(model: keras.Model) -> bool:
+    """Returns whether rules show that all layers and losses of a model treat each sample alone."""
+    if has_user_code(model):
+        return False
+    for loss in tf.nest.flatten(getattr(model, "loss", None)):
+        # Its array may not have one row for each sample.
+        is_unreduced = getattr(loss, "reduction", "sum") in (None, "none")
+        if is_unreduced and not is_per_sample_loss(loss, None):
+            return False
+    return all(map(_is_per_sample_layer, model._flatten_layers()))
+
+
+def _is_per_sample_layer(layer: keras.layers.Layer) -> bool:
+    is_per_sample = KERAS_RULES.get(type(layer).__name__)
+    if is_per_sample is None or {"call", "predict_step"} & vars(layer).keys():
+        return False
+    for name in _FUNCTIONS:
+        function = getattr(layer, name, None)
+        if callable(function) and not _is_per_sample_function(function):
+            return False
+
+    ranks: set[int | None] = set()
+    for node in getattr(layer, "_inbound_nodes", ()):
+        shapes = [getattr(tensor, "shape", ()) for tensor in tf.nest.flatten(node.input_tensors)]
+        ranks.update(tf.TensorShape(shape).rank for shape in shapes)
+    if 1 in ranks and hasattr(layer, "activation"):  # such as a softmax over the batch
+        return False
+    return is_per_sample(layer, ranks)
+
+
+def _is_per_sample_function(function: object) -> bool:
+    """Returns whether an activation or activity regularizer is a built-in that mixes no samples."""
+    module = getattr(function, "__module__", None) or ""
+    is_builtin = is_keras_module(module) and (".activations" in module or ".regularizers" in module)
+    return is_builtin and "Orthogonal" not in type(function).__name__
+
+
+def _spare_batch_axis(axes: object, ranks: Ranks) -> bool:
+    # None stands for all axes. Depending on the rank, a negative axis may be the first.
+    if axes is None or 1 in ranks:
+        return False
+    return all(axis > 0 or axis == -1 for axis in tf.nest.flatten(axes))
+
+
+def _in_all_dimensions(templates: str) -> str:
+    return " ".join(templates.replace("*", f"{rank}D") for rank in (1, 2, 3))
+
+
+@keras_rule("Bidirectional Functional LayerGroup Pipeline PipelineModel Sequential")
+@keras_rule("SpectralNormalization StackedRNNCells TimeDistributed")
+def _container(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """Its layers have rules of their own."""
+    return True
+
+
+@keras_rule("Activation ActivityRegularization ELU LeakyReLU PReLU ReLU Rescaling ThresholdedReLU")
+@keras_rule("Add Average Maximum Minimum Multiply Subtract")
+@keras_rule("AdditiveAttention Attention GroupedQueryAttention")
+@keras_rule("AlphaDropout Dropout GaussianDropout GaussianNoise")
+@keras_rule("ConvLSTMCell GRUCell LSTMCell SimpleRNNCell")
+@keras_rule("Dense Embedding ReversibleEmbedding TernaryDense TextVectorization")
+@keras_rule("Flatten Identity InputLayer Masking Permute RepeatVector Reshape STFTSpectrogram")
+@keras_rule(_in_all_dimensions("AdaptiveAveragePooling* AveragePooling* GlobalAveragePooling*"))
+@keras_rule(_in_all_dimensions("AdaptiveMaxPooling* GlobalMaxPooling* MaxPooling*"))
+@keras_rule(_in_all_dimensions("Conv* Conv*Transpose SpatialDropout*"))
+@keras_rule(_in_all_dimensions("Cropping* UpSampling* ZeroPadding*"))
+@keras_rule("DepthwiseConv1D DepthwiseConv2D SeparableConv1D SeparableConv2D")
+@keras_rule("LocallyConnected1D LocallyConnected2D")
+def _in_any_setting(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    return True
+
+
+@keras_rule("BatchNormalization GroupNormalization LayerNormalization Normalization")
+@keras_rule("Concatenate RMSNormalization Softmax SyncBatchNormalization UnitNormalization")
+def _along_axis(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """Batch normalization counts, since its statistics are per replica by default."""
+    return _spare_batch_axis(layer.axis, ranks)
+
+
+@keras_rule("Dot")
+def _dot(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    return _spare_batch_axis(layer.axes, ranks)
+
+
+@keras_rule("MultiHeadAttention")
+def _attention(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    return layer._attention_axes is None or _spare_batch_axis(layer._attention_axes, ranks)
+
+
+@keras_rule("EinsumDense")
+def _einsum(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    inputs, weights, outputs = layer.equation.replace("->", ",").split(",")
+    return bool(inputs[0] == outputs[0] and inputs[0] not in weights)
+
+
+@keras_rule("ConvLSTM1D ConvLSTM2D ConvLSTM3D GRU LSTM RNN SimpleRNN")
+def _recurrent(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    return not layer.stateful and not getattr(layer, "time_major", False)
+
+
+@keras_rule("CategoryEncoding Discretization HashedCrossing Hashing IntegerLookup StringLookup")
+def _encoding(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """Where tokens are counted, a vector of them is one sample."""
+    return 1 not in ranks or layer.output_mode not in ("count", "multi_hot", "tf_idf")
+
+
+@keras_rule("DenseFeatures")
+def _feature_columns(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    return not any(getattr(column, "normalizer_fn", None) for column in layer._feature_columns)
+
+
+@keras_rule("MelSpectrogram")
+def _audio(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """Decibels are clipped below the maximum of the whole batch."""
+    return 1 not in ranks and not layer.power_to_db
+
+
+@keras_rule("AutoContrast CenterCrop ContrastLimitedAdaptiveHistogramEqualization")
+@keras_rule("MaxNumBoundingBoxes Resizing Solarization")
+@keras_rule("RandomBrightness RandomColorDegeneration RandomColorJitter RandomContrast RandomCrop")
+@keras_rule("RandomElasticTransform RandomErasing RandomFlip RandomGaussianBlur RandomGrayscale")
+@keras_rule("RandomHeight RandomHue RandomInvert RandomPerspective RandomPosterization")
+@keras_rule("RandomRotation RandomSaturation RandomSharpness RandomShear RandomTranslation")
+@keras_rule("RandomWidth RandomZoom")
+def _image(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """A tensor of rank 3 is one image."""
+    return 3 not in ranks
