@@ -13,8 +13,8 @@ import sys
 import time
 
 HERE = pathlib.Path(__file__).parent
-EXCLUDED = ("all", "common", "hosts", "partitioning_models", "quick")
-STARTS = {"layerwise": ["mpirun", "-np", "2"], "step_profile": ["tfdist", "run", "-np", "2"]}
+EXCLUDED = ("all", "common", "hosts", "partitioning_models", "profiles", "quick")
+STARTS = {"layerwise": ["mpirun", "-np", "2"]}
 TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
 KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 OPTIONS = {

@@ -228,7 +228,7 @@ def print_profile(
     """Prints a step profile of the first epoch, with the input and callbacks of the timed run."""
     import five_methods
     import keras
-    from step_profile import Profile
+    from profiles import Profile
 
     def on_batch(batch: int, logs: dict) -> None:
         window, step = divmod(batch, steps)  # each window is timed as an epoch would be

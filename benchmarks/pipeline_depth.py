@@ -22,7 +22,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 from pipeline import Watch
-from step_profile import profile_fit
+from profiles import profile_fit
 
 from tfdist.pipeline import PipelineModel
 

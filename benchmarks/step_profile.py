@@ -1,148 +1,85 @@
-"""Where does the time of a step go?
+"""Shows what a distributed step spends its time on, beside the step of a plain process.
 
-    tfdist run -np 2 python benchmarks/step_profile.py          about 2 minutes
+    .venv/bin/python benchmarks/step_profile.py
+    sudo .venv/bin/python benchmarks/step_profile.py --model vit --sides tfdist-10g-xla sharded-xla
 
-Trains models of `scaling.py` with one thread a rank, and records an epoch by TensorFlow's profiler.
-Prints, for each kind of thread of rank 0, the operations that took longest, in milliseconds a step
-without what they called. Waiting counts as time.
+The jobs are those of `scaling.py`, under TensorFlow's profiler. It prints the operations whose
+times differ most, in milliseconds per step, as the mean of both ranks. Waiting counts as time.
 """
 
 import argparse
 import collections
+import contextlib
 import pathlib
-import pprint
-import re
 import statistics
+import sys
 import tempfile
-import time
 
 import common
-import keras
-import tensorflow as tf
-from scaling_sides import keras_models, workloads
-from tensorflow.tsl.profiler.protobuf import xplane_pb2
+import hosts
+import profiles
+from scaling import RATE_MBIT, TURN_S
+from scaling_sides.jobs import Job
+from scaling_sides.sides import SIDES
+from scaling_sides.workloads import RANKS, WORKLOADS
 
-import tfdist
-
-# Each column has a model, and whether it is compiled.
-COLUMNS = {"MLP": ("mlp", False), "MLP, XLA": ("mlp", True), "ViT, XLA": ("vit", True)}
-EPOCHS = 8
-SHOWN = 10
-
-
-class Profile(keras.callbacks.Callback):
-    """Times each epoch, and profiles one."""
-
-    def __init__(self, folder: str, epoch: int = EPOCHS):
-        super().__init__()
-        self.epochs_s = []
-        self.cpu_s = []
-        self._folder = folder
-        self._epoch = epoch
-
-    def on_epoch_begin(self, epoch, logs=None):
-        """Starts the clock."""
-        if epoch == self._epoch:
-            tf.profiler.experimental.start(self._folder)
-        self._start_s = time.perf_counter()
-        self._start_cpu_s = time.process_time()
-
-    def on_epoch_end(self, epoch, logs=None):
-        """Stops it."""
-        self.epochs_s.append(time.perf_counter() - self._start_s)
-        self.cpu_s.append(time.process_time() - self._start_cpu_s)
-        if epoch == self._epoch:
-            tf.profiler.experimental.stop()
-            self.trace = xplane_pb2.XSpace.FromString(
-                next(pathlib.Path(self._folder).rglob("*.xplane.pb")).read_bytes()
-            )
-
-    def summary(self, steps: int) -> dict[str, object]:
-        """Milliseconds a step: on the clock, of this process's CPU time, and by operation.
-
-        An epoch has `steps`.
-        """
-        _, *plain_ms, profiled_ms = (round(1000 * epoch_s / steps, 1) for epoch_s in self.epochs_s)
-        cpu_ms = round(1000 * statistics.median(self.cpu_s[1:-1]) / steps, 1)
-        threads = {
-            thread: {
-                operation: round(ms / steps, 2)
-                for operation, ms in [("all", times.total()), *times.most_common(SHOWN)]
-            }
-            for thread, times in self_times_ms(self.trace).items()
-        }
-        return {
-            "step_ms": statistics.median(plain_ms),
-            "cpu_ms": cpu_ms,
-            "profiled_step_ms": profiled_ms,
-            **threads,
-        }
-
-
-def self_times_ms(trace: xplane_pb2.XSpace) -> dict[str, collections.Counter]:
-    """By kind of thread and of operation.
-
-    Python calls keep their names, which tell the barrier from the all-reduce.
-    """
-    durations = collections.defaultdict(collections.Counter)
-    for plane in trace.planes:
-        for line in plane.lines:
-            times = durations[re.sub(r"[/_]?-?\d+", "", line.name)]
-            callers = []
-            for event in sorted(
-                line.events, key=lambda event: (event.offset_ps, -event.duration_ps)
-            ):
-                name = plane.event_metadata[event.metadata_id].name
-                name = re.sub(r"[._]\d+", "", name.rpartition("/" if "PyFunc" in name else ":")[2])
-                callers = [
-                    (end_ps, caller)
-                    for end_ps, caller in callers
-                    if end_ps >= event.offset_ps + event.duration_ps
-                ]
-                times[name] += event.duration_ps / 1e9
-                if callers:
-                    times[callers[-1][1]] -= event.duration_ps / 1e9
-                callers.append((event.offset_ps + event.duration_ps, name))
-    return durations
-
-
-def profile(name: str, *, jit_compile: bool) -> dict[str, object]:
-    workload = workloads.WORKLOADS[name]
-    steps = 60 if workload.inputs == "vectors" else 4
-    model = keras_models.build(name)
-    model.compile(keras_models.adam(), keras_models.loss_function(), jit_compile=jit_compile)
-    x, y = keras_models.as_x_y(workloads.samples(name, steps=steps))
-    return profile_fit(model, steps, x, y, workload.batch_size)
-
-
-def profile_fit(
-    model: keras.Model, steps: int, *data: object, epochs: int = EPOCHS
-) -> dict[str, object]:
-    with tempfile.TemporaryDirectory() as folder:
-        recorded = Profile(folder, epochs)
-        model.fit(*data, epochs=epochs + 1, shuffle=False, verbose=0, callbacks=[recorded])
-    return recorded.summary(steps)
+STORED = {"mlp": ["tfdist", "tfdist-xla"], "recommender": ["tfdist"], "gpt2": ["tfdist"]}
+ROUNDS = 7
+SHOWN = 16
+STEP = "step"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Profiles the steps of `fit`.")
-    parser.add_argument(
-        "--models",
-        nargs="+",
-        choices=workloads.WORKLOADS,
-        help="only these; nothing is written then",
-    )
-    parser.add_argument("--no-xla", action="store_true", help="do not compile the --models")
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--model", choices=WORKLOADS, help="only this; nothing is stored then")
+    ours = [name for name, side in SIDES.items() if side.method in ("tfdist", "sharded")]
+    parser.add_argument("--sides", nargs="+", choices=ours, default=["tfdist"])
     options = parser.parse_args()
-    tf.config.threading.set_intra_op_parallelism_threads(1)
-    tf.config.threading.set_inter_op_parallelism_threads(1)
-    strategy = tfdist.distribute()
-    columns = {name: (name, not options.no_xla) for name in options.models or ()} or COLUMNS
-    profiles = {title: profile(name, jit_compile=jit) for title, (name, jit) in columns.items()}
-    if strategy.is_chief:
-        pprint.pp(profiles)
-        if not options.models:
-            common.write("step_profile", {"found": profiles}, threads="one for each rank")
+    if options.model:
+        profile_sides(options.model, options.sides)
+        return
+    times_ms = {model: profile_sides(model, sides) for model, sides in STORED.items()}
+    common.write("step_profile", {"times_ms": times_ms}, threads="one for each rank, pinned")
+
+
+def profile_sides(model: str, sides: list[str]) -> dict[str, dict[str, list[float]]]:
+    """Returns, by side and operation, the median times of the side's baseline and of the side."""
+    with contextlib.ExitStack() as stack:
+        jobs = {}
+        for name in dict.fromkeys([*(SIDES[side].baseline for side in sides), *sides]):
+            lab = stack.enter_context(hosts.Lab(2, RATE_MBIT)) if SIDES[name].hosts > 1 else None
+            job = Job(name, model, pathlib.Path(sys.executable), lab, fork=True)
+            jobs[name] = stack.enter_context(contextlib.closing(job))
+            job.take_turn(2)
+        rounds = [{name: profile_turn(job) for name, job in jobs.items()} for _ in range(ROUNDS)]
+
+    results = {}
+    for side in sides:
+        pair = (SIDES[side].baseline, side)
+        medians = {}
+        for operation in rounds[0][pair[0]] + rounds[0][side]:
+            times = [[turns[name][operation] for turns in rounds] for name in pair]
+            medians[operation] = [round(statistics.median(values), 2) for values in times]
+        shown = sorted(medians, key=lambda name: -abs(medians[name][1] - medians[name][0]))[:SHOWN]
+        results[side] = {name: medians[name] for name in (STEP, *shown)}
+        print(f"\n{model:48}{pair[0]:>16}{side:>16}")
+        for operation, (plain_ms, ms) in results[side].items():
+            print(f"{operation:48.46}{plain_ms:16.2f}{ms:16.2f}", flush=True)
+    return results
+
+
+def profile_turn(job: Job) -> collections.Counter:
+    """Returns the milliseconds per step of each operation, and of the whole step."""
+    steps = max(1, round(TURN_S / job.step_s))
+    with tempfile.TemporaryDirectory() as folder:
+        times_ms = collections.Counter({STEP: 1000 * job.take_turn(steps, profile_folder=folder)})
+        for trace in profiles.read_traces(folder):
+            for thread, operations in profiles.self_times_ms(trace).items():
+                del operations["Run"]  # Python waits in it for the other threads
+                for operation, ms in operations.items():
+                    name = "input threads" if thread.startswith("tf_data") else operation
+                    times_ms[name] += ms / steps / RANKS
+    return times_ms
 
 
 if __name__ == "__main__":

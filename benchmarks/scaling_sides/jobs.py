@@ -22,6 +22,7 @@ BENCHMARKS = pathlib.Path(__file__).resolve().parents[1]
 TIMEOUT_S = 300
 # The ranks start a turn at an agreed time, so that none waits for another to wake up.
 WAKE_UP_S = 0.01
+PROFILER_START_S = 0.1
 HOROVOD_CYCLE_COST_S = 0.00035
 SETTINGS = {
     "PYTHONPATH": f"{BENCHMARKS.parent}{os.pathsep}{BENCHMARKS}",
@@ -107,11 +108,11 @@ class Job:
                 raise
         self.step_s = math.inf
 
-    def take_turn(self, steps: int) -> float:
-        """Trains for some steps, and returns `step_s`."""
-        start_s = time.monotonic() + WAKE_UP_S
+    def take_turn(self, steps: int, profile_folder: str | None = None) -> float:
+        """Trains for some steps, under the profiler if given a folder, and returns `step_s`."""
+        start_s = time.monotonic() + (PROFILER_START_S if profile_folder else WAKE_UP_S)
         for worker, connection in zip(self._workers, self._connections, strict=True):
-            connection.send((steps, start_s))
+            connection.send((steps, start_s, profile_folder))
             worker.resume()
         self.step_s = self._finish_turn() / steps
         return self.step_s
