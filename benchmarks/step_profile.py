@@ -4,7 +4,7 @@
     sudo .venv/bin/python benchmarks/step_profile.py --model vit --sides tfdist-10g-xla sharded-xla
 
 The jobs are those of `scaling.py`, under TensorFlow's profiler. It prints the operations whose
-times differ most, in milliseconds per step, as the mean of both ranks. Waiting counts as time.
+times differ most, in milliseconds per step, on the rank that computes longer.
 """
 
 import argparse
@@ -21,12 +21,13 @@ import profiles
 from scaling import RATE_MBIT, TURN_S
 from scaling_sides.jobs import Job
 from scaling_sides.sides import SIDES
-from scaling_sides.workloads import RANKS, WORKLOADS
+from scaling_sides.workloads import WORKLOADS
 
 STORED = {"mlp": ["tfdist", "tfdist-xla"], "recommender": ["tfdist"], "gpt2": ["tfdist"]}
 ROUNDS = 7
-SHOWN = 16
+SHOWN = 12
 STEP = "step"
+WAITS = ("Run", "BlockUntilReady")  # for other threads, whose operations are counted
 
 
 def main() -> None:
@@ -45,9 +46,11 @@ def main() -> None:
 def profile_sides(model: str, sides: list[str]) -> dict[str, dict[str, list[float]]]:
     """Returns, by side and operation, the median times of the side's baseline and of the side."""
     with contextlib.ExitStack() as stack:
+        needs_hosts = any(SIDES[side].hosts > 1 for side in sides)
+        two_hosts = stack.enter_context(hosts.Lab(2, RATE_MBIT)) if needs_hosts else None
         jobs = {}
         for name in dict.fromkeys([*(SIDES[side].baseline for side in sides), *sides]):
-            lab = stack.enter_context(hosts.Lab(2, RATE_MBIT)) if SIDES[name].hosts > 1 else None
+            lab = two_hosts if SIDES[name].hosts > 1 else None
             job = Job(name, model, pathlib.Path(sys.executable), lab, fork=True)
             jobs[name] = stack.enter_context(contextlib.closing(job))
             job.take_turn(2)
@@ -72,13 +75,21 @@ def profile_turn(job: Job) -> collections.Counter:
     """Returns the milliseconds per step of each operation, and of the whole step."""
     steps = max(1, round(TURN_S / job.step_s))
     with tempfile.TemporaryDirectory() as folder:
-        times_ms = collections.Counter({STEP: 1000 * job.take_turn(steps, profile_folder=folder)})
-        for trace in profiles.read_traces(folder):
-            for thread, operations in profiles.self_times_ms(trace).items():
-                del operations["Run"]  # Python waits in it for the other threads
-                for operation, ms in operations.items():
-                    name = "input threads" if thread.startswith("tf_data") else operation
-                    times_ms[name] += ms / steps / RANKS
+        step_s = job.take_turn(steps, profile_folder=folder)
+        ranks = [by_operation(trace, steps) for trace in profiles.read_traces(folder)]
+    # The other rank's collectives include its wait for this one.
+    slower = max(ranks, key=lambda times: sum(times[op] for op in times if "PyFunc" not in op))
+    slower[STEP] = 1000 * step_s
+    return slower
+
+
+def by_operation(trace, steps: int) -> collections.Counter:
+    times_ms = collections.Counter()
+    for thread, operations in profiles.self_times_ms(trace).items():
+        for operation, ms in operations.items():
+            if operation not in WAITS:
+                name = "input threads" if thread.startswith("tf_data") else operation
+                times_ms[name] += ms / steps
     return times_ms
 
 

@@ -1,6 +1,4 @@
-"""On devices, a batch that divides evenly is computed while the step's barrier waits for other
-ranks.
-"""
+"""On devices and spare cores, a batch that divides evenly is computed during its barrier."""
 
 import os
 import time
@@ -61,7 +59,20 @@ def train_holding_the_second_barrier(strategy, **options):
 def test_a_replica_computes_during_the_barrier():
     os.environ[COLLECTIVES] = "device"
     tf.config.threading.set_inter_op_parallelism_threads(4)
-    strategy = tfdist.HierarchicalStrategy()
+    assert_computes_during_the_barrier(tfdist.HierarchicalStrategy())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 tracks the loss before it is scaled")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_spare_cores_compute_during_the_barrier():
+    tf.config.threading.set_inter_op_parallelism_threads(4)
+    with mock.patch.object(os, "sched_getaffinity", return_value=set(range(8))):
+        strategy = tfdist.HierarchicalStrategy()
+    assert_computes_during_the_barrier(strategy)
+
+
+def assert_computes_during_the_barrier(strategy):
     options = {"optimizer": lambda: "sgd", "loss": lambda: "mse"}
     expected = train_reference(mlp, some_data(19), fit={"batch_size": 8}, **options)
     for jit_compile in (lambda: False, lambda: True):

@@ -38,7 +38,7 @@ from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
 from tfdist.plans.buckets import plan_buckets, plan_gradients
 from tfdist.plans.owners import Route, SPLIT_BY_ROWS
-from tfdist.xla.scopes import cut_after_buckets, is_compiled, outside_xla
+from tfdist.xla.scopes import cut_after_buckets, identity, is_compiled, outside_xla
 
 _Result = TypeVar("_Result")
 _SMALL_BYTES = 32 * 2**10
@@ -274,6 +274,15 @@ def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]
         return None, end.value
 
 
+def _after_previous_bucket(reducer: BucketReducer, values: list[Copies]) -> Steps:
+    """Makes the segment that computes a bucket wait until the previous bucket is packed.
+
+    With one thread, TensorFlow would run the whole backward pass before it packs anything.
+    """
+    # `Sequencer._run` starts a bucket under a control dependency on the previous one.
+    return (yield from reducer.steps([list(map(identity, copies)) for copies in values]))
+
+
 class Executor(Sequencer):
     """Runs collectives on lists of tensors, bucket by bucket.
 
@@ -288,6 +297,9 @@ class Executor(Sequencer):
             works meanwhile.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs
             more than overlap gains.
+        is_serial: Whether one CPU thread runs all of this rank's operations. Ranks may differ in
+            it, so it changes only when messages are sent, and not which.
+        has_spare_cores: Whether this rank's CPUs can compute while a thread waits in a barrier.
         factory: Creates the reducers that depend on the topology; only a strategy's executor has
             one.
         elastic_reducer: Compresses in an elastic job, which connects it.
@@ -312,6 +324,8 @@ class Executor(Sequencer):
         self.fusion_bytes = fusion_bytes
         self.overlaps = False
         self.fills_buckets = False
+        self.is_serial = False
+        self.has_spare_cores = False
         self._exact_reducer = exact_reducer
         self._compressed_reducer = compressed_reducer
         self._small_reducer = small_reducer or exact_reducer
@@ -374,8 +388,10 @@ class Executor(Sequencer):
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]
             if state is None or not self.compresses or not is_worth_compressing(firsts):
-                if len(bucket) == len(values):
+                if len(bucket) == len(values) or (self.is_serial and self.fills_buckets):
                     return exact_reducer.only_steps(on_wire)
+                if number and self._packs_between_segments(exact_reducer):
+                    return _after_previous_bucket(exact_reducer, on_wire)
                 return exact_reducer.steps(on_wire)
             scope = state.within(f"{number}, {sum(map(size_bytes, firsts))} bytes")
             return self._compressed_reducer.steps(on_wire, scope)
@@ -387,6 +403,11 @@ class Executor(Sequencer):
         # Horovod, which needs no order, waits only for the kernels before a bucket's own.
         waits = are_on_devices and self._backend.in_order
         return self._in_buckets(values, steps, plan_gradients, waits=waits)
+
+    def _packs_between_segments(self, reducer: BucketReducer) -> bool:
+        """Returns whether a compiled backward pass must pause for each bucket to be handed over."""
+        is_in_background = isinstance(reducer, BackgroundReducer) and not self.compresses
+        return self.is_serial and self.overlaps and is_in_background and is_compiled()
 
     def to_owners(
         self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
@@ -502,7 +523,13 @@ class Executor(Sequencer):
         )
         if self.overlaps and is_compiled():
             cut_after_buckets(on_wire, buckets, waits=waits)
-        with tf.device(self.local.first):
+        computed = []
+        is_graph = not tf.executing_eagerly() and not is_compiled()
+        if self.is_serial and self.fills_buckets and is_graph and len(buckets) > 1:
+            # Ranks compute in different orders. One that waited for an early bucket would leave its
+            # core idle, and then keep the others waiting for a later one.
+            computed.append(tf.group(on_wire))
+        with tf.device(self.local.first), tf.control_dependencies(computed):
             bucket_steps = [
                 steps(number, bucket, [on_wire[index] for index in bucket])
                 for number, bucket in enumerate(buckets)

@@ -136,6 +136,11 @@ class ProcessGroup:
         """
         return self._executor.local.first
 
+    @property
+    def is_serial(self) -> bool:
+        """Whether one CPU thread runs all of this rank's operations."""
+        return self._executor.is_serial
+
     def local_shards(self) -> tuple[Sequence[int | tf.Tensor], int | tf.Tensor]:
         """Returns the shards of a batch that local replicas take, and the number of shards.
 
@@ -250,7 +255,7 @@ class ProcessGroup:
         Returns the global batch size.
 
         If the step's batch `is_last_read` and `EVEN`, that size is known before the barrier ends,
-        and a GPU computes meanwhile.
+        and a GPU or spare cores compute meanwhile.
         """
         with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
@@ -262,7 +267,7 @@ class ProcessGroup:
             # collective. A local step must not wait for them, so it claims to have one.
             if self.in_local_step and not tf.executing_eagerly():
                 graph_state()["barrier"] = fingerprint
-            if not (is_last_read and self.device) or tf.executing_eagerly():
+            if not (is_last_read and self._computes_during_barriers) or tf.executing_eagerly():
                 return total
             is_even = fingerprint >= EVEN
             expected = samples * self.active_world.size
@@ -276,9 +281,13 @@ class ProcessGroup:
             # Waits only for what the branch that is taken needs.
             return tf.cond(is_even, lambda: expected, lambda: total)
 
+    @property
+    def _computes_during_barriers(self) -> bool:
+        return bool(self.device) or self._executor.has_spare_cores
+
     def forget_evenness(self) -> None:
         """Makes a step on the batch that was read last wait for its barrier."""
-        if self.device:
+        if self._computes_during_barriers:
             with tf.device("CPU:0"):
                 fingerprint = self._fingerprint.read_value()
                 self.record_fingerprint(

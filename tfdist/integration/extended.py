@@ -38,6 +38,7 @@ from tfdist.integration.outside.primary import (
 from tfdist.integration.outside.saved_models import patch_loaded_functions
 from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
+from tfdist.state.placement import is_sharded
 from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
@@ -46,6 +47,7 @@ from tfdist.step.global_batch.mesh import register_copies
 from tfdist.step.global_batch.tracing import is_tracing_globally, without_garbage_collection
 from tfdist.step.replicas import corrector
 from tfdist.step.runner import Keywords, StepRunner
+from tfdist.step.update_order import after_previous_update
 from tfdist.xla.compiler import Jit, run_compiled
 from tfdist.xla.scopes import is_compiled
 
@@ -332,7 +334,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     ) -> object:
         if uses_primary_only(self._container_strategy()):
             return update_primary(var, fn, args, kwargs, group)
-        return super()._update(var, fn, args, kwargs, group)
+        if not self.group.is_serial or self.runner.context.step is None or is_sharded(var):
+            return super()._update(var, fn, args, kwargs, group)
+        with after_previous_update(var):
+            return super()._update(var, fn, args, kwargs, group)
 
     def colocate_vars_with(
         self, colocate_with_variable: tf.Variable

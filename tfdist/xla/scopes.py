@@ -100,9 +100,10 @@ def cut_after_buckets(
             boundary = end_segment(finished)
         with tf.control_dependencies([boundary]):
             for index in later:
-                values[index] = list(map(_identity, values[index]))
+                values[index] = list(map(identity, values[index]))
 
 
-def _identity(tensor: tf.Tensor) -> tf.Tensor:
+def identity(tensor: tf.Tensor) -> tf.Tensor:
+    """Returns a tensor on its own device, under the current control dependencies."""
     with tf.device(tensor.device):
         return tf.identity(tensor)

@@ -116,6 +116,9 @@ class ShardedMap:
         if self.check == "off":
             return tf.constant(0, tf.int64)
         fingerprint = with_norm(fingerprint_of(batch, self.coverage), batch, self.coverage)
+        if self.coverage == "labels" and not tf.config.get_visible_devices("GPU"):
+            # Without labels, the ranks' batches may differ in size unnoticed, which CPUs allow.
+            return fingerprint % EVEN
         return with_evenness(fingerprint, divides_evenly(batch, self.world.num_replicas))
 
     def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:

@@ -20,6 +20,7 @@ from tfdist.comm.backends.tcp.backend import connect_members
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
 from tfdist.comm.backends.tcp.transport import TcpTransport
+from tfdist.comm.compute_threads import usable_cores
 from tfdist.errors import LaunchError
 
 _log = logging.getLogger(__name__)
@@ -107,5 +108,4 @@ def is_bound_to_one_core() -> bool:
 
     That is mpirun's default for up to two processes.
     """
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return cores == 1 and (os.cpu_count() or 1) > 1
+    return usable_cores() == 1 and (os.cpu_count() or 1) > 1
