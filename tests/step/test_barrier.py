@@ -67,7 +67,7 @@ def test_a_replica_computes_during_the_barrier():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_spare_cores_compute_during_the_barrier():
     tf.config.threading.set_inter_op_parallelism_threads(4)
-    with mock.patch.object(os, "sched_getaffinity", return_value=set(range(8))):
+    with mock.patch.object(os, "cpu_count", return_value=8):
         strategy = tfdist.HierarchicalStrategy()
     assert_computes_during_the_barrier(strategy)
 

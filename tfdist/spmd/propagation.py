@@ -93,11 +93,16 @@ class Propagation:
         return Block(list(inputs), self._nodes, self._visit(op, list(inputs)))
 
     def _inline(self, graph: tf.Graph, inputs: Sequence[Value]) -> list[Value]:
-        values = self.values_of(graph, inputs)
+        values = self._visit_graph(graph, inputs)
         return [values[id(tensor)] for tensor in graph.outputs]
 
     def values_of(self, graph: tf.Graph, inputs: Sequence[Value]) -> dict[int, Value]:
         """Propagates through a graph, and returns the value of each of its tensors, by id."""
+        self._nodes = []
+        self._depth = 1
+        return self._visit_graph(graph, inputs)
+
+    def _visit_graph(self, graph: tf.Graph, inputs: Sequence[Value]) -> dict[int, Value]:
         if graph not in self.graphs:
             self.graphs[graph] = in_order(graph)
             self._logged_only |= effects.logged_only(graph, self.graphs[graph])

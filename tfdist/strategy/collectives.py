@@ -11,7 +11,7 @@ from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.device.backend import DeviceBackend
 from tfdist.comm.backends.device.collectives import Collectives
 from tfdist.comm.backends.device.watched import WatchedBackend
-from tfdist.comm.compute_threads import has_one_inter_op_thread, usable_cores
+from tfdist.comm.compute_threads import has_one_inter_op_thread
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
@@ -111,7 +111,7 @@ def create_executor(
     if not on_gpus and not backend.is_alone:
         executor.is_serial = has_one_inter_op_thread()
         num_local_ranks = topology.hosts.count(topology.hosts[control.rank])
-        is_spare = has_cores_to_spare(usable_cores(), num_local_ranks)
+        is_spare = has_cores_to_spare(os.cpu_count() or 1, num_local_ranks)
         executor.has_spare_cores = is_spare and not executor.is_serial and not backend.is_elastic
     return executor
 

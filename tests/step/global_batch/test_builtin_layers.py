@@ -52,6 +52,45 @@ def test_deleting_a_rule_leaves_the_result():
     assert strategy.extended.runner.has_global_outputs
 
 
+def attention_without_time_axis():
+    inputs = keras.Input((6,))
+    hidden = dense(4, 1)(inputs)
+    attended = keras.layers.Attention()([hidden, hidden])
+    return keras.Model(inputs, dense(1, 2, activation="sigmoid")(attended))
+
+
+@pytest.mark.slow
+@on_ranks(TWO_RANKS)
+def test_samples_attend_to_the_global_batch():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_trains_like_one_process(strategy, attention_without_time_axis, some_data(19))
+
+
+def float8_model():
+    hidden = dense(4, 1, dtype="float8_from_float32")
+    return keras.Sequential([keras.Input((6,)), hidden, dense(1, 2, activation="sigmoid")])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no float8")
+@on_ranks(TWO_RANKS, Layout(1, 2))
+def test_float8_layers_scale_by_the_maximum_of_the_global_batch():
+    assert_trains_like_one_process(tfdist.HierarchicalStrategy(), float8_model, some_data(19))
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no Pipeline")
+@pytest.mark.parametrize(("shape", "expected"), [((5, 5, 3), True), ((5, 3), False)])
+def test_a_wrapped_layer_has_the_input_rank_of_its_wrapper(shape, expected):
+    pipeline = keras.layers.Pipeline([keras.layers.AutoContrast()])
+    assert is_per_sample_model(keras.Sequential([keras.Input(shape), pipeline])) == expected
+
+
+@pytest.mark.parametrize(("length", "expected"), [(None, True), (1, False), (8, False)])
+def test_a_dropout_mask_of_constant_length_spans_the_global_batch(length, expected):
+    dropout = keras.layers.Dropout(0.5, noise_shape=(length, 4))
+    assert is_per_sample_model(keras.Sequential([dropout])) == expected
+
+
 def test_a_layer_of_a_later_keras_is_not_taken_for_per_sample():
     layer_class = type("BatchMixer", (keras.layers.Layer,), {"__module__": "keras.src.layers"})
     assert is_per_sample_model(keras.Sequential([keras.layers.ReLU()]))

@@ -13,14 +13,21 @@ from tfdist.cli.sources.gradients import load_model
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.memory import Layer, Size, Weight
 from tfdist.spmd.independence import samples_like
-from tfdist.spmd.placement import Batch, Multiple, NotPartitionableError, REPLICATED
+from tfdist.spmd.placement import (
+    as_multiple,
+    Batch,
+    Dim,
+    Multiple,
+    NotPartitionableError,
+    REPLICATED,
+    static_length,
+)
 from tfdist.spmd.program import Value
 from tfdist.spmd.propagation import Propagation
 
 _VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
 _SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
-# Any size works. A static one also gives a shape to the results of operations without a rule.
-_BATCH_SIZE = 211
+_STATIC_BATCH_SIZE = 211  # for a model whose layers need a number
 _BACKWARD = "tfdist_backward"
 
 
@@ -59,8 +66,14 @@ def layers_of(
         id(first_copy(unwrap(variable)).handle): variable for variable in model_variables(model)
     }
     _check_traceable(model, variables.values(), sequence_length)
-    samples = model.inputs[0].shape[0] or _BATCH_SIZE
-    function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
+    samples = model.inputs[0].shape[0]
+    try:
+        function = _trace(model, samples, sequence_length)  # its graph is dismantled with it
+    except InvalidArgumentError:
+        if samples:
+            raise
+        samples = _STATIC_BATCH_SIZE
+        function = _trace(model, samples, sequence_length)
     graph = function.graph
     sizes = _Sizes(graph, len(model.inputs), samples)
     operations = function.graph.get_operations()
@@ -149,7 +162,7 @@ def _sample_bytes(tensors: list[keras.KerasTensor], sequence_length: int | None)
 
 
 def _trace(
-    model: keras.Model, samples: int, sequence_length: int | None
+    model: keras.Model, samples: int | None, sequence_length: int | None
 ) -> tf.types.experimental.ConcreteFunction:
     def step(*tensors: tf.Tensor) -> list[tf.Tensor | None]:
         with tf.GradientTape() as tape:
@@ -242,12 +255,11 @@ def _is_scratch(tensor: tf.Tensor) -> bool:
 class _Sizes:
     """The sizes of a graph's tensors, as functions of the batch size.
 
-    The first `num_inputs` arguments of the graph hold `samples` samples.
+    The first `num_inputs` arguments of the graph hold samples; `samples` is their static number.
     """
 
-    def __init__(self, graph: tf.Graph, num_inputs: int, samples: int) -> None:
-        self._samples = samples
-        batch = Batch(0, samples)
+    def __init__(self, graph: tf.Graph, num_inputs: int, samples: int | None) -> None:
+        batch = self._batch = Batch(0, samples)
         inputs = [samples_like(tensor, batch) for tensor in graph.inputs[:num_inputs]]
         inputs += map(Value.of, graph.inputs[num_inputs:])
         try:
@@ -258,16 +270,33 @@ class _Sizes:
             self._values = Propagation([batch], uses_rules=False).values_of(graph, inputs)
 
     def of(self, tensor: tf.Tensor) -> Size | None:
-        """Returns the size of a tensor; None if its shape is dynamic."""
-        count = tensor.shape.num_elements()
-        if count is None or tensor.dtype == tf.variant:
-            return None
+        """Returns the size of a tensor; None if it depends on more than the batch size."""
         value = self._values[id(tensor)]
-        power = sum(isinstance(dim, Multiple) for dim in value.shape or ())
-        if not power and value.is_data and count % self._samples == 0:
-            # After an operation without a rule, or for noise: the estimate errs on the high side.
-            power = 1
+        if value.shape is None or tensor.dtype == tf.variant:
+            return None
+        dims = list(value.shape)
+        if dims and value.is_data and not value.has_batch_axis:
+            # After an operation without a rule, and in static noise, samples usually come first.
+            dims[0] = self._as_samples(dims[0])
+
+        unit_bytes = tensor.dtype.size
+        power = 0
+        for dim in dims:
+            if isinstance(dim, Multiple) and dim.batch != self._batch:
+                dim = self._as_samples(dim)
+            if isinstance(dim, Multiple):
+                power += 1
+                dim = dim.factor
+            if dim is None:
+                return None
+            unit_bytes *= dim
         is_cast_weight = (
             tensor.op.type == "Cast" and _base(tensor.op.inputs[0]).op.type == "ReadVariableOp"
         )
-        return Size(count // self._samples**power * tensor.dtype.size, power, is_cast_weight)
+        return Size(unit_bytes, power, is_cast_weight)
+
+    def _as_samples(self, dim: Dim) -> Dim:
+        length = static_length(dim)
+        if length is not None:
+            return as_multiple(length, self._batch) or length
+        return dim or Multiple(self._batch)

@@ -20,6 +20,7 @@ from tfdist.integration.optimizers.gradient_hook import owner_of_hook
 from tfdist.integration.outside.primary import is_on_primary
 from tfdist.integration.variables import are_weights
 from tfdist.step.components import Clip, Pairs
+from tfdist.step.replicas import in_replica, step_context
 from tfdist.step.runner import runner_of
 
 
@@ -144,6 +145,14 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
     original = cls._backend_apply_gradients
     plain_all_reduce = cls._all_reduce_sum_gradients
     plain_clip = cls._clip_gradients
+    plain_overwrite = cls._overwrite_variables_directly_with_gradients
+
+    def overwrite(
+        self: keras.optimizers.Optimizer, grads: list[Gradient], variables: list[keras.Variable]
+    ) -> object:
+        if in_replica() and not is_given_reduced(self):
+            grads = _with_global_new_values(grads, variables)
+        return plain_overwrite(self, grads, variables)
 
     def clip_once(self: keras.optimizers.Optimizer, grads: list[Gradient]) -> list[Gradient]:
         return grads if isinstance(grads, Clipped) else plain_clip(self, grads)
@@ -184,6 +193,33 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
     patch.set(cls, "_backend_apply_gradients", apply_gradients)
     patch.set(cls, "_all_reduce_sum_gradients", all_reduce)
     patch.set(cls, "_clip_gradients", clip_once)
+    patch.set(cls, "_overwrite_variables_directly_with_gradients", overwrite)
+
+
+def _with_global_new_values(
+    gradients: Sequence[Gradient], variables: Sequence[keras.Variable]
+) -> list[Gradient]:
+    """Reduces the "gradients" that Keras assigns to their variables, such as float8 scales.
+
+    This is a collective: every replica must call it.
+    """
+    gradients = list(gradients)
+    indices = [
+        index
+        for index, variable in enumerate(variables)
+        if getattr(variable, "overwrite_with_gradient", False) and gradients[index] is not None
+    ]
+    if not indices:
+        return gradients
+    if not runner_of(tf.distribute.get_strategy()).has_global_outputs:
+        step_context().warn("each replica computes float8 scales from its own samples")
+        return gradients
+    # A partitioned step has divided each value into the replicas' terms.
+    context = tf.distribute.get_replica_context()
+    totals = context.all_reduce("SUM", [gradients[index] for index in indices])
+    for index, total in zip(indices, totals, strict=True):
+        gradients[index] = total
+    return gradients
 
 
 def _clip_reduced(

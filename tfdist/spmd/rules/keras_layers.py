@@ -6,6 +6,8 @@ operation like the user's code. tests/spmd/test_independent_layers.py checks the
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import tensorflow as tf
 
 from tfdist._compat.keras_version import is_keras_module, keras
@@ -31,10 +33,11 @@ def is_per_sample_model(model: keras.Model) -> bool:
         is_unreduced = getattr(loss, "reduction", "sum") in (None, "none")
         if is_unreduced and not is_per_sample_loss(loss, None):
             return False
-    return all(map(_is_per_sample_layer, model._flatten_layers()))
+    return _is_per_sample_layer(model, ())
 
 
-def _is_per_sample_layer(layer: keras.layers.Layer) -> bool:
+def _is_per_sample_layer(layer: keras.layers.Layer, outer_ranks: Ranks) -> bool:
+    """Checks a layer and those within it; `outer_ranks` are those that its container passes."""
     is_per_sample = KERAS_RULES.get(type(layer).__name__)
     if is_per_sample is None or {"call", "predict_step"} & vars(layer).keys():
         return False
@@ -43,13 +46,31 @@ def _is_per_sample_layer(layer: keras.layers.Layer) -> bool:
         if callable(function) and not _is_per_sample_function(function):
             return False
 
-    ranks: set[int | None] = set()
-    for node in getattr(layer, "_inbound_nodes", ()):
-        shapes = [getattr(tensor, "shape", ()) for tensor in tf.nest.flatten(node.input_tensors)]
-        ranks.update(tf.TensorShape(shape).rank for shape in shapes)
+    # Float8 layers scale by the maximum of the batch.
+    if getattr(layer, "quantization_mode", None) == "float8":
+        return False
+
+    ranks = {*_input_ranks(layer), *outer_ranks}
     if 1 in ranks and hasattr(layer, "activation"):  # such as a softmax over the batch
         return False
-    return is_per_sample(layer, ranks)
+    if not is_per_sample(layer, ranks):
+        return False
+
+    # Unlike the layers of a model, those of a wrapper have no record of their inputs.
+    if isinstance(layer, keras.Model):
+        ranks = set()
+    elif isinstance(layer, keras.layers.TimeDistributed):
+        ranks = {rank and rank - 1 for rank in ranks}
+    inner_layers = layer._flatten_layers(include_self=False, recursive=False)
+    return all(_is_per_sample_layer(inner, ranks) for inner in inner_layers)
+
+
+def _input_ranks(layer: keras.layers.Layer) -> Iterator[int | None]:
+    """Yields the ranks of the tensors that a layer was connected to, except for masks."""
+    for node in getattr(layer, "_inbound_nodes", ()):
+        for index, tensor in enumerate(tf.nest.flatten(node.input_tensors)):
+            if index == 0 or getattr(tensor, "dtype", None) != "bool":
+                yield tf.TensorShape(getattr(tensor, "shape", ())).rank
 
 
 def _is_per_sample_function(function: object) -> bool:
@@ -71,7 +92,7 @@ def _in_all_dimensions(templates: str) -> str:
 
 
 @keras_rule("Bidirectional Functional LayerGroup Pipeline PipelineModel Sequential")
-@keras_rule("SpectralNormalization StackedRNNCells TimeDistributed")
+@keras_rule("LinearModel SpectralNormalization StackedRNNCells TimeDistributed")
 def _container(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     """Its layers have rules of their own."""
     return True
@@ -79,8 +100,8 @@ def _container(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 
 @keras_rule("Activation ActivityRegularization ELU LeakyReLU PReLU ReLU Rescaling ThresholdedReLU")
 @keras_rule("Add Average Maximum Minimum Multiply Subtract")
-@keras_rule("AdditiveAttention Attention GroupedQueryAttention")
-@keras_rule("AlphaDropout Dropout GaussianDropout GaussianNoise")
+@keras_rule("GaussianDropout GaussianNoise GroupedQueryAttention")
+@keras_rule("CustomScaleLayer LayerScale StochasticDepth")  # of `keras.applications`
 @keras_rule("ConvLSTMCell GRUCell LSTMCell SimpleRNNCell")
 @keras_rule("Dense Embedding ReversibleEmbedding TernaryDense TextVectorization")
 @keras_rule("Flatten Identity InputLayer Masking Permute RepeatVector Reshape STFTSpectrogram")
@@ -89,7 +110,7 @@ def _container(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 @keras_rule(_in_all_dimensions("Conv* Conv*Transpose SpatialDropout*"))
 @keras_rule(_in_all_dimensions("Cropping* UpSampling* ZeroPadding*"))
 @keras_rule("DepthwiseConv1D DepthwiseConv2D SeparableConv1D SeparableConv2D")
-@keras_rule("LocallyConnected1D LocallyConnected2D")
+@keras_rule("LocallyConnected1D LocallyConnected2D RandomFourierFeatures")
 def _in_any_setting(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     return True
 
@@ -99,6 +120,19 @@ def _in_any_setting(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 def _along_axis(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     """Batch normalization counts, since its statistics are per replica by default."""
     return _spare_batch_axis(layer.axis, ranks)
+
+
+@keras_rule("AlphaDropout Dropout")
+def _dropout(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """A constant length on axis 0 is the global batch size, or shares the mask among samples."""
+    shape = layer.noise_shape
+    return shape is None or (isinstance(shape, list | tuple) and list(shape[:1]) == [None])
+
+
+@keras_rule("AdditiveAttention Attention")
+def _attention_over_time(layer: keras.layers.Layer, ranks: Ranks) -> bool:
+    """Without a time axis, samples attend to each other."""
+    return all(rank is not None and rank >= 3 for rank in ranks)
 
 
 @keras_rule("Dot")
@@ -117,7 +151,7 @@ def _einsum(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     return bool(inputs[0] == outputs[0] and inputs[0] not in weights)
 
 
-@keras_rule("ConvLSTM1D ConvLSTM2D ConvLSTM3D GRU LSTM RNN SimpleRNN")
+@keras_rule("ConvLSTM1D ConvLSTM2D ConvLSTM3D CuDNNGRU CuDNNLSTM GRU LSTM RNN SimpleRNN")
 def _recurrent(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     return not layer.stateful and not getattr(layer, "time_major", False)
 
@@ -128,9 +162,15 @@ def _encoding(layer: keras.layers.Layer, ranks: Ranks) -> bool:
     return 1 not in ranks or layer.output_mode not in ("count", "multi_hot", "tf_idf")
 
 
-@keras_rule("DenseFeatures")
+@keras_rule("DenseFeatures SequenceFeatures")
 def _feature_columns(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    return not any(getattr(column, "normalizer_fn", None) for column in layer._feature_columns)
+    return not any(map(_has_normalizer, layer._feature_columns))
+
+
+def _has_normalizer(column: object) -> bool:
+    if getattr(column, "normalizer_fn", None):
+        return True
+    return any(map(_has_normalizer, getattr(column, "parents", ())))
 
 
 @keras_rule("MelSpectrogram")
