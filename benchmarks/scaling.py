@@ -10,7 +10,8 @@ by-hand   a minimal loop, for the MLPs     horovod   Horovod with Keras 2
 
 `-xla` compiles the step, and `-10g` runs on two test hosts at 10 Gbit/s, which needs root. A side
 brings its baseline with it. `jax` also alternates with the selected one-host sides of tfdist.
-Without `--sides`, that comparison, `sharded` and `tfdist-10g` use the model's faster XLA setting.
+Without `--sides`, that comparison and `tfdist-10g` use the model's faster XLA setting.
+`-unfused` is a second setting of DDP and Horovod; the tables show the better one.
 
 Each comparison is merged into results/scaling.json when it ends. Printed ratios are of times.
 """
@@ -258,8 +259,6 @@ def applies(name: str, model: str, *, by_default: bool) -> bool:
     side = SIDES[name]
     if side.method == "by-hand":
         return model in MLPS
-    if not side.sparse_as_dense:
-        return model == "recommender"
     if model not in WITHOUT_PEERS:
         return True
     if by_default:
@@ -282,7 +281,7 @@ def plan_groups(names: list[str], faster_xla: bool | None) -> list[list[tuple[st
             continue
 
         is_slower = faster_xla not in (None, side.xla)
-        if is_slower and (side.method == "sharded" or side.hosts > 1):
+        if is_slower and (name == "sharded-xla" or side.hosts > 1):
             continue
         (faster if side.xla == bool(faster_xla) else slower).append(pair)
         if "jax" in names and not is_slower and side.method != "by-hand" and side.hosts == 1:

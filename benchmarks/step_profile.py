@@ -23,10 +23,15 @@ from scaling_sides.jobs import Job
 from scaling_sides.sides import SIDES
 from scaling_sides.workloads import WORKLOADS
 
-STORED = {"mlp": ["tfdist", "tfdist-xla"], "recommender": ["tfdist"], "gpt2": ["tfdist"]}
+STORED = {
+    "mlp": ["tfdist", "tfdist-xla"],
+    "recommender": ["tfdist"],
+    "gpt2": ["tfdist", "sharded"],
+}
 ROUNDS = 7
 SHOWN = 12
 STEP = "step"
+PARTS = COLLECTIVES, BARRIER, PACKING, INPUT = ("collectives", "barrier", "packing", "input")
 WAITS = ("Run", "BlockUntilReady")  # for other threads, whose operations are counted
 
 
@@ -60,11 +65,11 @@ def profile_sides(model: str, sides: list[str]) -> dict[str, dict[str, list[floa
     for side in sides:
         pair = (SIDES[side].baseline, side)
         medians = {}
-        for operation in rounds[0][pair[0]] + rounds[0][side]:
+        for operation in (*PARTS, *rounds[0][pair[0]], *rounds[0][side]):
             times = [[turns[name][operation] for turns in rounds] for name in pair]
             medians[operation] = [round(statistics.median(values), 2) for values in times]
         shown = sorted(medians, key=lambda name: -abs(medians[name][1] - medians[name][0]))[:SHOWN]
-        results[side] = {name: medians[name] for name in (STEP, *shown)}
+        results[side] = {name: medians[name] for name in (STEP, *PARTS, *shown)}
         print(f"\n{model:48}{pair[0]:>16}{side:>16}")
         for operation, (plain_ms, ms) in results[side].items():
             print(f"{operation:48.46}{plain_ms:16.2f}{ms:16.2f}", flush=True)
@@ -78,7 +83,7 @@ def profile_turn(job: Job) -> collections.Counter:
         step_s = job.take_turn(steps, profile_folder=folder)
         ranks = [by_operation(trace, steps) for trace in profiles.read_traces(folder)]
     # The other rank's collectives include its wait for this one.
-    slower = max(ranks, key=lambda times: sum(times[op] for op in times if "PyFunc" not in op))
+    slower = max(ranks, key=lambda times: times.total() - times[COLLECTIVES] - times[BARRIER])
     slower[STEP] = 1000 * step_s
     return slower
 
@@ -88,9 +93,21 @@ def by_operation(trace, steps: int) -> collections.Counter:
     for thread, operations in profiles.self_times_ms(trace).items():
         for operation, ms in operations.items():
             if operation not in WAITS:
-                name = "input threads" if thread.startswith("tf_data") else operation
-                times_ms[name] += ms / steps
+                times_ms[part_of(thread, operation)] += ms / steps
     return times_ms
+
+
+def part_of(thread: str, operation: str) -> str:
+    """Returns the one of `PARTS` that an operation belongs to, or else its own name."""
+    if thread.startswith("tf_data"):
+        return INPUT
+    if operation.startswith("tfdist."):
+        return COLLECTIVES
+    if operation.startswith("tfdist_barrier"):
+        return BARRIER
+    if operation.startswith("tfdist_pack") or operation in ("ConcatV2", "Snapshot", "SplitV"):
+        return PACKING
+    return operation
 
 
 if __name__ == "__main__":

@@ -76,11 +76,10 @@ def horovod_adam(side: Side):
     import horovod.tensorflow.keras as hvd
 
     hvd.init()
-    # With one core nothing overlaps, so one group, which needs the fewest cycles, loses nothing.
     # Horovod fails on a group of both dense and sparse gradients.
-    groups = 1 if side.sparse_as_dense else None
+    groups = 1 if side.is_fused else None
     return hvd.DistributedOptimizer(
-        keras_models.adam(), groups=groups, sparse_as_dense=side.sparse_as_dense
+        keras_models.adam(), groups=groups, sparse_as_dense=side.is_fused
     )
 
 

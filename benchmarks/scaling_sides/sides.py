@@ -11,7 +11,7 @@ class Side(NamedTuple):
     baseline: str | None = None
     xla: bool = False
     hosts: int = 1
-    sparse_as_dense: bool = True  # for Horovod
+    is_fused: bool = True  # whether DDP and Horovod send few large messages
 
 
 # Sides take turns in this order, which puts them next to their baselines.
@@ -31,9 +31,12 @@ SIDES = {
     "ddp": Side("torch", "ddp", "plain-torch"),
     "plain-torch": Side("torch"),
     "ddp-10g": Side("torch", "ddp", "plain-torch", hosts=2),
+    "ddp-unfused": Side("torch", "ddp", "plain-torch", is_fused=False),
+    "ddp-10g-unfused": Side("torch", "ddp", "plain-torch", hosts=2, is_fused=False),
     # Horovod's XLA operations exist only for GPUs.
     "horovod": Side("keras2", "horovod", "plain-keras2"),
     "plain-keras2": Side("keras2"),
     "horovod-10g": Side("keras2", "horovod", "plain-keras2", hosts=2),
-    "horovod-sparse": Side("keras2", "horovod", "plain-keras2", sparse_as_dense=False),
+    "horovod-unfused": Side("keras2", "horovod", "plain-keras2", is_fused=False),
+    "horovod-10g-unfused": Side("keras2", "horovod", "plain-keras2", hosts=2, is_fused=False),
 }

@@ -19,7 +19,10 @@ def train(side: Side, name: str, rank: int, turns: Turns) -> None:
             "gloo", init_method=os.environ["STORE"], rank=rank, world_size=workloads.RANKS
         )
         model = nn.parallel.DistributedDataParallel(
-            model, gradient_as_bucket_view=True, broadcast_buffers=False
+            model,
+            gradient_as_bucket_view=True,
+            broadcast_buffers=False,
+            bucket_cap_mb=None if side.is_fused else 2,
         )
     optimizer = torch.optim.Adam(model.parameters(), workloads.LEARNING_RATE, fused=True)
 

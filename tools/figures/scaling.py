@@ -21,7 +21,10 @@ PEERS = {
     "PyTorch DDP": ("plain-torch", "ddp"),
     "Horovod": ("plain-keras2", "horovod"),
 }
-SPARSE = {"Horovod, gathering rows": ("plain-keras2", "horovod-sparse")}
+SHARDED_BY_XLA = {
+    "`shard_optimizer`, without XLA": ("plain", "sharded"),
+    "`shard_optimizer`, with XLA": ("plain-xla", "sharded-xla"),
+}
 TWO_HOSTS = {
     "tfdist": ("plain*", "tfdist-10g*"),
     "PyTorch DDP": ("plain-torch", "ddp-10g"),
@@ -44,7 +47,10 @@ def stored() -> dict:
 
 
 def _times(comparisons: dict, pair: tuple[str, str]) -> list[list[float]]:
-    """Returns the times of two sides from the rounds in which they alternated, if there are any."""
+    """Returns the times of two sides from the rounds in which they alternated, if there are any.
+
+    Of a framework with two settings, it takes the more efficient one.
+    """
     by_sides = {frozenset(c["times_s"]): c["times_s"] for c in comparisons.values()}
 
     def tfdist_step_s(suffix):
@@ -52,9 +58,13 @@ def _times(comparisons: dict, pair: tuple[str, str]) -> list[list[float]]:
         return median(times_s[f"tfdist{suffix}"]) if times_s else math.inf
 
     for suffix in sorted(("", "-xla"), key=tfdist_step_s):
-        sides = [side.replace("*", suffix) for side in pair]
-        if times_s := by_sides.get(frozenset(sides)):
-            return [times_s[side] for side in sides]
+        above, below = (side.replace("*", suffix) for side in pair)
+        settings = []
+        for sides in ((above, below), (above, f"{below}-unfused")):
+            if times_s := by_sides.get(frozenset(sides)):
+                settings.append([times_s[side] for side in sides])
+        if settings:
+            return max(settings, key=lambda times: median(_ratios(*times)))
     return [[], []]
 
 
@@ -76,7 +86,7 @@ def _table(by_model: dict, title: str, models: tuple, rows: dict, cell=_ratio_ce
 
 
 def scaling(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED | PEERS | SPARSE)
+    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED_BY_XLA | PEERS)
 
 
 def scaling_two_hosts(results: dict) -> Rows:
@@ -92,7 +102,7 @@ def scaling_step_times(results: dict) -> Rows:
         return " / ".join(milliseconds(1000 * median(values), ".1f") for values in times_s)
 
     title = "Milliseconds, plain / distributed"
-    return _table(results["step"], title, MAIN, BASIC | SHARDED | PEERS, cell)
+    return _table(results["step"], title, MAIN, BASIC | PEERS, cell)
 
 
 def scaling_jax(results: dict) -> Rows:
@@ -120,13 +130,6 @@ def scaling_first_step(results: dict) -> Rows:
     return _table(by_model, title, tuple(by_model), rows, cell)
 
 
-def _best_ratios(comparisons: dict, pair: tuple[str, str]) -> list[float]:
-    """Returns a pair's efficiencies; for Horovod on one host, those of its better setting."""
-    pairs = [pair, *SPARSE.values()] if pair == PEERS["Horovod"] else [pair]
-    measured = filter(None, (_ratios(*_times(comparisons, sides)) for sides in pairs))
-    return max(measured, key=median, default=[])
-
-
 def draw(results: dict, path: pathlib.Path) -> None:
     """Plots the median efficiencies and their ranges."""
     from matplotlib.figure import Figure
@@ -141,7 +144,7 @@ def draw(results: dict, path: pathlib.Path) -> None:
     for axis, (title, rows) in zip(figure.subplots(2, sharey=True), panels.items(), strict=True):
         for column, model in enumerate(MAIN):
             for index, (label, pair) in enumerate(rows.items()):
-                if ratios := _best_ratios(results["step"].get(model, {}), pair):
+                if ratios := _ratios(*_times(results["step"].get(model, {}), pair)):
                     x = column + width * (index - (len(rows) - 1) / 2)
                     axis.bar(x, median(ratios), width, color=COLORS[label])
                     axis.vlines(x, min(ratios), max(ratios), color="black", linewidth=0.8)

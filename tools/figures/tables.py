@@ -34,19 +34,14 @@ def milliseconds(ms: float, below_100: str) -> str:
 
 
 def step_profile(results: dict) -> Rows:
-    profiles = results["found"]
-    yield ["Milliseconds per step on rank 0", *profiles]
-    for title, read in {
-        "Whole step, under the profiler": lambda ms: ms["profiled_step_ms"],
-        "All-reduce": lambda ms: sum(
-            time for name, time in ms["tf_Compute"].items() if name.startswith("tfdist.reduce")
-        ),
-        "Barrier": lambda ms: ms["tf_Compute"]["tfdist_barrier:PyFunc"],
-        "Input threads": lambda ms: sum(
-            ms[thread]["all"] for thread in ms if thread.startswith("tf_data")
-        ),
-    }.items():
-        yield [title, *(milliseconds(read(profile), ".1f") for profile in profiles.values())]
+    parts = ["collectives", "packing", "barrier", "input"]
+    yield ["Milliseconds", "Plain step", "Distributed step", *map(str.capitalize, parts)]
+    for model, sides in results["times_ms"].items():
+        for side, times in sides.items():
+            options = {"sharded": "`shard_optimizer`", "xla": "XLA", "10g": "10 Gbit/s"}
+            title = ", ".join([MODELS[model], *(options[key] for key in options if key in side)])
+            added = [times[part][1] - times[part][0] for part in parts]
+            yield [title, *(milliseconds(ms, ".1f") for ms in (*times["step"], *added))]
 
 
 def allreduce(results: dict) -> Rows:
