@@ -40,8 +40,8 @@ _ADVICE = (
     "Predicted. ms: per step. MB sent: per host. GB: per host, without activations.\n"
     "likely: if compute and transfer are off by 1.15 x, overheads by 1.5 x, and a round of local "
     "steps by 0.06 s\n"
-    "gradients: rounded or delayed\n"
-    "weights: differ from single-process training\n"
+    "changes gradients: they are rounded or delayed\n"
+    "changes weights: they differ from single-process training\n"
     "Best is the setting that changes least, among those within 10 % of the fastest.\n"
     "Combinations are shown if they are best; --json has all."
 )

@@ -9,6 +9,7 @@ import tensorflow as tf
 from tfdist.spmd.graphs import user_line
 from tfdist.spmd.placement import (
     Dim,
+    is_known,
     Multiple,
     NotPartitionableError,
     Placement,
@@ -46,6 +47,12 @@ class Gather:
         size = ""
         if isinstance(elements, Multiple) and elements.factor is not None:
             size = f", {elements.factor * self.dtype.size:,} bytes per sample,"
+        elif elements is not None and self.shape and all(map(is_known, self.shape)):
+            factors = [dim.factor for dim in self.shape if isinstance(dim, Multiple)]
+            if len(factors) == 2:
+                lengths = [dim for dim in self.shape if isinstance(dim, int)]
+                pair_bytes = product([self.dtype.size, *factors, *lengths])
+                size = f", {pair_bytes:,} bytes per pair of samples,"
         scope = f" in {self.scope}" if self.scope and self.operation not in self.scope else ""
         return f"{self.dtype.name}[{dims}]{size} for {self.operation}{scope} at {self.line}"
 

@@ -102,6 +102,7 @@ def _run_both(workspace: Workspace, job: Job, launcher: str, timeout_s: float) -
     log = _run(job, launcher, timeout_s)
     ranks = [workspace.read_result(rank) for rank in range(job.size)]
     _print_run(ranks, log, ranks[0].notes - reference.notes)
+    typer.echo("  With batch normalization or dropout, your own runs need both options to match.")
     return judge(reference, ranks)
 
 

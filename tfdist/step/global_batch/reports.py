@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.step.global_batch.execution import PartitionedStep
+from tfdist.step.global_batch.execution import ONE_SAMPLE, PartitionedStep
 
 _log = logging.getLogger(__name__)
 _REMEDY = (
@@ -50,7 +50,8 @@ class Reporter:
         plan = step.plan
         inputs = step.gathered_inputs
         if plan.obstacle:
-            self.whole_batch(name, plan.obstacle, _REMEDY, warns=warns)
+            remedy = "Larger batches are sharded" if plan.obstacle == ONE_SAMPLE else _REMEDY
+            self.whole_batch(name, plan.obstacle, remedy, warns=warns)
             return
         fraction = plan.sharded_fraction
         gathers = [*inputs, *map(str, plan.gathers)]
