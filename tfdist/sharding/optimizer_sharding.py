@@ -86,11 +86,13 @@ class OptimizerSharding(PartitionedUpdater):
 
         Each rank updates its shard of a sharded one.
         """
-        call = current_call()
-        if call is not None:
-            self._splits = self._can_split(call.model)
+        # The thread of a replica has no call, as when SpecTrain predicts weights.
+        running = current_call() or self._runner.context.step
+        model = None if running is None else running.model
+        if model is not None:
+            self._splits = self._can_split(model)
         if any(self._owner(variable) is None for variable in _unsharded(variables)):
-            self._assign_owners(variables)
+            self._assign_owners(variables, model)
         return [
             self.group_rank if is_sharded(variable) else variable.tfdist_owners[self._splits]
             for variable in variables
@@ -125,8 +127,8 @@ class OptimizerSharding(PartitionedUpdater):
             return bool(KERAS_3) and not (self._runner.options.is_pipeline or self._has_residuals)
         return is_elementwise(leaf)
 
-    def _assign_owners(self, variables: Sequence[tf.Variable]) -> None:
-        parts = [part for part in map(_unsharded, _layer_groups(variables)) if part]
+    def _assign_owners(self, variables: Sequence[tf.Variable], model: keras.Model | None) -> None:
+        parts = [part for part in map(_unsharded, _layer_groups(variables, model)) if part]
         num_ranks = len(self._first)
         fair_share_bytes = sum(sum(map(_size_bytes, part)) for part in parts) / num_ranks
         for first, *_ in parts:
@@ -346,13 +348,14 @@ def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
     return [variable for variable in variables if not placement_of(variable).is_sharded]
 
 
-def _layer_groups(variables: Sequence[tf.Variable]) -> list[list[tf.Variable]]:
+def _layer_groups(
+    variables: Sequence[tf.Variable], model: keras.Model | None
+) -> list[list[tf.Variable]]:
     """Groups the variables that share an owner: a matrix, and the next vectors of its layer."""
-    call = current_call()
     groups = list[list[tf.Variable]]()
     last = dict[str, list[tf.Variable]]()
     # An optimizer may have only some of the variables, and another one the rest.
-    trainable = call.model.trainable_variables if call else ()
+    trainable = () if model is None else model.trainable_variables
     for variable in trainable:
         layer = variable_path(variable).rpartition("/")[0]
         if len(variable.shape) > 1 or layer not in last:
