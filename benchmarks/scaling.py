@@ -115,7 +115,7 @@ class Results:
         pair = " / ".join(times_s)
         ratios = [above / below for above, below in zip(*times_s.values(), strict=True)]
         medians = " / ".join(common.rounded(1000 * statistics.median(s)) for s in times_s.values())
-        print(f"{model:13}{pair:31}{figures.with_range(ratios)}  {medians} ms", flush=True)
+        print(f"{model:13}{pair:36}{figures.with_range(ratios)}  {medians} ms", flush=True)
         if not self._is_stored:
             return
 

@@ -26,7 +26,8 @@ from scaling_sides.workloads import WORKLOADS
 STORED = {
     "mlp": ["tfdist", "tfdist-xla"],
     "recommender": ["tfdist"],
-    "gpt2": ["tfdist", "sharded"],
+    "resnet50": ["tfdist", "sharded"],
+    "vit": ["tfdist-10g-xla"],
 }
 ROUNDS = 7
 SHOWN = 12
