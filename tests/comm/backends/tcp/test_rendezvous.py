@@ -84,10 +84,13 @@ def test_a_timeout_names_the_missing_task_to_all(start, monkeypatch, caplog):
     assert INDEPENDENT in caplog.text
 
 
-def test_a_master_that_one_task_has_reached_requires_all(start):
+def test_a_master_that_one_task_has_reached_requires_all(start, monkeypatch, caplog):
+    monkeypatch.setattr(rendezvous, "_WARN_S", 0.05)
     for task in (start(2, 3), start(0, 3, timeout_s=0.8, first_timeout_s=0.7)):
         with refused(LaunchError, missing=[1]):
             task.result()
+    assert "after 0.8 s" in caplog.text
+    assert "within 0.7 s" in caplog.text
 
 
 def test_tasks_must_agree_on_their_number(start):

@@ -82,7 +82,7 @@ def find_peers(
     """
     host, port = split_address(launch.master)
     port = read_port(os.environ, MASTER_PORT, port)
-    with _reserve_ports(processes, port) as ports, warn_if_slow(launch, timeout_s):
+    with _reserve_ports(processes, port) as ports, warn_if_slow(launch, timeout_s, first_timeout_s):
         if launch.rank != 0:
             return _ask_master(launch, (host, port), ports, timeout_s)
         with contextlib.closing(_Master(_join_address(host, port), launch.size)) as master:
@@ -91,13 +91,17 @@ def find_peers(
 
 
 @contextlib.contextmanager
-def warn_if_slow(launch: Launch, timeout_s: float) -> Iterator[None]:
+def warn_if_slow(
+    launch: Launch, timeout_s: float, first_timeout_s: float = math.inf
+) -> Iterator[None]:
     """Explains a long wait for other processes, which would otherwise look like a hang."""
     message = (
         f"Rank {launch.rank} has waited {_WARN_S:g} s for the other ranks of {launch.launcher}, "
         f"and gives up after {timeout_s:g} s ({START_TIMEOUT}). If they run, check firewalls and "
         f"{KEY}."
     )
+    if first_timeout_s < timeout_s:
+        message += f" If none connects within {first_timeout_s:g} s, this node runs alone."
     if launch.master:
         message += f" To train without them, set {INDEPENDENT}=1."
     timer = threading.Timer(_WARN_S, _log.warning, [message])
