@@ -1,13 +1,11 @@
 """Measures what global-batch semantics cost, on two ranks.
 
     python benchmarks/partitioning.py
-    .venv-hub/bin/python benchmarks/partitioning.py --cases gpt2 resnet50
+    .venv-hub/bin/python benchmarks/partitioning.py --cases gpt2
 
 mlp, transformer, convnet, resnet50, gpt2   the working tree against release 1.1.0
 simclr                                      a step for one process against a manual `all_gather`
 sync_batch_norm, global_randomness          a convnet with the option against one without
-checks                                      an MLP of built-in layers, against a revision that
-                                            compared no floats and shared no `stop_training`
 
 Each side is a job that stays alive. In each round both build a new model and take its first step,
 and then take turns with the timed steps.
@@ -31,10 +29,10 @@ import quick
 RELEASE = "fb1bd22"
 MODELS = ("mlp", "transformer", "convnet", "resnet50", "gpt2")
 OPTIONS = ("sync_batch_norm", "global_randomness")
-CASES = (*MODELS, "simclr", *OPTIONS, "checks")
-REVISIONS = {**dict.fromkeys(MODELS, RELEASE), "checks": "53c1a98"}
+CASES = (*MODELS, "simclr", *OPTIONS)
+REVISIONS = dict.fromkeys(MODELS, RELEASE)
 TURNS = 5
-MORE_TURNS = {"checks": 25, "mlp": 25}  # to resolve one percent
+MORE_TURNS = {"mlp": 25}  # to resolve one percent
 TURN_S = 0.2
 
 

@@ -33,11 +33,6 @@ def mlp():
     return keras.Model(inputs, layers.Dense(32)(x)), labeled(256, 128)
 
 
-def built_in_mlp():
-    hidden = [layers.Dense(256, "relu") for _ in range(3)]
-    return keras.Sequential([keras.Input((128,)), *hidden, layers.Dense(10)]), labeled(256, 128)
-
-
 def transformer():
     inputs = keras.Input((64,), dtype="int32")
     x = layers.Embedding(1000, 192)(inputs)
@@ -112,7 +107,6 @@ BUILDERS = {
     "convnet": convnet,
     "resnet50": resnet50,
     "gpt2": gpt2,
-    "checks": built_in_mlp,
     "sync_batch_norm": regularized_convnet,
     "global_randomness": regularized_convnet,
 }

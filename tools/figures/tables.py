@@ -44,6 +44,24 @@ def step_profile(results: dict) -> Rows:
             yield [title, *(milliseconds(ms, ".1f") for ms in (*times["step"], *added))]
 
 
+def partitioning(results: dict) -> Rows:
+    yield ["Case", "Baseline", "Step", "First step"]
+    release = "Release 1.1.0"
+    titles = {
+        "mlp": ("Residual MLP", release),
+        "transformer": ("Transformer", release),
+        "convnet": ("Convolutional network", release),
+        "resnet50": ("ResNet-50", release),
+        "gpt2": ("GPT-2, 12 narrow blocks", release),
+        "simclr": ("SimCLR", "A manual `all_gather`"),
+        "sync_batch_norm": ("`sync_batch_norm`, four convolutional blocks", "Without the option"),
+        "global_randomness": ("`global_randomness`, the same network", "Without the option"),
+    }
+    for case, labels in titles.items():
+        ratios = results["ratios"][case]
+        yield [*labels, with_range(ratios["step"]), with_range(ratios["first step"])]
+
+
 def allreduce(results: dict) -> Rows:
     yield ["Milliseconds", "Small step", "All-reduce, one host", "Two hosts, 1 Gbit/s"]
     titles = {
@@ -256,6 +274,7 @@ def environments() -> Rows:
 
 TABLES = (
     step_profile,
+    partitioning,
     device_backend,
     allreduce,
     compression,
