@@ -316,7 +316,7 @@ class NeedsStaticBatchSize(keras.layers.Layer):
 
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
-def test_models_are_built_by_what_a_replica_is_given():
+def test_models_are_built_from_the_first_batch():
     strategy = tfdist.HierarchicalStrategy()
     rng = np.random.default_rng(0)
     x = rng.normal(size=(16, 3)).astype("float32")
@@ -338,8 +338,7 @@ def test_models_are_built_by_what_a_replica_is_given():
 
     model, history = fit(strategy.scope(), lambda: [NeedsStaticBatchSize()], samples())
     plain, plain_shape = plain_reference("static batch size", plain_with_static_batch_size)
-    assert model.layers[0].built_for == (2, 3)
-    assert plain_shape == (4, 3)
+    assert model.layers[0].built_for == plain_shape == (4, 3)
     assert_same_training([(model, history), (plain, plain.history)])
 
     def lookup():

@@ -17,13 +17,12 @@ from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
-_REPLICA_API = {
+_ONLY_FOR_REPLICAS = {
     "num_replicas_in_sync",
-    "compute_average_loss",
     "scale_regularization_loss",
     "replica_id_in_sync_group",
-    "topology",
 }
+_REPLICA_API = {*_ONLY_FOR_REPLICAS, "compute_average_loss", "topology"}
 
 
 class Call:
@@ -167,6 +166,18 @@ def mentions_replicas(call: Call | None) -> bool:
     if call is None:
         return False
     return bool(_names_in_classes(user_classes(call.model)) & _REPLICA_API)
+
+
+def step_mentions_replicas(call: Call) -> bool:
+    """Returns whether a model's step methods use what makes a step one for replicas."""
+    methods = [
+        vars(cls).get(name)
+        for cls in user_classes(call.model)
+        for name in ("train_step", "test_step", "compute_loss")
+    ]
+    names = _names_in(methods)
+    has_collective = "get_replica_context" in names and bool(names & {"all_gather", "all_reduce"})
+    return has_collective or bool(names & _ONLY_FOR_REPLICAS)
 
 
 def mentions(call: Call | None, name: str) -> bool:

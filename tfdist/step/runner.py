@@ -134,7 +134,12 @@ class StepRunner:
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
         self.replica_count_reads = ReplicaCountReads()
-        self.partitioning = Partitioning(self.context, self.replica_count_reads, self.all_reduce)
+        self.partitioning = Partitioning(
+            self.context,
+            self.replica_count_reads,
+            self.all_reduce,
+            lambda: self.sync.has_local_steps,
+        )
         self.has_global_outputs = False
         self.has_global_metrics = False
         self.is_called_by_keras = False

@@ -239,9 +239,9 @@ def patch_epoch_iterator(patch: Patch) -> None:
 
 
 def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: object) -> None:
-    """Builds a model for the global batch size or, if its code does not allow that, for a shard."""
+    """Builds a model for the batch size that its step will see, which a layer may store."""
     size = nominal_size(current_call())
-    if size is not None and runner_of(model.distribute_strategy).analyzes(model):
+    if size is not None and _sees_global_batch(model):
         declared = iter(declared_sizes(current_call()))
 
         def of_batch(part: tf.TensorSpec) -> tf.TensorSpec:
@@ -255,6 +255,14 @@ def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: obje
             build(model, data_batch=tf.nest.map_structure(of_batch, shard))
             return
     build(model, data_batch=shard)
+
+
+def _sees_global_batch(model: keras.Model) -> bool:
+    runner = runner_of(model.distribute_strategy)
+    call = current_call()
+    if call is None or not runner.analyzes(model) or not runner.options.partition_steps:
+        return False
+    return not runner.partitioning.expects_per_replica(call)
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:

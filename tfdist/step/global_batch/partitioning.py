@@ -9,11 +9,16 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, current_call, mentions, mentions_replicas
+from tfdist._compat.calls import (
+    Call,
+    current_call,
+    mentions,
+    mentions_replicas,
+    step_mentions_replicas,
+)
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.user_code import has_unbuilt_layers
 from tfdist._compat.variables import extra_optimizers
-from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.dataflow.assumptions import lacks_rule
 from tfdist.errors import UnsupportedStepError, UsageError
@@ -58,12 +63,17 @@ class Partitioning:
     """
 
     def __init__(
-        self, context: StepContext, reads: ReplicaCountReads, all_reduce: AllReduce
+        self,
+        context: StepContext,
+        reads: ReplicaCountReads,
+        all_reduce: AllReduce,
+        has_local_steps: Callable[[], bool],
     ) -> None:
         self._context = context
         self._group = context.group
         self._reads = reads
         self._all_reduce = all_reduce
+        self._has_local_steps = has_local_steps
         self._reporter = Reporter(context.group)
         self.reports = self._reporter.reports
         # By model: the steps whose code is written for replicas, which need no further trace.
@@ -97,7 +107,10 @@ class Partitioning:
 
         call = current_call()
         offer = batch_sizes.current_offer.get()
-        attempt = self._attempt(step, fn, arguments, offer.sizes if offer else None)
+        if call is not None and has_unbuilt_layers(step.model):
+            attempt = self._building_layers(step, fn, arguments, call, sizes)
+        else:
+            attempt = self._attempt(step, fn, arguments, offer.sizes if offer else None)
         circumstance = self._circumstance(call)
         if circumstance:
             self._report_per_replica(step, circumstance, attempt)
@@ -119,6 +132,12 @@ class Partitioning:
         self._report_per_replica(step, reason, attempt)
         step.on_success.append(lambda: self._keep_per_replica(step))
         return None
+
+    def expects_per_replica(self, call: Call) -> bool:
+        """Returns whether it is evident before any trace that a model's steps run per replica."""
+        if call.method == "fit" and self._has_local_steps():
+            return True
+        return bool(self._circumstance(call)) or step_mentions_replicas(call)
 
     def has_run(self, step: Step) -> bool:
         """Returns whether a model's eager step has run on the whole batch before."""
@@ -211,6 +230,26 @@ class Partitioning:
             reason = reason or replica_style.USES_COUNT
         return _Attempt(planned, None, reason, has_read_size)
 
+    def _building_layers(
+        self,
+        step: Step,
+        fn: Callable[..., object],
+        arguments: Sequence[object],
+        call: Call,
+        sizes: Sequence[int] | None,
+    ) -> _Attempt:
+        """Makes the first trace of a step that builds layers, which may store the batch size."""
+        shard = arguments[0]
+        if not self.expects_per_replica(call):
+            replicas = self._group.global_world.num_replicas
+            sizes = sizes or batch_sizes.fixed_sizes(call, shard, replicas)
+            return self._attempt(step, fn, arguments, sizes)
+
+        local_sizes = batch_sizes.static_sizes(shard)
+        if local_sizes:
+            self._attempt(step, fn, arguments, local_sizes)
+        return self._attempt(step, fn, arguments, None)
+
     def _with_static_sizes(
         self,
         step: Step,
@@ -225,6 +264,8 @@ class Partitioning:
         nominal = sizes[0] if sizes else batch_sizes.nominal_size(call)
         replicas = self._group.global_world.num_replicas
         planned = attempt.step
+        if planned is not None and planned.trace.sizes:
+            return attempt
         is_required = planned is None or 1 in (sizes or declared)
         if planned is not None and not is_required and not attempt.has_read_size:
             unit = nominal or 1
@@ -236,11 +277,8 @@ class Partitioning:
 
         if sizes is None and batch_sizes.current_offer.get() is not None:
             raise batch_sizes.SizesNeededError(is_optional=not is_required)
-        known = [size for size in declared if size is not None]
-        if sizes is None and known and len(known) == len(declared):
-            # Keras may have appended sample weights.
-            count = sum(map(is_batched, tf.nest.flatten(arguments[0])))
-            sizes = [*known, *known[-1:] * count][:count]
+        if sizes is None:
+            sizes = batch_sizes.fixed_sizes(call, arguments[0], replicas)
         if sizes is not None:
             return self._attempt(step, fn, arguments, sizes)
         if planned and replica_style.has_local_constant(planned.plan, replicas, nominal):
