@@ -17,12 +17,13 @@ from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
-_ONLY_FOR_REPLICAS = {
+_REPLICA_API = {
     "num_replicas_in_sync",
+    "compute_average_loss",
     "scale_regularization_loss",
     "replica_id_in_sync_group",
+    "topology",
 }
-_REPLICA_API = {*_ONLY_FOR_REPLICAS, "compute_average_loss", "topology"}
 
 
 class Call:
@@ -168,16 +169,26 @@ def mentions_replicas(call: Call | None) -> bool:
     return bool(_names_in_classes(user_classes(call.model)) & _REPLICA_API)
 
 
-def step_mentions_replicas(call: Call) -> bool:
-    """Returns whether a model's step methods use what makes a step one for replicas."""
-    methods = [
-        vars(cls).get(name)
-        for cls in user_classes(call.model)
-        for name in ("train_step", "test_step", "compute_loss")
-    ]
-    names = _names_in(methods)
-    has_collective = "get_replica_context" in names and bool(names & {"all_gather", "all_reduce"})
-    return has_collective or bool(names & _ONLY_FOR_REPLICAS)
+def names_in_step(call: Call) -> dict[str, object]:
+    """Returns the names that the user's step for a Keras method uses.
+
+    Each comes with its value as an attribute of the model or as a global, or else with None.
+    """
+    if call.method.startswith("predict"):
+        names = ["predict_step"]
+    elif call.method in ("fit", "train_on_batch"):
+        names = ["train_step", "compute_loss"]
+    else:
+        names = ["test_step", "compute_loss"]
+
+    values: dict[str, object] = {}
+    for name in names:
+        if any(name in vars(cls) for cls in user_classes(call.model)):
+            method = getattr(type(call.model), name)
+            method = getattr(method, "python_function", method)
+            scope = {**getattr(method, "__globals__", {}), **vars(call.model)}
+            values.update({used: scope.get(used) for used in _names_in([method])})
+    return values
 
 
 def mentions(call: Call | None, name: str) -> bool:

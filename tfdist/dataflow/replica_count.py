@@ -118,6 +118,11 @@ def as_tensor(number: object, dtype: tf.DType) -> object:
     )
 
 
+def is_replica_count(value: object, replicas: int) -> bool:
+    """Returns whether a value is the number of replicas, as read from the strategy."""
+    return isinstance(value, _TrackedInt) and value.plain() == replicas
+
+
 def replica_count(reading: Reading) -> int:
     """The number of replicas, which behaves as any other `int`."""
     _label_constants()

@@ -8,7 +8,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
-from tests.steps import BATCH, replicas, X, Y
+from tests.steps import BATCH, logged, replicas, X, Y
 from tests.training import dense
 
 
@@ -30,14 +30,32 @@ class ForOneProcess(keras.Model):
         return self.head(self.reshape(x))
 
 
+def descend(model, data, divisor):
+    x, y = data
+    with tf.GradientTape() as tape:
+        loss = tf.reduce_mean((model(x) - y) ** 2) / divisor
+    weights = model.trainable_weights
+    model.optimizer.apply_gradients(zip(tape.gradient(loss, weights), weights, strict=True))
+    return {}
+
+
 class ForReplicas(ForOneProcess):
     def train_step(self, data):
-        x, y = data
-        with tf.GradientTape() as tape:
-            loss = tf.reduce_mean((self(x) - y) ** 2) / replicas()
-        weights = self.trainable_weights
-        self.optimizer.apply_gradients(zip(tape.gradient(loss, weights), weights, strict=True))
-        return {}
+        return descend(self, data, replicas())
+
+
+class StoresReplicaCount(ForOneProcess):
+    def __init__(self):
+        super().__init__()
+        self.count = replicas()
+
+    def train_step(self, data):
+        return descend(self, data, self.count)
+
+
+class EvaluatesPerReplica(ForOneProcess):
+    def test_step(self, data):
+        return {"loss": tf.reduce_mean(self(data[0])) / replicas()}
 
 
 def train(model_class, from_arrays=False):
@@ -53,19 +71,22 @@ def train(model_class, from_arrays=False):
 
 def check(model_class, expected_size, from_arrays=False, **options):
     _, expected = plain_reference("a stored batch size", lambda: train(ForOneProcess))
-    with tfdist.HierarchicalStrategy(**options).scope():
+    with tfdist.HierarchicalStrategy(**options).scope(), logged() as warnings:
         size, kernel = train(model_class, from_arrays)
     assert size == expected_size
     np.testing.assert_allclose(kernel, expected, atol=1e-6)
+    return [line for line in warnings if "StoresBatchSize was built" in line]
 
 
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_the_size_is_that_of_the_global_batch_or_of_a_shard():
-    check(ForOneProcess, BATCH)
+    assert not check(ForOneProcess, BATCH)
+    assert not check(EvaluatesPerReplica, BATCH)
     check(ForOneProcess, BATCH, from_arrays=True)
     check(ForOneProcess, BATCH // 2, partition_steps=False)
-    check(ForReplicas, BATCH // 2)
+    assert check(ForReplicas, BATCH // 2)
+    assert check(StoresReplicaCount, BATCH // 2)
 
 
 @pytest.mark.slow

@@ -142,20 +142,15 @@ def declared_sizes(call: Call | None) -> tuple[int | None, ...]:
     return tuple(spec.shape[0] for spec in specs if hasattr(spec, "shape") and spec.shape.rank != 0)
 
 
-def fixed_sizes(call: Call | None, shard: object, replicas: int) -> list[int] | None:
-    """Returns the global length of each batched component, if it is the same in all batches."""
-    count = sum(map(is_batched, tf.nest.flatten(shard)))
+def fixed_sizes(call: Call | None, shard: object) -> list[int] | None:
+    """Returns the global length of each batched component, if the dataset declares them all."""
     declared = declared_sizes(call)
     known = [size for size in declared if size is not None]
-    if known and len(known) == len(declared):
-        # Keras may have appended sample weights.
-        return [*known, *known[-1:] * count][:count]
-
-    if takes_arrays(call):
-        sizes = [size * replicas for size in static_sizes(shard) or ()]
-        if set(sizes) == {nominal_size(call)}:
-            return sizes
-    return None
+    if not known or len(known) != len(declared):
+        return None
+    # Keras may have appended sample weights.
+    count = sum(map(is_batched, tf.nest.flatten(shard)))
+    return [*known, *known[-1:] * count][:count]
 
 
 def takes_arrays(call: Call | None) -> bool:

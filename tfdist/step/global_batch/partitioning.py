@@ -9,13 +9,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.calls import (
-    Call,
-    current_call,
-    mentions,
-    mentions_replicas,
-    step_mentions_replicas,
-)
+from tfdist._compat.calls import Call, current_call, mentions, mentions_replicas
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.user_code import has_unbuilt_layers
 from tfdist._compat.variables import extra_optimizers
@@ -27,6 +21,7 @@ from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.context import StepContext
 from tfdist.step.global_batch import batch_sizes, replica_style
 from tfdist.step.global_batch.execution import ONE_SAMPLE, PartitionedStep
+from tfdist.step.global_batch.lazy_build import building_for_shard, seems_written_for_replicas
 from tfdist.step.global_batch.reports import Reporter
 from tfdist.step.global_batch.tracing import trace_globally
 from tfdist.step.outputs import AllReduce
@@ -134,10 +129,11 @@ class Partitioning:
         return None
 
     def expects_per_replica(self, call: Call) -> bool:
-        """Returns whether it is evident before any trace that a model's steps run per replica."""
+        """Returns whether a step is expected to run per replica, before any trace of it."""
         if call.method == "fit" and self._has_local_steps():
             return True
-        return bool(self._circumstance(call)) or step_mentions_replicas(call)
+        replicas = self._group.global_world.num_replicas
+        return bool(self._circumstance(call)) or seems_written_for_replicas(call, replicas)
 
     def has_run(self, step: Step) -> bool:
         """Returns whether a model's eager step has run on the whole batch before."""
@@ -239,16 +235,21 @@ class Partitioning:
         sizes: Sequence[int] | None,
     ) -> _Attempt:
         """Makes the first trace of a step that builds layers, which may store the batch size."""
-        shard = arguments[0]
-        if not self.expects_per_replica(call):
-            replicas = self._group.global_world.num_replicas
-            sizes = sizes or batch_sizes.fixed_sizes(call, shard, replicas)
-            return self._attempt(step, fn, arguments, sizes)
+        local_sizes = batch_sizes.static_sizes(arguments[0]) or ()
+        if self.expects_per_replica(call):
+            if local_sizes:
+                with building_for_shard(call.model, local_sizes):
+                    self._attempt(step, fn, arguments, local_sizes)
+            return self._attempt(step, fn, arguments, None)
 
-        local_sizes = batch_sizes.static_sizes(shard)
-        if local_sizes:
-            self._attempt(step, fn, arguments, local_sizes)
-        return self._attempt(step, fn, arguments, None)
+        if sizes is None and batch_sizes.takes_arrays(call):
+            # Keras 2's shards of arrays have a static size only if all are equal.
+            replicas = self._group.global_world.num_replicas
+            totals = [size * replicas for size in local_sizes]
+            if set(totals) == {batch_sizes.nominal_size(call)}:
+                sizes = totals
+        sizes = sizes or batch_sizes.fixed_sizes(call, arguments[0])
+        return self._attempt(step, fn, arguments, sizes)
 
     def _with_static_sizes(
         self,
@@ -278,7 +279,7 @@ class Partitioning:
         if sizes is None and batch_sizes.current_offer.get() is not None:
             raise batch_sizes.SizesNeededError(is_optional=not is_required)
         if sizes is None:
-            sizes = batch_sizes.fixed_sizes(call, arguments[0], replicas)
+            sizes = batch_sizes.fixed_sizes(call, arguments[0])
         if sizes is not None:
             return self._attempt(step, fn, arguments, sizes)
         if planned and replica_style.has_local_constant(planned.plan, replicas, nominal):
