@@ -14,10 +14,12 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.training import dense, some_data
+from tfdist._compat.end_of_data import read_in_order
 from tfdist._compat.variables import copies, unwrap
 from tfdist.compression import PowerSGD
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, KFAC, LARS, RMSpropToSGD
+from tfdist.spmd.graphs import create_like
 
 
 def sgd():
@@ -121,6 +123,22 @@ def test_the_end_decays_no_weights_on_any_device():
         )
         for copy in copies(unwrap(model.weights[0])):
             np.testing.assert_allclose(copy.numpy(), plain.get_weights()[0], atol=1e-6)
+
+
+@pytest.mark.every_stack
+def test_a_copied_operation_waits_for_the_batch():
+    counter = tf.Variable(0)
+    traced = tf.function(lambda: counter.assign_add(1)).get_concrete_function().graph
+    (increment,) = [op for op in traced.get_operations() if op.type == "AssignAddVariableOp"]
+
+    def step(batches):
+        batch = read_in_order(batches.get_next)
+        copy = create_like(increment, [counter.handle, tf.constant(1)])
+        assert batch.op in copy.control_inputs
+
+    with pytest.raises(tf.errors.OutOfRangeError):
+        tf.function(step, autograph=False)(iter(tf.data.Dataset.range(0)))
+    assert counter.numpy() == 0
 
 
 def test_a_variable_may_be_created_after_a_read():

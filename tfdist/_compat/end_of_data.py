@@ -32,6 +32,14 @@ def read_in_order(read: Callable[[], _Batch]) -> _Batch:
     return graph._create_op_internal.read(read)
 
 
+def order_after_read(operation: tf.Operation) -> tf.Operation:
+    """Applies the order of `read_in_order` to an operation that was created through the C API."""
+    create = operation.graph._create_op_internal
+    if isinstance(create, _OrderedOperations):
+        create.order(operation)
+    return operation
+
+
 class _OrderedOperations:
     """Creates a graph's operations.
 
@@ -53,7 +61,9 @@ class _OrderedOperations:
         return batch
 
     def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
-        operation = self._create(*args, **kwargs)
+        return self.order(self._create(*args, **kwargs))
+
+    def order(self, operation: tf.Operation) -> tf.Operation:
         if operation.op_def.is_stateful:
             added = set(self._control_inputs) - set(operation.control_inputs)
             self._added.append((operation, added))

@@ -8,6 +8,7 @@ import tensorflow as tf
 from tensorflow.python.client import pywrap_tf_session
 from tensorflow.python.framework import op_def_registry, ops
 
+from tfdist._compat.end_of_data import order_after_read
 from tfdist.xla.placement import needed_operations
 
 _LIBRARIES = tuple(
@@ -74,7 +75,8 @@ def create_like(
         stack = op.traceback
         if stack is not None:
             pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames())
-        return graph._create_op_from_tf_operation(created)
+        copy = graph._create_op_from_tf_operation(created)
+    return order_after_read(copy)
 
 
 def _add_function(source: tf.Graph, name: str, target: tf.Graph) -> None:
