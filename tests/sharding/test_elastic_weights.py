@@ -7,6 +7,7 @@ import pathlib
 import signal
 import subprocess
 import sys
+import time
 
 import keras
 import numpy as np
@@ -159,6 +160,26 @@ def test_a_worker_joins_and_takes_over_from_preempted_ranks():
         os.kill(os.getpid(), signal.SIGKILL)  # as the harness expects of a lost rank
     assert strategy.size == 1
     assert_close(actual, tfdist_reference("elastic weights, decayed", decaying))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "tensorflow", most=3))
+def test_a_worker_joins_after_the_first_step():
+    """The optimizer's slots are then still waiting for their first broadcast."""
+    strategy = sharding()
+    ready = pathlib.Path("ready")
+    recovery = strategy.extended.runner.recovery
+    recovery.join = lambda model, join=recovery.join: ready.touch() or join(model)
+
+    def wait_for_worker(batch, logs):
+        while not ready.exists():
+            time.sleep(0.1)
+        time.sleep(0.5 * (strategy.size == 2))
+
+    with strategy.scope():
+        actual = train(keras.callbacks.LambdaCallback(on_train_batch_begin=wait_for_worker))
+    assert strategy.size == 3
+    assert_close(actual, plain_reference("elastic weights", train))
 
 
 @pytest.mark.slow

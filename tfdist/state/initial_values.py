@@ -149,6 +149,15 @@ class InitialValues:
                     self._group.rank,
                 )
 
+    def forget_slots(self, variables: list[tf.Variable]) -> None:
+        """Cancels the broadcast of the optimizer slots among variables that a worker received.
+
+        Slots that the first step has initialized are broadcast at the next trace, in which a worker
+        that has joined meanwhile would take no part.
+        """
+        slots = {id(v) for v in variables if getattr(v, "tfdist_slot_of", None) is not None}
+        self._new = [reference for reference in self._new if id(reference()) not in slots]
+
     def warn_if_uncompared(self) -> None:
         """Warns once if a step follows undistributed updates that ranks have not compared.
 
