@@ -272,7 +272,6 @@ def test_a_fault_is_found(name, verify):
     assert re.search(pattern, result.output), result.output
 
 
-@pytest.mark.slow
 def test_files_are_left_alone(verify, folder):
     names = ["model.keras", "first.weights.h5", "other.h5", "array.npy", "log.csv"]
     names += ["backup/latest.weights.h5", "backup/ckpt-1.index"]
@@ -288,7 +287,7 @@ def test_files_are_left_alone(verify, folder):
     assert [name for name in names if (folder / name).read_bytes() != b"old"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["compiled().train_on_batch(x * np.nan, y)-is NaN"])
 @pytest.mark.parametrize(
     ("source", "reason"),
     [

@@ -193,7 +193,6 @@ def test_one_replica_trains_with_both_keras_packages():
     assert_close(actual, plain_reference("second Keras package", train))
 
 
-@pytest.mark.slow
 def test_a_pipeline_accepts_preprocessed_data():
     x, _ = some_data(4)
 

@@ -36,7 +36,7 @@ def test_an_explicit_minimum_loss_scale_is_kept():
     assert optimizer.get_config()["min_scale"] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["options0-spectrain"])
 @pytest.mark.parametrize(
     ("options", "with_adam"), [({}, "spectrain"), ({"schedule": "stash"}, "stash")]
 )

@@ -1,7 +1,6 @@
 """Partitioning leaves each replica the random numbers that it drew in 1.1.0."""
 
 import numpy as np
-import pytest
 
 import tfdist
 from tests.compat.random_streams import draw
@@ -33,7 +32,6 @@ RELEASED = {
 }
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 3))
 def test_seeded_operations_draw_the_numbers_of_the_release():
     for seed, expected in RELEASED.items():

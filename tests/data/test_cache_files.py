@@ -83,7 +83,7 @@ def test_ranks_fill_file_caches_at_the_same_time():
     assert sorted(glob.glob("*side*.index")) == ["inside.index", "outside.index"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["tensorflow-2x1"])
 @on_ranks(Layout(1, 1, "tensorflow"), Layout(2, 1, "tensorflow"))
 def test_the_cache_of_a_job_of_another_size_is_reported():
     if this_rank() == 0:

@@ -204,7 +204,6 @@ def test_eager_evaluation_averages_what_cannot_be_traced():
         assert len([line for line in lines if "add_loss" in line]) == 1
 
 
-@pytest.mark.slow
 def test_other_losses_are_named():
     model = PipelineModel(penalized([*INEXACT, "sum"]), ["CPU:0"] * 2, "gpipe", 2, "parameters")
     assert warned_layers(model) == [str(sorted(INEXACT))]
@@ -227,7 +226,6 @@ def test_a_nonlinear_activity_regularizer_is_named_if_batches_are_split(microbat
     assert warned_layers(model) == expected
 
 
-@pytest.mark.slow
 def test_a_batch_mean_from_an_earlier_stage_is_not_taken_for_samples():
     class BatchMean(L.Layer):
         def call(self, x):

@@ -21,7 +21,6 @@ from tfdist.plans import buckets, owners, shards
 pytestmark = pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 all-reduces gradients")
 
 
-@pytest.mark.slow
 @on_ranks(Layout(1, 1, "none"))
 def test_simulated_jobs():
     sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "benchmarks"))

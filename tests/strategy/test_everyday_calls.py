@@ -220,7 +220,6 @@ class JoinThenFail(keras.callbacks.Callback):
             strategy.barrier()
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
 @on_ranks(Layout(2, 1, "tensorflow", lost=(0,), most=3), timeout_s=90)
 def test_a_worker_joins_and_rank_zero_is_lost():

@@ -70,7 +70,6 @@ def test_with_xla():
     assert_as_one_process(tfdist.HierarchicalStrategy(), "compiled", lambda: train(jit=True))
 
 
-@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_result_of_unknown_rank_and_a_step_without_a_batch():
     tfdist.distribute()
