@@ -135,7 +135,6 @@ def test_a_shell_script_needs_no_exec(name, shell, line, behavior, code, tmp_pat
         assert (tmp_path / "output").read_text().split() == ["done"] * 2
 
 
-@pytest.mark.slow(except_for=["False-130-tensorflow --min-np 1"])
 @pytest.mark.parametrize("options", ["mpirun", "mpirun --min-np 1", "tensorflow --min-np 1"])
 @pytest.mark.parametrize(("catches", "code"), [(True, 0), (False, 130)])
 def test_the_chief_saves_after_fit(options, catches, code, tmp_path):
