@@ -13,6 +13,7 @@ from tests.data.random_chains import identity_model
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tests.steps import logged
+from tfdist.data.datasets import cache_claims
 
 Dataset = tf.data.Dataset
 VALUES = np.arange(8, dtype="float32")[:, None]
@@ -88,7 +89,7 @@ def test_ranks_fill_file_caches_at_the_same_time():
 def test_the_cache_of_a_job_of_another_size_is_reported():
     if this_rank() == 0:
         list(cached("third", VALUES[::3]))
-        pathlib.Path("third.by_rank0").write_text("3\n")
+        pathlib.Path("third.writer").write_text("0 3\n")
     strategy = tfdist.distribute()
     with logged() as messages:
         for name in ("own", "own", "third"):
@@ -97,3 +98,54 @@ def test_the_cache_of_a_job_of_another_size_is_reported():
     warnings = [message for message in messages if "wrong shard" in message]
     assert len(warnings) == (1 if strategy.rank == 0 else 0)
     assert all("third was written by rank 0 of 3" in warning for warning in warnings)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_a_file_that_only_one_rank_names_keeps_its_name():
+    cache_claims._WAIT_S = 0.1
+    rank = this_rank()
+    own = VALUES[rank::2]
+    list(cached(f"stored{rank}", own))  # as 1.1.0 wrote it
+    older = cached(f"older{rank}", own).padded_batch(2)
+    strategy = tfdist.distribute()
+
+    def from_function(name, values):
+        def create(context):
+            return cached(f"{name}{rank}", values).batch(2)
+
+        return np.concatenate(list(strategy.distribute_datasets_from_function(create)))
+
+    list(older)
+    list(cached(f"sliced{rank}", own))
+    list(Dataset.from_tensor_slices(VALUES).shard(2, rank).cache(f"sharded{rank}"))
+    from_function("function", own)
+    for name in ("stored", "older", "sliced", "sharded", "function"):
+        np.testing.assert_array_equal(list(cached(f"{name}{rank}", -own)), own)
+        np.testing.assert_array_equal(from_function(name, -own), own)
+        assert glob.glob(f"{name}{rank}*.index") == [f"{name}{rank}.index"]
+
+    # Rank 0 names the file after all, while rank 1 is writing it.
+    for turn in (1, 0):
+        if rank == turn:
+            iterator = iter(cached("v1", own))
+            first = next(iterator)
+        strategy.barrier()
+    np.testing.assert_array_equal([first, *iterator], own)
+    strategy.barrier()
+    np.testing.assert_array_equal(list(cached("v1", -own)), own)
+    assert sorted(glob.glob("v1*.index")) == ["v1.index", "v1.rank0.index"]
+
+    # However far a rank is ahead, its shard does not get a name without its number.
+    for turn in (1, 0):
+        if rank == turn:
+            list(Dataset.range(4).shard(2, rank).cache("v10"))
+        strategy.barrier()
+    assert sorted(glob.glob("v10*.index")) == ["v10.rank0.index", "v10.rank1.index"]
+
+
+def test_the_first_claim_holds(tmp_path):
+    file = str(tmp_path / "cache")
+    for rank in (10, 1, 0):
+        cache_claims.claim(file, rank, 16)
+        assert cache_claims.is_claimed_by(file, rank) == (rank == 10)

@@ -1,9 +1,9 @@
 """Chooses the file of each rank's `cache(file)`, since TensorFlow allows a file only one writer.
 
-Rank 0 writes the file that the script has named, and the others append their rank. Rank 0 also
-leaves a marker, since its file may hold only its shard, or be complete just because it is ahead.
-Other ranks read a marked file only where all are known to have the same dataset. The marker holds
-the number of ranks, so that a job of another size can warn of stale shards.
+Rank 0 writes the file that the script has named, and the others append their rank, unless the
+script has already put the rank into the path. The writer's claim stays, since its file may hold
+only its shard, or be complete just because it is ahead. Other ranks read a claimed file only where
+all are known to have the same dataset.
 
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
@@ -12,7 +12,7 @@ existing cache must change its file, it is marked here, and `rewrites` rebuilds 
 import contextlib
 import contextvars
 import functools
-import logging
+import re
 import uuid
 from collections.abc import Callable, Iterator
 
@@ -20,14 +20,19 @@ import tensorflow as tf
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.datasets.cache_claims import (
+    claim,
+    is_claimed,
+    is_claimed_by,
+    is_only_user,
+    warn_of_other_job_size,
+)
 from tfdist.data.datasets.chain import is_repeatable, sources
 
-_log = logging.getLogger(__name__)
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
 _takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
 _is_per_rank = contextvars.ContextVar("tfdist_is_per_rank", default=False)
-_MARKER_SUFFIX = ".by_rank0"
 
 
 def use_rank_files(group: ProcessGroup) -> None:
@@ -73,7 +78,8 @@ def patch_cache(patch: Patch) -> None:
 
         file = tf.compat.as_str(file)
         if not _groups:
-            _warn_of_other_job_size(file, 1)
+            if _is_complete(file):
+                warn_of_other_job_size(file, 1)
             return create(self, filename, name)
 
         cached = create(self, file if _can_share(file) else _claim_rank_file(file, self), name)
@@ -162,7 +168,7 @@ def _can_keep_requested_file(cache: tf.data.Dataset, rank: int) -> bool:
     if _is_complete(file):
         # A file that only some hosts have could give them another order than the others.
         return is_repeatable(cache)
-    return rank == 0 and _is_marked(file)
+    return is_claimed_by(file, rank)
 
 
 def redirect(cache: tf.data.Dataset, file: str) -> None:
@@ -181,12 +187,8 @@ def _is_complete(file: str) -> bool:
     return tf.io.gfile.exists(f"{file}.index")
 
 
-def _is_marked(file: str) -> bool:
-    return tf.io.gfile.exists(file + _MARKER_SUFFIX)
-
-
 def _can_share(file: str) -> bool:
-    return _takes_turns.get() or (_is_complete(file) and not _is_marked(file))
+    return _takes_turns.get() or (_is_complete(file) and not is_claimed(file))
 
 
 def _is_shard(dataset: tf.data.Dataset) -> bool:
@@ -194,7 +196,7 @@ def _is_shard(dataset: tf.data.Dataset) -> bool:
 
 
 def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
-    """Returns a file that no other rank writes, and marks it on rank 0."""
+    """Returns a file that no other rank writes."""
     (group,) = _groups
     if group.is_joining:
         # A worker has no rank of its own until it has joined.
@@ -205,41 +207,34 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
 
     rank = group.global_world.rank
     rank_file = f"{file}.rank{rank}"
-    if rank != 0:
-        return rank_file
-    # A later run without tfdist would take a shard in `file` for the whole dataset.
-    if _is_complete(rank_file) or _is_per_rank.get() or _is_shard(dataset):
-        file = rank_file
+    num_ranks = group.global_world.size
+    if not _is_complete(rank_file) and _may_claim(file, dataset, rank):
+        _claim_or_check(file, rank, num_ranks)
+        # Without a folder there is no claim yet, and the first read tries again.
+        if is_claimed_by(file, rank) or not is_claimed(file):
+            return file
+    if rank == 0:  # one warning of stale shards is enough
+        _claim_or_check(rank_file, rank, num_ranks)
+    return rank_file
 
+
+def _may_claim(file: str, dataset: tf.data.Dataset, rank: int) -> bool:
+    if is_claimed(file):
+        return is_claimed_by(file, rank)
+    # A later run without tfdist would take a shard under a common name for the whole dataset.
+    has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
+    if has_priority:
+        return True
+    # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
+    return _has_number(file, rank) and is_only_user(file, rank)
+
+
+def _has_number(file: str, number: int) -> bool:
+    return number in map(int, re.findall("[0-9]+", file))
+
+
+def _claim_or_check(file: str, rank: int, num_ranks: int) -> None:
     if _is_complete(file):
-        _warn_of_other_job_size(file, group.global_world.size)
+        warn_of_other_job_size(file, num_ranks)
     else:
-        _mark(file, group.global_world.size)
-    return file
-
-
-def _mark(file: str, num_ranks: int) -> None:
-    # The folder may not exist yet. If it is still missing at the first read, TensorFlow says so.
-    with (
-        contextlib.suppress(tf.errors.OpError),
-        tf.io.gfile.GFile(file + _MARKER_SUFFIX, "w") as marker,
-    ):
-        marker.write(f"{num_ranks}\n")
-
-
-def _warn_of_other_job_size(file: str, num_ranks: int) -> None:
-    """Warns of a cache from a job of another size, since the script may have sliced it by rank."""
-    if not _is_marked(file) or not _is_complete(file):
-        return
-    with tf.io.gfile.GFile(file + _MARKER_SUFFIX) as marker:
-        num_writers = marker.read().strip()
-    if num_writers != str(num_ranks):
-        _log.warning(
-            "The cache %s was written by rank 0 of %s ranks, and this job has %d. If the script "
-            "selects its samples by rank, it holds the wrong shard: delete all ranks' cache files. "
-            "Otherwise, delete only %s to silence this warning.",
-            file,
-            num_writers,
-            num_ranks,
-            file + _MARKER_SUFFIX,
-        )
+        claim(file, rank, num_ranks)
