@@ -53,6 +53,28 @@ class StoresReplicaCount(ForOneProcess):
         return descend(self, data, self.count)
 
 
+class ReadsItsRank(ForOneProcess):
+    def train_step(self, data):
+        return descend(self, data, 1 + self.distribute_strategy.rank)
+
+
+class HasLocalConstant(ForOneProcess):
+    def __init__(self):
+        super().__init__()
+        self.local_size = BATCH // 2
+        self.global_size = self.local_size * replicas()
+
+    def train_step(self, data):
+        x, y = data
+        return descend(self, (x + tf.zeros((self.local_size, 4)), y), 1)
+
+
+class HasLocalLiteral(ForOneProcess):
+    def train_step(self, data):
+        x, y = data
+        return descend(self, (x, y + tf.zeros((BATCH // 2, 2))), 1)
+
+
 class EvaluatesPerReplica(ForOneProcess):
     def test_step(self, data):
         return {"loss": tf.reduce_mean(self(data[0])) / replicas()}
@@ -87,6 +109,21 @@ def test_the_size_is_that_of_the_global_batch_or_of_a_shard():
     check(ForOneProcess, BATCH // 2, partition_steps=False)
     assert check(ForReplicas, BATCH // 2)
     assert check(StoresReplicaCount, BATCH // 2)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_other_signs_of_a_step_for_replicas():
+    assert check(ReadsItsRank, BATCH // 2)
+    assert check(HasLocalConstant, BATCH // 2)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_global_size_in_a_step_for_replicas_is_named():
+    with tfdist.HierarchicalStrategy().scope(), logged() as warnings, pytest.raises(ValueError):
+        train(HasLocalLiteral)
+    assert any("StoresBatchSize was built for the global batch" in line for line in warnings)
 
 
 @pytest.mark.slow

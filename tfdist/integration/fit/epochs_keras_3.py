@@ -26,7 +26,7 @@ from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
-from tfdist.step.global_batch.lazy_build import building_for_shard
+from tfdist.step.global_batch.lazy_build import building_for_global_batch, building_for_shard
 from tfdist.step.runner import runner_of
 
 # The first step, since Keras 3.11 the last one, and the iterator.
@@ -253,7 +253,8 @@ def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: obje
 
         with contextlib.suppress(Exception), warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            build(model, data_batch=tf.nest.map_structure(of_batch, shard))
+            with building_for_global_batch(model, [size]):
+                build(model, data_batch=tf.nest.map_structure(of_batch, shard))
             return
 
     specs = [part for part in tf.nest.flatten(shard) if isinstance(part, tf.TensorSpec)]

@@ -1,13 +1,15 @@
 """Layers that a Keras method builds, which may store the batch size.
 
 They are built before a trace can show how the step runs, and cannot be built again. So the step's
-source decides between the global size and a shard's, and a layer that stores the latter warns.
+source decides between the global size and a shard's. A warning names a layer that stores a shard's
+size, or that stores the global size and then runs per replica.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import weakref
 from collections.abc import Collection, Iterator
 
 import tensorflow as tf
@@ -18,28 +20,90 @@ from tfdist._compat.user_code import user_classes
 from tfdist.dataflow.replica_count import is_replica_count
 
 _log = logging.getLogger(__name__)
-_REPLICA_API = {"num_replicas_in_sync", "scale_regularization_loss", "replica_id_in_sync_group"}
+_REPLICA_API = {
+    "num_replicas_in_sync",
+    "scale_regularization_loss",
+    "replica_id_in_sync_group",
+    "is_chief",
+    "local_rank",
+}
+_Attribute = tuple[str, str]  # the names of a layer's class and of its attribute
+_global_sizes: weakref.WeakKeyDictionary[object, list[_Attribute]] = weakref.WeakKeyDictionary()
 
 
 def seems_written_for_replicas(call: Call, replicas: int) -> bool:
-    """Returns whether a step's source uses the replica count, the replica's id or a collective."""
+    """Returns whether a step's source uses the replica count, its own id or a collective."""
     names = names_in_step(call)
     if names.keys() & _REPLICA_API:
         return True
     if "get_replica_context" in names and names.keys() & {"all_gather", "all_reduce"}:
         return True
+    # Tensors and shapes have a `rank` too.
+    if "rank" in names and _uses_strategy(names):
+        return True
     return any(is_replica_count(value, replicas) for value in names.values())
+
+
+def uses_number(call: Call, number: int) -> bool:
+    """Returns whether a step's source reads a global or an attribute with this value."""
+    values = names_in_step(call).values()
+    return any(type(value) is int and value == number for value in values)
 
 
 @contextlib.contextmanager
 def building_for_shard(model: keras.Model, sizes: Collection[int | None]) -> Iterator[None]:
     """Warns of each of the user's layers that stores one of these batch sizes in here."""
+    with _recording_stored_sizes(model, sizes) as attributes:
+        yield
+    for layer, name in attributes:
+        _log.warning(
+            "%s was built for one replica's batch, and seems to store that size in `%s`. "
+            "A reshape by it is right, but a result that depends on the number, such as a "
+            "sum divided by it, differs from one process's: use tf.shape(x)[0] instead.",
+            layer,
+            name,
+        )
+
+
+@contextlib.contextmanager
+def building_for_global_batch(model: keras.Model, sizes: Collection[int | None]) -> Iterator[None]:
+    """Records the layers that store one of these sizes in here, for `warn_of_global_sizes`."""
+    with _recording_stored_sizes(model, sizes) as attributes:
+        yield
+    _global_sizes.setdefault(model, []).extend(attributes)
+
+
+def warn_of_global_sizes(model: keras.Model, step: str) -> None:
+    """Warns once of each layer that has stored the global batch size, and now gets a shard."""
+    for layer, name in _global_sizes.pop(model, []):
+        _log.warning(
+            "%s was built for the global batch, and seems to store that size in `%s`, but %s "
+            "runs on each replica's part of it. A reshape by that size fails or mixes samples: "
+            "use tf.shape(x)[0], or pass partition_steps=False to the strategy.",
+            layer,
+            name,
+            step,
+        )
+
+
+def _uses_strategy(names: dict[str, object]) -> bool:
+    if names.keys() & {"distribute_strategy", "get_strategy"}:
+        return True
+    return any(isinstance(value, tf.distribute.Strategy) for value in names.values())
+
+
+@contextlib.contextmanager
+def _recording_stored_sizes(
+    model: keras.Model, sizes: Collection[int | None]
+) -> Iterator[list[_Attribute]]:
+    """Yields a list that, on exit, receives the layers' new attributes that hold such a size."""
     unbuilt = [
         (layer, dict(vars(layer)))
         for layer in model._flatten_layers()
         if not layer.built and user_classes(layer)
     ]
-    yield
+    attributes: list[_Attribute] = []
+    yield attributes
     if model.distribute_strategy.num_replicas_in_sync == 1:
         return
     for layer, before in unbuilt:
@@ -47,13 +111,7 @@ def building_for_shard(model: keras.Model, sizes: Collection[int | None]) -> Ite
             # Keras keeps the input shape for saving.
             is_new = value is not before.get(name) and not name.startswith("_build")
             if is_new and _leading_size(value) in set(sizes) - {None}:
-                _log.warning(
-                    "%s was built for one replica's batch, and seems to store that size in `%s`. "
-                    "A reshape by it is right, but a result that depends on the number, such as a "
-                    "sum divided by it, differs from one process's: use tf.shape(x)[0] instead.",
-                    type(layer).__name__,
-                    name,
-                )
+                attributes.append((type(layer).__name__, name))
 
 
 def _leading_size(value: object) -> int | float | None:

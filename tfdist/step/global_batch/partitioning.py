@@ -17,11 +17,10 @@ from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.dataflow.assumptions import lacks_rule
 from tfdist.errors import UnsupportedStepError, UsageError
 from tfdist.step.analysis.python_reads import recording_batch_size_reads
-from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
+from tfdist.step.analysis.replica_count_reads import ReplicaCountReads, Use
 from tfdist.step.context import StepContext
-from tfdist.step.global_batch import batch_sizes, replica_style
+from tfdist.step.global_batch import batch_sizes, lazy_build, replica_style
 from tfdist.step.global_batch.execution import ONE_SAMPLE, PartitionedStep
-from tfdist.step.global_batch.lazy_build import building_for_shard, seems_written_for_replicas
 from tfdist.step.global_batch.reports import Reporter
 from tfdist.step.global_batch.tracing import trace_globally
 from tfdist.step.outputs import AllReduce
@@ -133,7 +132,12 @@ class Partitioning:
         if call.method == "fit" and self._has_local_steps():
             return True
         replicas = self._group.global_world.num_replicas
-        return bool(self._circumstance(call)) or seems_written_for_replicas(call, replicas)
+        if self._circumstance(call) or lazy_build.seems_written_for_replicas(call, replicas):
+            return True
+        size = batch_sizes.nominal_size(call)
+        if size is None or size % replicas or Use.MULTIPLIED not in self._reads.uses:
+            return False
+        return lazy_build.uses_number(call, size // replicas)
 
     def has_run(self, step: Step) -> bool:
         """Returns whether a model's eager step has run on the whole batch before."""
@@ -238,7 +242,7 @@ class Partitioning:
         local_sizes = batch_sizes.static_sizes(arguments[0]) or ()
         if self.expects_per_replica(call):
             if local_sizes:
-                with building_for_shard(call.model, local_sizes):
+                with lazy_build.building_for_shard(call.model, local_sizes):
                     self._attempt(step, fn, arguments, local_sizes)
             return self._attempt(step, fn, arguments, None)
 
@@ -249,7 +253,8 @@ class Partitioning:
             if set(totals) == {batch_sizes.nominal_size(call)}:
                 sizes = totals
         sizes = sizes or batch_sizes.fixed_sizes(call, arguments[0])
-        return self._attempt(step, fn, arguments, sizes)
+        with lazy_build.building_for_global_batch(call.model, sizes or ()):
+            return self._attempt(step, fn, arguments, sizes)
 
     def _with_static_sizes(
         self,
@@ -314,6 +319,7 @@ class Partitioning:
 
     def _report_per_replica(self, step: Step, reason: str, attempt: _Attempt) -> None:
         """Reports a step that runs per replica, once it has been traced without an error."""
+        lazy_build.warn_of_global_sizes(step.model, step.name)  # at once: it may explain an error
         doubt = _UNVERIFIED
         if attempt.step is not None:
             doubt = replica_style.doubt_about(attempt.step.plan)
