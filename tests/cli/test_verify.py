@@ -272,6 +272,7 @@ def test_a_fault_is_found(name, verify):
     assert re.search(pattern, result.output), result.output
 
 
+@pytest.mark.every_stack
 def test_files_are_left_alone(verify, folder):
     names = ["model.keras", "first.weights.h5", "other.h5", "array.npy", "log.csv"]
     names += ["backup/latest.weights.h5", "backup/ckpt-1.index"]

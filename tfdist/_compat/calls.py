@@ -129,6 +129,12 @@ def passes_whole_batch(call: Call | None) -> bool:
     return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
+def steps_per_execution(model: keras.Model) -> int:
+    """Returns a model's setting, in eager code. Keras 2 has a variable, or None before compile."""
+    steps = getattr(model, "steps_per_execution", None)
+    return 1 if steps is None else int(steps)
+
+
 def is_torch_loader(data: object) -> bool:
     """Returns whether the input of a Keras method is a PyTorch `DataLoader`."""
     return any(

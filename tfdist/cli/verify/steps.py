@@ -9,6 +9,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 import tfdist
+from tfdist._compat.calls import steps_per_execution
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch
 from tfdist.cli.verify.hooks import Function, intercept
@@ -34,7 +35,7 @@ def hook_model_methods(patch: Patch, recorder: Recorder) -> None:
         bound = inspect.signature(original).bind(model, *args, **kwargs)
         callbacks = _kept_callbacks(bound.arguments.get("callbacks"), recorder)
         bound.arguments["callbacks"] = [RecordSteps(), *callbacks]
-        if getattr(model, "steps_per_execution", None) not in (None, 1):
+        if steps_per_execution(model) != 1:
             recorder.result.notes.add("Set steps_per_execution=1, to compare each step.")
             model.steps_per_execution = 1
             model.train_function = None

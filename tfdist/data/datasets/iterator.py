@@ -12,7 +12,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
-from tfdist._compat.calls import current_call
+from tfdist._compat.calls import current_call, steps_per_execution
 from tfdist._compat.end_of_data import read_in_order
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
@@ -91,7 +91,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         if tf.executing_eagerly():
             value = next(self, None)
             call = current_call()
-            if call is None or getattr(call.model, "steps_per_execution", None) in (None, 1):
+            if call is None or steps_per_execution(call.model) == 1:
                 return _Optional(value)
             # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only
             # TensorFlow's.
