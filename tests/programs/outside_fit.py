@@ -238,9 +238,10 @@ def assert_results(results, expected):
 def check(program, *args, **kwargs):
     """Asserts that a program gives the values that it gives without tfdist."""
     print(program.__name__, args, kwargs)
-    # One eager reference serves all modes, except where XLA draws other dropout masks.
+    # One eager reference serves all modes, except where they differ in plain Keras too: XLA draws
+    # other dropout masks, and Keras 2's Nadam keeps a counter in Python.
     plain_args = args
-    if args and (program, *args) != (stateful_layers, "xla"):
+    if args and (program, *args) not in [(stateful_layers, "xla"), (optimizer_options, "xla")]:
         plain_args = ("eager",)
     key = (__name__, program.__name__, plain_args, kwargs)
     expected = plain_reference(key, lambda: values_of(program(*plain_args, **kwargs)))
