@@ -49,11 +49,11 @@ class Shares(keras.callbacks.Callback):
                 )
 
 
-def train(*callbacks, epochs=2, diverges=False, validates=False, **compiled):
+def train(*callbacks, epochs=2, diverges=False, validates=False, optimizer=None, **compiled):
     model = mlp()
     x, y = some_data(24)
     x[12] *= np.nan if diverges else 1
-    model.compile(keras.optimizers.SGD(0.1, 0.9), "mse", **compiled)
+    model.compile(optimizer or keras.optimizers.SGD(0.1, 0.9), "mse", **compiled)
     model.fit(
         x,
         y,
@@ -177,9 +177,10 @@ def test_a_worker_joins_after_the_first_step():
         time.sleep(0.5 * (strategy.size == 2))
 
     with strategy.scope():
-        actual = train(keras.callbacks.LambdaCallback(on_train_batch_begin=wait_for_worker))
+        waiting = keras.callbacks.LambdaCallback(on_train_batch_begin=wait_for_worker)
+        actual = train(waiting, optimizer="nadam")  # which also has state that is no slot
     assert strategy.size == 3
-    assert_close(actual, plain_reference("elastic weights", train))
+    assert_close(actual, plain_reference("elastic Nadam", lambda: train(optimizer="nadam")))
 
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))

@@ -341,7 +341,7 @@ class ElasticRecovery(ScriptProgress):
                 callback.load_job_state(state)
             else:
                 self._state.send(variables, self._state.values_of(variables), control, 0)
-        self._runner.initial_values.forget_slots(variables)
+        self._runner.initial_values.forget_optimizer_state(callback.model)
 
     def _refuse_workers(self, reason: str) -> None:
         """Ends the joining workers.

@@ -20,6 +20,8 @@ from tfdist._compat.variables import (
     copies,
     finalize_layers,
     first_copy,
+    optimizer_variables,
+    optimizers_of,
     total_of,
     training_variables_of,
 )
@@ -149,14 +151,16 @@ class InitialValues:
                     self._group.rank,
                 )
 
-    def forget_slots(self, variables: list[tf.Variable]) -> None:
-        """Cancels the broadcast of the optimizer slots among variables that a worker received.
+    def forget_optimizer_state(self, model: keras.Model) -> None:
+        """Cancels the broadcast of a model's optimizer state, which a new worker has received.
 
-        Slots that the first step has initialized are broadcast at the next trace, in which a worker
+        State that the first step has initialized is broadcast at the next trace, in which a worker
         that has joined meanwhile would take no part.
         """
-        slots = {id(v) for v in variables if getattr(v, "tfdist_slot_of", None) is not None}
-        self._new = [reference for reference in self._new if id(reference()) not in slots]
+        state: set[int] = set()
+        for optimizer in optimizers_of(model):
+            state.update(map(id, optimizer_variables(optimizer)))
+        self._new = [reference for reference in self._new if id(reference()) not in state]
 
     def warn_if_uncompared(self) -> None:
         """Warns once if a step follows undistributed updates that ranks have not compared.
