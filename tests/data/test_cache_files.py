@@ -143,6 +143,12 @@ def test_a_file_that_only_one_rank_names_keeps_its_name():
         strategy.barrier()
     assert sorted(glob.glob("v10*.index")) == ["v10.rank0.index", "v10.rank1.index"]
 
+    # Nor does it get a name with its number, if the other rank arrives in time.
+    cache_claims._WAIT_S = 60
+    for name in ("fold0", "fold1"):
+        list(Dataset.range(4).shard(2, rank).cache(name))
+        assert glob.glob(f"{name}.rank{rank}.index")
+
 
 def test_the_first_claim_holds(tmp_path):
     file = str(tmp_path / "cache")

@@ -52,15 +52,22 @@ def is_only_user(file: str, rank: int) -> bool:
     wanted = pathlib.Path(file + _WANTED)
     end_s = time.monotonic() + _WAIT_S
     with contextlib.suppress(OSError):
-        if not wanted.exists():
-            wanted.write_text(str(rank))
+        with contextlib.suppress(FileExistsError), wanted.open("x") as marker:
+            marker.write(str(rank))
         while wanted.read_text() == str(rank):
             if is_claimed(file) or time.monotonic() > end_s:
                 wanted.unlink()
                 return not is_claimed(file)
             time.sleep(_POLL_S)
-        wanted.write_text("several")
+    mark_as_shared(file)
     return False
+
+
+def mark_as_shared(file: str) -> None:
+    """Tells a rank in `is_only_user`, now or later, that another has named the file too."""
+    if not _is_url(file):
+        with contextlib.suppress(OSError):
+            pathlib.Path(file + _WANTED).write_text("several")
 
 
 def warn_of_other_job_size(file: str, num_ranks: int) -> None:

@@ -25,6 +25,7 @@ from tfdist.data.datasets.cache_claims import (
     is_claimed,
     is_claimed_by,
     is_only_user,
+    mark_as_shared,
     warn_of_other_job_size,
 )
 from tfdist.data.datasets.chain import is_repeatable, sources
@@ -208,7 +209,7 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
     rank = group.global_world.rank
     rank_file = f"{file}.rank{rank}"
     num_ranks = group.global_world.size
-    if not _is_complete(rank_file) and _may_claim(file, dataset, rank):
+    if not _is_complete(rank_file) and _may_claim(file, dataset, rank, num_ranks):
         _claim_or_check(file, rank, num_ranks)
         # Without a folder there is no claim yet, and the first read tries again.
         if is_claimed_by(file, rank) or not is_claimed(file):
@@ -218,7 +219,7 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
     return rank_file
 
 
-def _may_claim(file: str, dataset: tf.data.Dataset, rank: int) -> bool:
+def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -> bool:
     if is_claimed(file):
         return is_claimed_by(file, rank)
     # A later run without tfdist would take a shard under a common name for the whole dataset.
@@ -226,11 +227,12 @@ def _may_claim(file: str, dataset: tf.data.Dataset, rank: int) -> bool:
     if has_priority:
         return True
     # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
-    return _has_number(file, rank) and is_only_user(file, rank)
-
-
-def _has_number(file: str, number: int) -> bool:
-    return number in map(int, re.findall("[0-9]+", file))
+    numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
+    if rank in numbers:
+        return is_only_user(file, rank)
+    if any(number < num_ranks for number in numbers):
+        mark_as_shared(file)
+    return False
 
 
 def _claim_or_check(file: str, rank: int, num_ranks: int) -> None:
