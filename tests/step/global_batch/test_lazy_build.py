@@ -61,12 +61,17 @@ class ReadsItsRank(ForOneProcess):
 class HasLocalConstant(ForOneProcess):
     def __init__(self):
         super().__init__()
-        self.local_size = BATCH // 2
-        self.global_size = self.local_size * replicas()
+        self.local_size = BATCH // replicas()
 
     def train_step(self, data):
         x, y = data
         return descend(self, (x + tf.zeros((self.local_size, 4)), y), 1)
+
+
+class RunsEagerly(ForOneProcess):
+    def compile(self, *args):
+        print(replicas())
+        super().compile(*args, run_eagerly=True)
 
 
 class HasLocalLiteral(ForOneProcess):
@@ -116,6 +121,7 @@ def test_the_size_is_that_of_the_global_batch_or_of_a_shard():
 def test_other_signs_of_a_step_for_replicas():
     assert check(ReadsItsRank, BATCH // 2)
     assert check(HasLocalConstant, BATCH // 2)
+    check(RunsEagerly, BATCH // 2)
 
 
 @pytest.mark.slow

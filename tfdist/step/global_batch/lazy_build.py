@@ -46,8 +46,11 @@ def seems_written_for_replicas(call: Call, replicas: int) -> bool:
 
 def uses_number(call: Call, number: int) -> bool:
     """Returns whether a step's source reads a global or an attribute with this value."""
-    values = names_in_step(call).values()
-    return any(type(value) is int and value == number for value in values)
+    for value in names_in_step(call).values():
+        # Comparing a tracked number itself would count as a use of the replica count.
+        if isinstance(value, int) and not isinstance(value, bool) and int(value) == number:
+            return True
+    return False
 
 
 @contextlib.contextmanager
@@ -79,7 +82,8 @@ def warn_of_global_sizes(model: keras.Model, step: str) -> None:
         _log.warning(
             "%s was built for the global batch, and seems to store that size in `%s`, but %s "
             "runs on each replica's part of it. A reshape by that size fails or mixes samples: "
-            "use tf.shape(x)[0], or pass partition_steps=False to the strategy.",
+            "use tf.shape(x)[0], or pass partition_steps=False to the strategy. Ignore this if "
+            "it is another dimension.",
             layer,
             name,
             step,

@@ -134,6 +134,8 @@ class Partitioning:
         replicas = self._group.global_world.num_replicas
         if self._circumstance(call) or lazy_build.seems_written_for_replicas(call, replicas):
             return True
+        if call.model.run_eagerly:
+            return self._may_use_replicas(call)
         size = batch_sizes.nominal_size(call)
         if size is None or size % replicas or Use.MULTIPLIED not in self._reads.uses:
             return False
@@ -159,9 +161,10 @@ class Partitioning:
         if self.has_run(step) and not self._circumstance(call):
             return True
         reason = self._circumstance(call)
-        if self._reads.uses or mentions_replicas(call) or mentions(call, "get_replica_context"):
+        if self._may_use_replicas(call):
             reason = "may be written for replicas"
         if reason:
+            lazy_build.warn_of_global_sizes(step.model, step.name)
             self._reporter.per_replica(step.name, reason, f"with run_eagerly {_UNVERIFIED}")
             return False
         remedy = (
@@ -175,6 +178,12 @@ class Partitioning:
             lambda: self._on_whole_batch.setdefault(step.model, set()).add(step.name)
         )
         return True
+
+    def _may_use_replicas(self, call: Call | None) -> bool:
+        """Returns whether an eager step, which has no graph to inspect, may be one for replicas."""
+        if self._reads.uses:
+            return True
+        return mentions_replicas(call) or mentions(call, "get_replica_context")
 
     def _circumstance(self, call: Call | None) -> str:
         """Returns why the job allows no partitioning, whatever the step's code is."""
