@@ -15,6 +15,7 @@ The function's process and horovodrun are forked from one that has imported Tens
 """
 
 import functools
+import importlib.metadata
 import json
 import os
 import pathlib
@@ -95,6 +96,8 @@ def run_on_ranks(
         RanksFailed: If any rank did not pass.
     """
     skip_unless_installed(layout.launcher)
+    if layout.most and importlib.metadata.version("keras").startswith("2."):
+        pytest.skip("elastic training needs Keras 3")
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-ranks-"))
     try:
         if LEGACY_KERAS.items() <= (environ or {}).items():

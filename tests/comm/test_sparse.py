@@ -90,13 +90,13 @@ def scatters_outside_xla(traces):
 def test_the_update_of_a_global_batch_is_compiled():
     with recording() as traces, counting_gathers() as gather:
         assert_matches_plain_keras(run, "partitioned")
-    assert not scatters_outside_xla(traces)
+    # Keras 2's optimizers merge duplicates, which leaves a varying number of slices.
+    assert scatters_outside_xla(traces) != KERAS_3
     rows = [call for call in gather.call_args_list if call.args[1].shape[1:] == [2]]
     assert len(rows) == len(traces)
 
     with recording() as traces:
         assert_matches_plain_keras(run, "built_in")
-    # Keras 2's Adam merges duplicates.
     assert scatters_outside_xla(traces) != KERAS_3
 
 
