@@ -96,8 +96,8 @@ def run_on_ranks(
         RanksFailed: If any rank did not pass.
     """
     skip_unless_installed(layout.launcher)
-    if layout.most and importlib.metadata.version("keras").startswith("2."):
-        pytest.skip("elastic training needs Keras 3")
+    if layout.most:
+        skip_elastic_on_keras_2()
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-ranks-"))
     try:
         if LEGACY_KERAS.items() <= (environ or {}).items():
@@ -123,6 +123,12 @@ def skip_unless_installed(launcher: str) -> None:
     """Skips a test whose launcher is not there."""
     if launcher in _PROGRAMS and shutil.which(_PROGRAMS[launcher], path=_path()) is None:
         pytest.skip(f"{_PROGRAMS[launcher]} is not installed in this environment")
+
+
+def skip_elastic_on_keras_2() -> None:
+    """Skips a test of an elastic job where tfdist refuses one."""
+    if importlib.metadata.version("keras").startswith("2."):
+        pytest.skip("elastic training needs Keras 3")
 
 
 def launch_command(layout: Layout) -> list[str]:

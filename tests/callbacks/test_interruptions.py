@@ -418,6 +418,8 @@ def test_a_switch_to_or_from_a_schedule_shifts_no_variable(tmp_path, monkeypatch
     start("current", 0.1, 1)
     monkeypatch.setattr("tfdist.callbacks.checkpoint_and_resume.rate_indices", lambda model: None)
     start("without indices", 0.1, 1)
+    # Keras 2's SGD has slots even without momentum, so their shapes reveal the shift first.
+    facts = {"has_schedule": True} if keras.__version__ >= "3" else {"saved_shape": ()}
     for folder in ("current", "without indices"):
-        with refused(CheckpointError, has_schedule=True):
+        with refused(CheckpointError, **facts):
             start(folder, schedule, 2)

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.test_run import TFDIST
 from tests.cli.test_signals import is_alive, JOBS, logs, wait_until
-from tests.harness import launch_environ, skip_unless_installed
+from tests.harness import launch_environ, skip_elastic_on_keras_2, skip_unless_installed
 from tests.preemption.jobs import started
 
 SCRIPT = """
@@ -138,6 +138,8 @@ def test_a_shell_script_needs_no_exec(name, shell, line, behavior, code, tmp_pat
 @pytest.mark.parametrize("options", ["mpirun", "mpirun --min-np 1", "tensorflow --min-np 1"])
 @pytest.mark.parametrize(("catches", "code"), [(True, 0), (False, 130)])
 def test_the_chief_saves_after_fit(options, catches, code, tmp_path):
+    if "--min-np" in options:
+        skip_elastic_on_keras_2()
     with started(tmp_path, f"{options} -np 2", f"CATCHES = {catches}{TRAINING}") as job:
         wait_until((tmp_path / "ready").exists)
         job.send_signal(signal.SIGINT)
