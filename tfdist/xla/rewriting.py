@@ -119,11 +119,13 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
     outside = {placed for placed in operations if placed.reason is not None}
     outside.update(_repeated_slices(graph))
 
-    def plan() -> list[Segment]:
+    def plan(early: Collection[Placed] = ()) -> list[Segment]:
         nodes = [
             Node(needed, None if placed in outside else placed.device)
             for placed, needed in zip(operations, needs, strict=True)
         ]
+        # A consumer outside of XLA keeps an operation in the first segment that it can be in.
+        nodes += [Node([index[placed.op]], None) for placed in early]
         return [[operations[number] for number in segment] for segment in plan_segments(nodes)]
 
     def torn_lists(segments: list[Segment]) -> list[Placed]:
@@ -148,12 +150,32 @@ def _find_segments(graph: PlacedGraph) -> list[Segment]:
     if torn_lists(segments):  # it is better to give up the overlap than to leave a loop uncompiled
         outside = {placed for placed in outside if placed.reason is not Outside.BOUNDARY}
         segments = plan()
+    # What reads a loop's results may have moved on to the segment of the update.
+    early: set[Placed] = set()
+    candidate = segments
+    while readers := _readers_of_outer_lists(candidate) - early:
+        early |= readers
+        candidate = plan(early)
+    if early and not torn_lists(candidate):
+        segments = candidate
     while torn := torn_lists(segments):
         outside.update(torn)
         segments = plan()
     shared = {tensor.op for segment in segments for tensor in _inputs_of(segment)}
     segments = [_without_shared_reads(segment, shared) for segment in segments]
     return [segment for segment in segments if _is_worth_compiling(segment)]
+
+
+def _readers_of_outer_lists(segments: list[Segment]) -> set[Placed]:
+    """Returns the operations that take a tensor list from outside of their segment."""
+    readers = set()
+    for segment in segments:
+        own = {placed.op for placed in segment}
+        for placed in segment:
+            for tensor in placed.op.inputs:
+                if tensor.dtype == tf.variant and tensor.op not in own:
+                    readers.add(placed)
+    return readers
 
 
 def _repeated_slices(graph: PlacedGraph) -> list[Placed]:
