@@ -356,7 +356,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         is_metric_state = kwargs.get("aggregation") == tf.VariableAggregation.SUM
         # Nor can an XLA function initialize the copies of other devices.
         is_primary_only = uses_primary_only(self._container_strategy())
-        is_early = is_metric_state or is_tracing_globally() or is_primary_only
+        # Several copies are initialized in a branch, which TensorFlow 2.18's XLA cannot compile.
+        is_in_branch = is_compiled() and self._world.num_replicas > self._world.size
+        is_early = is_metric_state or is_tracing_globally() or is_primary_only or is_in_branch
         can_be_early = not tf.is_symbolic_tensor(kwargs.get("initial_value"))
         with tf.init_scope() if is_early and can_be_early else contextlib.nullcontext():
             variable = super()._create_variable(next_creator, **kwargs)
