@@ -15,6 +15,11 @@ class Centered(keras.losses.Loss):
         return tf.reduce_sum((y_pred - tf.reduce_mean(y_pred, 0) - y_true) ** 2, 1)
 
 
+class RowNorms(keras.regularizers.Regularizer):
+    def __call__(self, kernel):
+        return tf.reduce_sum(tf.square(kernel), 1)
+
+
 def train(loss, regularizer=None, **compiled):
     layer = dense(2, 1, kernel_regularizer=regularizer)
     model = keras.Sequential([keras.Input((4,)), layer, keras.layers.Activation("sigmoid")])
@@ -27,7 +32,7 @@ def train_all():
     return {
         "unreduced": train(Centered(reduction=None)),
         # It has as many values as a shard has samples.
-        "regularizer": train("mse", lambda w: tf.reduce_sum(tf.square(w), 1), run_eagerly=True),
+        "regularizer": train("mse", RowNorms(), run_eagerly=True),
         "metric": train("mse", metrics=[keras.losses.dice]),
     }
 

@@ -10,6 +10,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from tests.versions import keras_3_before
+
 BATCH = 8
 ONES = np.ones((BATCH, 1), "float32")
 RAMP = np.arange(BATCH, dtype="float32")[:, None]
@@ -341,7 +343,8 @@ EXPECTED = {
     fixed_batch_size_silent: -0.2,
     in_batch_negatives: 0.525,
     metric_built_in_step: 0.9,
-    regularizer_over_batch: 0.7375,
+    # Since 3.14, Keras divides the penalty by the batch size.
+    regularizer_over_batch: -1.1 if keras_3_before("3.14") else 0.7375,
     shared_lookup: 0.1,
     zipped_batches: 0.6,
     divided_loss_reported: [0.2, 1.0],

@@ -62,6 +62,9 @@ class ClassToken(layers.Layer):
     def call(self, x):
         return ops.concatenate([ops.tile(self.token, (ops.shape(x)[0], 1, 1)), x], axis=1)
 
+    def compute_output_shape(self, shape):  # Keras 3.8's `tile` loses the static shape
+        return (shape[0], shape[1] + 1, shape[2])
+
 
 def vision_transformer():
     images = keras.Input(IMAGE)

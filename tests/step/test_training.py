@@ -246,8 +246,7 @@ def gradients_that_are_none_frozen_layers_and_mixed_dtypes(strategy):
             inputs,
             dense(1, 6)(L.Concatenate()([L.Activation("linear", dtype="float32")(hidden), frozen])),
         )
-        model.unused = dense(3, 2)
-        model.unused.build((None, 6))
+        model.add_weight(shape=(6, 3), initializer="ones", name="unused")
         return model
 
     sgd = {

@@ -7,6 +7,7 @@ import pytest
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.training import assert_same_training, dense, mlp, some_data, train
+from tests.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.spmd.rules.registry import KERAS_RULES
@@ -60,6 +61,7 @@ def attention_without_time_axis():
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(keras_3_before("3.15"), reason="older Attention may need a time axis")
 @on_ranks(TWO_RANKS)
 def test_samples_attend_to_the_global_batch():
     strategy = tfdist.HierarchicalStrategy()
