@@ -129,6 +129,9 @@ def create_strategy(world: RecordingGroup, **options: object) -> tf.distribute.S
 def create_empty(next_creator: Callable[..., tf.Variable], **kwargs: object) -> tf.Variable:
     """Creates a matrix that declares its shape, and holds no rows."""
     shape = tf.TensorShape(kwargs["shape"])
+    if shape.rank is None and callable(kwargs["initial_value"]):  # as in Keras 3.8
+        initialize = tf.function(kwargs["initial_value"], autograph=False)
+        shape = initialize.get_concrete_function().output_shapes
     if shape.rank != 2:
         return next_creator(**kwargs)
     variable = UninitializedVariable(shape=shape, dtype=tf.float32, name=kwargs["name"])

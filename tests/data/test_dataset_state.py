@@ -225,6 +225,8 @@ def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     tmp_path, monkeypatch, caplog
 ):
     monkeypatch.setattr("tfdist.data.datasets.rebuild.resource_of", lambda dataset: None)
+    # The dataset must predate all strategies, also those of earlier tests in this process.
+    monkeypatch.setattr("tfdist.data.datasets.cache_files._groups", [])
     redirect_cached_reads()
     dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)
     assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))

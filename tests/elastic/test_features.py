@@ -18,6 +18,7 @@ import tfdist
 from tests.harness import Layout, on_ranks
 from tests.rank import this_rank
 from tests.references import plain_reference
+from tfdist._compat.older_keras import last_step
 from tfdist.cluster.launch import JOINING
 from tfdist.comm.backends import control_plane
 from tfdist.compression import PowerSGD
@@ -70,7 +71,8 @@ class Churn(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch, logs=None):
         self.sizes.append(self.model.distribute_strategy.size)
-        while (self.epoch, batch) == (1, 1) and not self.coordinator.has_join_requests:
+        step = last_step(batch, self.model)
+        while (self.epoch, step) == (1, 1) and not self.coordinator.has_join_requests:
             pathlib.Path("join").touch()
             time.sleep(0.05)
             self.coordinator.barrier("wait for a worker")

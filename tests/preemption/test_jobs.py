@@ -26,10 +26,11 @@ def hooked(values):
     def gradient(slope):
         return tf.ensure_shape(tf.numpy_function(hook, [slope], tf.float32), slope.shape)
     return values, gradient
+class HookedPenalty(keras.regularizers.Regularizer):
+    def __call__(self, kernel):
+        return tf.reduce_mean(hooked(kernel))
 def create_hooked(*widths):
-    first = keras.layers.Dense(
-        widths[0], kernel_regularizer=lambda kernel: tf.reduce_mean(hooked(kernel))
-    )
+    first = keras.layers.Dense(widths[0], kernel_regularizer=HookedPenalty())
     return create(first, *map(keras.layers.Dense, widths[1:]))
 def fail():
     pathlib.Path("failed").touch()

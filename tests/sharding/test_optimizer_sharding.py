@@ -46,7 +46,7 @@ if keras.__version__ >= "3":
     OPTIMIZERS["average inside"] = lambda: GlobalClip(
         keras.optimizers.Adafactor(0.01, use_ema=True), global_clipnorm=0.3
     )
-else:
+if "Muon" not in OPTIMIZERS:
     OPTIMIZERS["Adafactor"] = lambda: keras.optimizers.Adafactor(0.01)
 
 
