@@ -2,6 +2,7 @@
 
 import glob
 import pathlib
+import types
 
 import keras
 import numpy as np
@@ -145,9 +146,30 @@ def test_a_file_that_only_one_rank_names_keeps_its_name():
 
     # Nor does it get a name with its number, if the other rank arrives in time.
     cache_claims._WAIT_S = 60
+    cache_claims._unshared_files.clear()
     for name in ("fold0", "fold1"):
         list(Dataset.range(4).shard(2, rank).cache(name))
         assert glob.glob(f"{name}.rank{rank}.index")
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_an_earlier_claim_does_not_give_a_shard_the_common_name():
+    strategy = tfdist.distribute()
+    cached("train")
+    list(Dataset.range(4).shard(2, strategy.rank).cache("train"))
+    strategy.barrier()
+    assert sorted(glob.glob("train*.index")) == ["train.rank0.index", "train.rank1.index"]
+
+
+def test_a_rank_does_not_wait_for_each_of_many_files(tmp_path, monkeypatch):
+    sleeps_s = []
+    clock = types.SimpleNamespace(sleep=sleeps_s.append, monotonic=lambda: sum(sleeps_s))
+    monkeypatch.setattr(cache_claims, "time", clock)
+    monkeypatch.setattr(cache_claims, "_unshared_files", set())
+    for number in range(20):
+        assert cache_claims.is_only_user(str(tmp_path / f"rank1-{number}"), 1)
+    assert sum(sleeps_s) == pytest.approx(8, abs=0.1)
 
 
 def test_the_first_claim_holds(tmp_path):

@@ -22,6 +22,9 @@ _WRITER = ".writer"
 _WANTED = ".wanted"
 _WAIT_S = 2.0  # for other ranks to reach the same line of the script
 _POLL_S = 0.02
+# A file that is a rank's own costs the whole wait, and a script may have hundreds.
+_MAX_WAITS = 4
+_unshared_files: set[str] = set()
 
 
 def is_claimed(file: str) -> bool:
@@ -50,12 +53,15 @@ def is_only_user(file: str, rank: int) -> bool:
     if _is_url(file) or is_claimed(file):
         return False
     wanted = pathlib.Path(file + _WANTED)
-    end_s = time.monotonic() + _WAIT_S
+    end_s = time.monotonic()
+    if len(_unshared_files) < _MAX_WAITS:
+        end_s += _WAIT_S
     with contextlib.suppress(OSError):
         with contextlib.suppress(FileExistsError), wanted.open("x") as marker:
             marker.write(str(rank))
         while wanted.read_text() == str(rank):
-            if is_claimed(file) or time.monotonic() > end_s:
+            if is_claimed(file) or time.monotonic() >= end_s:
+                _unshared_files.add(file)
                 wanted.unlink()
                 return not is_claimed(file)
             time.sleep(_POLL_S)

@@ -220,14 +220,15 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
 
 
 def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -> bool:
-    if is_claimed(file):
-        return is_claimed_by(file, rank)
     # A later run without tfdist would take a shard under a common name for the whole dataset.
     has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
+    numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
+    if is_claimed(file):
+        # The claim may be that of an earlier job, which did not shard.
+        return is_claimed_by(file, rank) and (has_priority or rank in numbers)
     if has_priority:
         return True
     # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
-    numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
     if rank in numbers:
         return is_only_user(file, rank)
     if any(number < num_ranks for number in numbers):
