@@ -21,7 +21,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 SOAKS = checkpoint elastic equality features
-SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained
+SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
 TF = 2.19
@@ -54,7 +54,7 @@ test-gpu: $(if $(BRIEF),.venv-gpu/ready,.venv-gpu/tested .venv-hub/ready) ## Tes
 	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "$(or $(CASES),not keras_hub)" $(if $(BRIEF),-m smoke)
 	$(if $(BRIEF)$(CASES),,$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub)
 
-test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs or pretrained
+test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
 soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality or features
@@ -163,6 +163,10 @@ system-gcs: .venv/dev
 
 system-pretrained: .venv-hub/ready
 	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
+
+system-site: docs
+	.venv/bin/python -m pip install --quiet playwright
+	.venv/bin/python tests/system/check_site.py
 
 # ---- make soak KIND=...
 
