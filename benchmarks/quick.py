@@ -90,10 +90,11 @@ def compare(case: str, current: pathlib.Path, baseline: pathlib.Path, rounds: in
     order = [baseline, current]
     times_ms: dict[pathlib.Path, list[float]] = {baseline: [], current: []}
     ratios = []
-    for _ in range(rounds):
+    for number in range(1, rounds + 1):
         for tree in order:
             times_ms[tree].append(measure_ms(case, tree))
         ratios.append(times_ms[current][-1] / times_ms[baseline][-1])
+        print(f"  {case}, round {number} of {rounds}: {ratios[-1]:.2f}", file=sys.stderr)
         # Swap the order, so that a drift in the machine's speed favors neither tree.
         order.reverse()
 
