@@ -7,6 +7,7 @@ import tensorflow as tf
 
 from tests.errors import refused
 from tests.steps import logged
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.cli.sources.layers import activation_bytes, measure_layers
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.balance import stage_starts
@@ -83,3 +84,13 @@ def test_layers_that_cannot_be_cut():
     )
     with refused(UnsupportedError, layer="keeps", stateful=True):
         cut(recurrent, [0, 1])
+
+
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 inserts no casts")
+@pytest.mark.parametrize(("layers", "starts"), [([2, 1], [0, 3]), ([2, 3], [0, 2])])
+def test_a_list_may_leave_out_casts(layers, starts):
+    inputs = keras.Input((2,))
+    x = keras.ops.cast(inputs, "float32")
+    x = keras.layers.Dense(2)(keras.layers.Dense(2)(x))
+    outputs = keras.layers.Dense(2)(keras.ops.cast(x, "float32"))
+    assert stage_starts(keras.Model(inputs, outputs), 2, layers) == starts

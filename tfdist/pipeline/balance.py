@@ -32,7 +32,20 @@ def cuts_nested_models(model: keras.Model, balance: str | Sequence[int]) -> bool
 
     They are, unless `balance` is a list that adds up to the number of top-level layers.
     """
-    return isinstance(balance, str) or sum(balance) != len(graph_of(model).calls)
+    return isinstance(balance, str) or not _counted_calls(graph_of(model), sum(balance))
+
+
+def _counted_calls(graph: Graph, count: int) -> list[int]:
+    """Returns the indices of the calls that a `balance` with this sum counts; none if it is wrong.
+
+    With mixed precision, older releases of Keras 3 insert casts, which the user need not count.
+    """
+    indices = list(range(len(graph.calls)))
+    if len(indices) != count:
+        indices = [index for index in indices if type(graph.calls[index].layer).__name__ != "Cast"]
+    if len(indices) != count:
+        return []
+    return indices
 
 
 def stage_starts(
@@ -49,7 +62,8 @@ def stage_starts(
     """
     graph = graph_of(model, inline=cuts_nested_models(model, balance))
     if not isinstance(balance, str):
-        if len(balance) != stages or sum(balance) != len(graph.calls) or min(balance) < 1:
+        counted = _counted_calls(graph, sum(balance))
+        if len(balance) != stages or not counted or min(balance) < 1:
             raise InvalidArgumentError(
                 "`balance` must give each stage 1 or more layers, and add up to the number of "
                 "layers, top-level or nested.",
@@ -58,7 +72,8 @@ def stage_starts(
                 layers=len(graph_of(model).calls),
                 nested_layers=len(graph_of(model, inline=True).calls),
             )
-        return [0, *itertools.accumulate(balance[:-1])]
+        last_calls = [counted[count - 1] for count in itertools.accumulate(balance[:-1])]
+        return [0, *(index + 1 for index in last_calls)]
     if balance not in ("time", "parameters"):
         raise InvalidArgumentError(
             '`balance` must be "time", "parameters" or a list.', balance=balance
