@@ -42,6 +42,7 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
             "python": platform.python_version(),
             **{name: v for name in packages if (v := _version(name))},
         },
+        "commit": _commit(),
     }
     (RESULTS / f"{name}.json").write_text(json.dumps({**about, **results}, indent=1) + "\n")
     return RESULTS / f"{name}.png"
@@ -121,6 +122,22 @@ def parse_result(output: str) -> Any:
     """Returns the first result in the output of a job."""
     line = next(line for line in output.splitlines() if "RESULT " in line)
     return json.loads(line[line.index("RESULT ") + 7 :])
+
+
+def _commit() -> str:
+    """Returns the last commit that changed the package, with "-dirty" if it was edited since."""
+
+    def git(*arguments: str) -> str:
+        command = ["git", *arguments, "--", "tfdist", "callbacks"]
+        result = subprocess.run(
+            command, cwd=RESULTS.parents[1], capture_output=True, text=True, check=False
+        )
+        return result.stdout.strip()
+
+    commit = git("log", "-1", "--format=%h") or "unknown"
+    if git("status", "--porcelain"):
+        return f"{commit}-dirty"
+    return commit
 
 
 def _version(package: str) -> str | None:

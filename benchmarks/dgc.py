@@ -30,7 +30,9 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent.parent / "examples"))
 
 import characters
 
-STORED = common.RESULTS / "dgc.json"
+# Timings are repeated for each release, so they have a file with its own versions.
+ACCURACIES = common.RESULTS / "dgc.json"
+TIMINGS = common.RESULTS / "time_to_accuracy.json"
 TASKS = {"images": characters.load_images, "text": characters.load_text}
 THREADS = {"TF_NUM_INTRAOP_THREADS": "1", "OMP_NUM_THREADS": "1"}
 
@@ -120,7 +122,9 @@ def main() -> None:
                     *seeds,
                 ],
             )
-    report(json.loads(STORED.read_text())["runs"])
+    for path in (ACCURACIES, TIMINGS):
+        if path.exists():
+            report(json.loads(path.read_text())["runs"])
 
 
 def launch(case: Case, arguments: list[str]) -> None:
@@ -251,12 +255,13 @@ def print_profile(
 
 
 def store(task: str, name: str, seed: int, run: dict) -> None:
-    with STORED.open("a") as lock:
+    path = TIMINGS if CASES[name].mbit else ACCURACIES
+    with path.open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the tasks may run side by side
-        runs = json.loads(STORED.read_text() or "{}").get("runs", {})
+        runs = json.loads(path.read_text() or "{}").get("runs", {})
         runs.setdefault(task, {}).setdefault(name, {})[str(seed)] = run
         command = "python benchmarks/dgc.py CASE --tasks TASK --seeds SEED"
-        common.write("dgc", {"command": command, "runs": runs}, "one for each operation")
+        common.write(path.stem, {"command": command, "runs": runs}, "one for each operation")
 
 
 def seconds_to(goal: float, run: dict) -> float:
@@ -297,7 +302,7 @@ def report(runs: dict) -> None:
     if panels:
         print("Seconds to the accuracy of dense LARS less one point:", panels)
         common.draw_bars(
-            STORED.with_suffix(".png"), "Time to accuracy: two hosts, 100 Mbit/s", "seconds", panels
+            common.RESULTS / "dgc.png", "Time to accuracy: two hosts, 100 Mbit/s", "seconds", panels
         )
 
 

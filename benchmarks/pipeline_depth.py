@@ -6,7 +6,7 @@
 Accuracy: the 8-layer network and both tasks of examples/ablations.py, against the plain model.
 Speed: both schedules take turns, an epoch each, with as many micro-batches as stages; the median of
 7. Stages that share cores leave none idle during a flush, so one setting simulates a device for
-each stage: its passes sleep. Writes benchmarks/results/pipeline_depth.json.
+each stage: its passes sleep. Writes results/pipeline_depth.json and pipeline_depth_speed.json.
 """
 
 import argparse
@@ -66,14 +66,14 @@ def main() -> None:
 
 def save(section: str, key: str, result: dict) -> None:
     print(section, key, result, flush=True)
+    # Timings are repeated for each release, so they have a file with its own versions.
+    name = "pipeline_depth_speed" if section == "speed" else "pipeline_depth"
     with pathlib.Path(__file__).open() as lock:  # parts may run side by side
         fcntl.flock(lock, fcntl.LOCK_EX)
-        path = common.RESULTS / "pipeline_depth.json"
+        path = common.RESULTS / f"{name}.json"
         results = json.loads(path.read_text())["results"] if path.exists() else {}
         results.setdefault(section, {})[key] = result
-        common.write(
-            "pipeline_depth", {"results": results}, f"speed: intra-op 1, inter-op {STAGES}"
-        )
+        common.write(name, {"results": results}, f"speed: intra-op 1, inter-op {STAGES}")
 
 
 def measure_accuracy(task: ablations.Task, seed: int, side: str) -> float:

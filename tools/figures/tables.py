@@ -200,7 +200,7 @@ def time_to_accuracy() -> Rows:
         "Five methods",
         "Speedup",
     ]
-    cases = stored("dgc")["runs"]["text"]
+    cases = stored("time_to_accuracy")["runs"]["text"]
     wide = "1,024, 128, bfloat16"
     for names, labels in {
         ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
@@ -236,7 +236,7 @@ def pipeline_depth(results: dict) -> Rows:
             f"{title}, 8 stages",
             *(f"{mean(scores):.2f}±{pstdev(scores):.2f}" for scores in sides),
         ]
-    for name, case in results["results"]["speed"].items():
+    for name, case in stored("pipeline_depth_speed")["results"]["speed"].items():
         rates = case["samples_per_s"]
         where = "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
         ratios = [
