@@ -1,6 +1,7 @@
 """Compares a function on simulated shards with the same function on the global batch."""
 
 import collections
+import contextlib
 import dataclasses
 import json
 import os
@@ -225,12 +226,14 @@ class Sweep:
         module: The module's name within `keras`.
         static_only: Names or ids that plain TensorFlow cannot trace with an unknown batch size.
         no_gradient: Names or ids that plain TensorFlow cannot differentiate.
+        older_failures: Names or ids, each with the error that an older Keras raises without shards.
     """
 
-    def __init__(self, module, static_only, no_gradient):
+    def __init__(self, module, static_only, no_gradient, older_failures):
         self.module = module
         self.static_only = static_only
         self.no_gradient = no_gradient
+        self.older_failures = older_failures
         self.cases = {}
         self._rules_by_case = {}
         self._deletions = collections.Counter()
@@ -310,10 +313,22 @@ class Sweep:
             pytest.skip(f"not in Keras {keras.__version__}")
         assert member is not None, f"keras.{self.module} has no {_name(case)}"
 
-        fn, inputs, weights = self.cases[case](member, BATCH_SIZES[variant])
         static = variant == "static" or _is_listed(case, self.static_only)
         differentiable = not _is_listed(case, self.no_gradient)
-        return Comparison(fn, inputs, weights, static, differentiable)
+        with self.skipping_older_failure(case):
+            fn, inputs, weights = self.cases[case](member, BATCH_SIZES[variant])
+            return Comparison(fn, inputs, weights, static, differentiable)
+
+    @contextlib.contextmanager
+    def skipping_older_failure(self, case):
+        """Skips the test if an older Keras raises the error that is listed for this case."""
+        expected = self.older_failures.get(case) or self.older_failures.get(_name(case), ())
+        try:
+            yield
+        except expected as error:
+            if not keras_3_before("3.16"):
+                raise
+            pytest.skip(f"Keras {keras.__version__} raises {type(error).__name__} without shards")
 
 
 def _name(case):

@@ -62,7 +62,21 @@ NO_GRADIENT = {
     "unique-batch",
 }
 
-OPS = Sweep("ops", STATIC_ONLY, NO_GRADIENT)
+# Keras 3.8 cannot trace these, or lacks an argument.
+OLDER_FAILURES = {
+    "associative_scan": RecursionError,
+    "correlate-batch": TypeError,
+    "histogram": AttributeError,
+    "quantile": ValueError,
+    "scatter_update-weight_add": TypeError,
+    "searchsorted": TypeError,
+    "solve": tf.errors.OperatorNotAllowedInGraphError,
+    "sort-all": ValueError,
+    "tril": TypeError,
+    "triu": TypeError,
+}
+
+OPS = Sweep("ops", STATIC_ONLY, NO_GRADIENT, OLDER_FAILURES)
 
 
 def add(names, label, *args, **kwargs):
@@ -381,13 +395,13 @@ add("batch_normalization", "", VECTORS, Weight((4,)), Weight((4,)), axis=-1)
 add("batch_normalization", "batch", VECTORS, SCALARS, floats(low=0.5), axis=0)
 add("adaptive_average_pool adaptive_max_pool average_pool max_pool", "", IMAGES, 2)
 add_call("average_pool max_pool", "batch", lambda op, x: op(x[None], 2, 1), MATRICES)
-add("conv conv_transpose depthwise_conv", "", IMAGES, Weight((2, 2, 3, 3)))
+add("conv conv_transpose depthwise_conv", "", IMAGES, Weight((2, 2, 3, 3)), strides=1)
 add("conv", "dilated", IMAGES, Weight((2, 2, 3, 2)), dilation_rate=2)
 add("conv", "batch_kernel", Weight((1, 6, 3)), MATRICES)
 add_call(
     "conv conv_transpose depthwise_conv",
     "batch",
-    lambda op, x, w: op(x[None], w),
+    lambda op, x, w: op(x[None], w, strides=1),
     MATRICES,
     Weight((2, 2, 4, 4)),
 )

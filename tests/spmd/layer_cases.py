@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.spmd.comparison import bind, floats, integers, samples, Sweep
+from tests.versions import keras_3_before
 
 EXCLUDED = {
     "FlaxLayer": "needs JAX",
@@ -28,7 +29,14 @@ STATIC_ONLY = {
     "LayerNormalization-batch",
 }
 
-LAYERS = Sweep("layers", STATIC_ONLY, no_gradient=())
+# Keras 3.8 cannot trace the first two with an unknown batch size, nor list the losses of the last.
+OLDER_FAILURES = {
+    "CenterCrop-batch": ValueError,
+    "TimeDistributed-mask": tf.errors.OperatorNotAllowedInGraphError,
+    "TFSMLayer": AttributeError,
+}
+
+LAYERS = Sweep("layers", STATIC_ONLY, no_gradient=(), older_failures=OLDER_FAILURES)
 
 
 class Sublayer:
@@ -77,6 +85,9 @@ def add(names, label, *args, call=None, **config):
         if hasattr(layer, "equalization"):
             # AugMix and RandAugment would trace several operations for each of 256 bins.
             layer.equalization.bins = 4
+        if isinstance(layer, keras.layers.RandAugment) and keras_3_before("3.15"):
+            # An older Keras shuffles this list in Python, so each trace would pick another one.
+            layer._AUGMENT_LAYERS = ["random_brightness"]
         return bind_layer(layer, args, call or {}, batch_size)
 
     LAYERS.add(names, label, build)

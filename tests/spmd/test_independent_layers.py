@@ -30,7 +30,8 @@ def build(case):
         layers.append(layer_class(*args, **kwargs))
         return layers[0]
 
-    fn, inputs, variables = LAYERS.cases[case](create, 5)
+    with LAYERS.skipping_older_failure(case):
+        fn, inputs, variables = LAYERS.cases[case](create, 5)
     return layers[0], fn, inputs, variables
 
 
