@@ -156,10 +156,14 @@ def test_a_file_that_only_one_rank_names_keeps_its_name():
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_an_earlier_claim_does_not_give_a_shard_the_common_name():
     strategy = tfdist.distribute()
-    cached("train")
-    list(Dataset.range(4).shard(2, strategy.rank).cache("train"))
-    strategy.barrier()
-    assert sorted(glob.glob("train*.index")) == ["train.rank0.index", "train.rank1.index"]
+    for name in ("train", "fold0"):
+        for turn in (0, 1):
+            if strategy.rank == turn:
+                cached(name)
+            strategy.barrier()
+        list(Dataset.range(4).shard(2, strategy.rank).cache(name))
+        strategy.barrier()
+        assert sorted(glob.glob(f"{name}*.index")) == [f"{name}.rank0.index", f"{name}.rank1.index"]
 
 
 def test_a_rank_does_not_wait_for_each_of_many_files(tmp_path, monkeypatch):

@@ -61,9 +61,11 @@ def is_only_user(file: str, rank: int) -> bool:
             marker.write(str(rank))
         while wanted.read_text() == str(rank):
             if is_claimed(file) or time.monotonic() >= end_s:
-                _unshared_files.add(file)
                 wanted.unlink()
-                return not is_claimed(file)
+                if is_claimed(file):
+                    return False
+                _unshared_files.add(file)
+                return True
             time.sleep(_POLL_S)
     mark_as_shared(file)
     return False
@@ -74,6 +76,11 @@ def mark_as_shared(file: str) -> None:
     if not _is_url(file):
         with contextlib.suppress(OSError):
             pathlib.Path(file + _WANTED).write_text("several")
+
+
+def is_shared(file: str) -> bool:
+    """Returns whether a rank of this job or an earlier one has marked a file as shared."""
+    return _read(file + _WANTED) == "several"
 
 
 def warn_of_other_job_size(file: str, num_ranks: int) -> None:

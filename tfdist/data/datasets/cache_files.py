@@ -25,6 +25,7 @@ from tfdist.data.datasets.cache_claims import (
     is_claimed,
     is_claimed_by,
     is_only_user,
+    is_shared,
     mark_as_shared,
     warn_of_other_job_size,
 )
@@ -223,9 +224,14 @@ def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -
     # A later run without tfdist would take a shard under a common name for the whole dataset.
     has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
     numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
-    if is_claimed(file):
+    if rank == 0 and is_claimed_by(file, 0):
         # The claim may be that of an earlier job, which did not shard.
-        return is_claimed_by(file, rank) and (has_priority or rank in numbers)
+        return has_priority or (0 in numbers and not is_shared(file))
+    if is_claimed(file):
+        is_own = is_claimed_by(file, rank)
+        if 0 in numbers and not is_own:
+            mark_as_shared(file)
+        return is_own
     if has_priority:
         return True
     # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
