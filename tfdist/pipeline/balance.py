@@ -129,7 +129,10 @@ def _can_cross(edge: Edge) -> bool:
 
 def _guessed_times(graph: Graph) -> list[float]:
     is_known = all(None not in tuple(edge.symbolic.shape)[1:] for edge in graph.inputs)
-    for batch_size, length in ((_BATCH, 0),) if is_known else _GUESSES:
+    sizes = list(_GUESSES)
+    if is_known:
+        sizes = [(_BATCH, 0)]
+    for batch_size, length in sizes:
         try:
             return layer_times(graph, batch_size, length)
         except Exception as error:  # the user's layers may reject random inputs in any way

@@ -28,9 +28,10 @@ def clone(model: keras.Model, devices: Mapping[str, str], placing_on: Placement)
         if device is None or not isinstance(layer, keras.layers.Layer):
             return layer.__class__.from_config(layer.get_config())
         # Frozen layers need no tie: each use gets a copy on its own device.
-        for outer in filter(has_graph, layers if layer.trainable_weights else ()):
-            if layer in sublayers(outer)[1:]:
-                from_config(outer)
+        if layer.trainable_weights:
+            for outer in filter(has_graph, layers):
+                if layer in sublayers(outer)[1:]:
+                    from_config(outer)
         if id(layer) in clones:
             return clones[id(layer)]
         try:

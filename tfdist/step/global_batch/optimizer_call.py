@@ -71,7 +71,10 @@ class _OptimizerCall:
         placements: list[Placement] = [REPLICATED] * len(inputs)
         for span in self._spans:
             is_sparse = len(span) > 1
-            for index in span[:-1:2] if is_sparse else span:
+            value_indices = span
+            if is_sparse:
+                value_indices = span[:-1:2]
+            for index in value_indices:
                 placement = inputs[index].placement
                 if is_sum(placement):
                     placements[index] = placement
