@@ -27,6 +27,7 @@ from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.xla.scopes import Outside, outside_xla
 
 _Batch = TypeVar("_Batch")
+_Result = TypeVar("_Result")
 Purpose = Callable[[], str]
 """Says what a rank is about to do, for the consistency check of a barrier."""
 EVEN = 2**62
@@ -235,6 +236,16 @@ class ProcessGroup:
     def barrier(self, purpose: Purpose, value: int | tf.Tensor = 0) -> tf.Tensor:
         """Waits for all ranks, and returns the sum of their integers."""
         return self._executor.barrier(purpose, value)
+
+    def run_setup(self, collective: Callable[[], _Result], default: _Result) -> _Result:
+        """Runs a collective that prepares a Keras method, or returns `default` if workers may join.
+
+        Such a worker prepares the method alone, long after the others, so all must do without the
+        result. Every rank must call this.
+        """
+        if self.global_world.is_elastic:
+            return default
+        return collective()
 
     def all_reduce_max(
         self, value: int | tf.Tensor, purpose: str = "pad batches to the longest sample"

@@ -114,13 +114,11 @@ class TorchInput:
 
         With a loader, this is a collective: every rank must call it.
         """
-        # A worker that joins gets here alone, and receives the states with the position.
-        if (
-            not self._shares_generators
-            or self._group.size == 1
-            or self._group.global_world.is_elastic
-        ):
-            return
+        if self._shares_generators and self._group.size > 1:
+            # A worker that joins receives the states with the position.
+            self._group.run_setup(self._broadcast_states, default=None)
+
+    def _broadcast_states(self) -> None:
         local = _save_states(self._loaders)
         shared = json.loads(self._group.broadcast_bytes(json.dumps(local).encode()))
         if self._group.rank == 0:
@@ -232,15 +230,17 @@ def _check_same_on_all_ranks(loader: DataLoader, group: ProcessGroup) -> None:
             shard = sampler.rank
             num_replicas = sampler.num_replicas
 
-    # A worker that joins gets here alone. The steps of an elastic job compare the batches instead.
-    if not group.global_world.is_elastic:
-        shards = group.all_gather_stacked(np.array([shard]), "compare samplers")
-        if (shards != shard).any():
-            raise UnsupportedError(
-                "Remove the DistributedSampler: every rank reads the global batch, and tfdist "
-                "shards it. Use DataLoader(shuffle=True) with the global batch size.",
-                num_replicas=num_replicas,
-            )
+    # Where this comparison cannot run, the steps still compare the batches.
+    local = np.array([shard])
+    shards = group.run_setup(
+        lambda: group.all_gather_stacked(local, "compare samplers"), default=local
+    )
+    if (shards != shard).any():
+        raise UnsupportedError(
+            "Remove the DistributedSampler: every rank reads the global batch, and tfdist "
+            "shards it. Use DataLoader(shuffle=True) with the global batch size.",
+            num_replicas=num_replicas,
+        )
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         raise UnsupportedError(
             "All ranks must read the same batches in the same order: remove `in_order=False` "

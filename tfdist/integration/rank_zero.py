@@ -18,7 +18,7 @@ _groups: list[ProcessGroup] = []
 
 def register_group(group: ProcessGroup) -> None:
     """Records a new strategy's group; a single-process one does not replace the job's."""
-    if not _groups or group.global_world.size > 1 or group.global_world.is_elastic:
+    if not _groups or group.global_world.has_peers:
         _groups[:] = [group]
 
 

@@ -117,9 +117,8 @@ class Preflight:
             if not runner.group.is_joining:  # the others have done so
                 check_reduction(self._strategy)
         if call is not None and runner.analyzes(call.model):
-            if not runner.group.global_world.is_elastic:  # a worker that joins would miss it
-                gather = functools.partial(self._coordinator.gather, "compare uses of the size")
-                runner.replica_count_reads.agree(gather)
+            gather = functools.partial(self._coordinator.gather, "compare uses of the size")
+            runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)
         runner.initial_values.broadcast_new()
         if call is not None:
             # Ranks that exchange in every step compare the rest before the first one.

@@ -55,7 +55,9 @@ def distribute_dataset(
     policy = dataset.options().experimental_distribute.auto_shard_policy
     reads_global_batches = inputs.reads_global_batches(call)
     if reads_global_batches and is_per_rank(dataset):
-        check_compatible({Feature.ELASTIC: world.is_elastic, Feature.PER_RANK_DATA: policy.name})
+        check_compatible(
+            {Feature.ELASTIC: inputs.shards_may_change, Feature.PER_RANK_DATA: policy.name}
+        )
     if world.size > 1 and is_per_rank(dataset):
         readers = inputs.first_stages if reads_global_batches else ()
         per_rank = PerRankInput.by_policy(
@@ -64,10 +66,12 @@ def distribute_dataset(
         return RankDataset(per_rank, strategy)
 
     def on_all_ranks(condition: bool) -> bool:
-        if world.is_elastic:  # a joining worker gets here alone
-            return condition
-        with tf.init_scope():
-            return int(group.barrier(lambda: "look for a cache file", int(condition))) == world.size
+        def vote() -> bool:
+            with tf.init_scope():
+                count = group.barrier(lambda: "look for a cache file", int(condition))
+                return int(count) == world.size
+
+        return group.run_setup(vote, default=condition)
 
     if world.has_peers:
         dataset = rewrite_for_ranks(dataset, world.rank, on_all_ranks)
@@ -82,7 +86,7 @@ def distribute_dataset(
     # The notice is not for datasets that Keras creates from arrays, nor for each `evaluate`.
     is_user_dataset = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
     reports = world.size > 1 and world.rank == 0
-    uses_plan = world.is_elastic or not reads_global_batches
+    uses_plan = inputs.shards_may_change or not reads_global_batches
     if (
         reports
         and uses_plan

@@ -142,7 +142,7 @@ def _supervised(call: Call) -> Iterator[Callable[[BaseException], None]]:
             backend = runner_of(strategy).group._global_executor._backend
             monitor.graphs_can_block = backend.transport is None or backend is not backend.host
             announce = stack.enter_context(monitor.watching(call.method, is_in_step))
-            has_peers = strategy.size > 1 or strategy._coordinator.is_elastic
+            has_peers = runner_of(strategy).group.global_world.has_peers
             if has_peers and call.method in ("fit", "evaluate", "predict"):
                 stack.enter_context(Stopper(call, strategy._coordinator).running())
             if call.method in ("evaluate", "predict"):
