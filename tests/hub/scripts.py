@@ -10,11 +10,10 @@ import keras
 import keras_hub
 import numpy as np
 
-import tfdist
 from tests.harness import ROOT
 from tests.hub import tiny
 from tests.rank import this_rank
-from tests.references import tfdist_reference
+from tests.references import plain_reference
 
 
 def tiny_preset():
@@ -46,11 +45,14 @@ def example():
         runpy.run_path(str(ROOT / "examples" / "fine_tune_gpt2.py"), run_name="__main__")
         return weights_of(out)
 
-    with (
-        mock.patch.object(tfdist, "distribute"),
-        mock.patch.object(keras_hub.models.CausalLM, "generate"),
-    ):
-        expected = tfdist_reference("fine_tune_gpt2", lambda: run("plain"))
+    def run_plain():
+        with (
+            mock.patch.dict(sys.modules, tfdist=mock.MagicMock()),
+            mock.patch.object(keras_hub.models.CausalLM, "generate"),
+        ):
+            return run("plain")
+
+    expected = plain_reference("fine_tune_gpt2", run_plain)
     np.testing.assert_allclose(run("tuned"), expected, rtol=0, atol=1e-5)
     assert np.abs(expected - weights_of(preset)).max() > 1e-3
 

@@ -188,17 +188,23 @@ def test_compression_kfac_and_a_rollback_to_before_a_loss():
     def sgd():
         return keras.optimizers.SGD(0.1, 0.9)
 
-    def check(name, optimizer, callbacks=(), deaths=(), **settings):
+    def check(name, optimizer, callbacks=(), deaths=(), *, is_plain=False, **settings):
         actual = train_twice(strategy, optimizer, [*callbacks, *deaths], **settings)
-        expected = tfdist_reference(
-            ("redundant", name), lambda: train_twice(alone, optimizer, callbacks, **settings)
-        )
+        key = ("redundant", name)
+        if is_plain:
+            expected = plain_reference(
+                key, lambda: train_twice(tf.distribute.get_strategy(), optimizer, **settings)
+            )
+        else:
+            expected = tfdist_reference(
+                key, lambda: train_twice(alone, optimizer, callbacks, **settings)
+            )
         np.testing.assert_allclose(
             actual, expected, atol=2e-4, err_msg=name
         )  # the rounding of fp16
 
     check("K-FAC", lambda: GradientAccumulation(KFAC(0.1, damping=0.1), 2))
-    check("eager", lambda: keras.optimizers.Adafactor(0.01), run_eagerly=True)
+    check("eager", lambda: keras.optimizers.Adafactor(0.01), is_plain=True, run_eagerly=True)
     check(
         "rollback",
         sgd,
