@@ -21,7 +21,7 @@ ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
 # What a page's first script must learn: a point less than the page says, if it gives a figure.
-ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975, "README.md": 0.95}
+ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975, "README.md": 0.975}
 BLOCKS = [
     (page.name, block)
     for page in PAGES
