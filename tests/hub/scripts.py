@@ -30,8 +30,9 @@ def weights_of(preset):
 
 
 def example():
-    preset = tiny_preset()
-    text = pathlib.Path(f"text{this_rank()}")
+    # The plain process has another working directory.
+    preset = str(pathlib.Path(tiny_preset()).absolute())
+    text = pathlib.Path(f"text{this_rank()}").absolute()
     text.write_text(
         "the quick brown fox jumps over the lazy dog and then it runs back to the woods to sleep "
         "in a den"
