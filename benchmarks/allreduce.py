@@ -178,7 +178,7 @@ def host_names() -> list[str]:
     return os.environ["LAB_HOSTS"].split(",")
 
 
-def make_and_time(make: Callable, devices: int = REPLICAS) -> None:
+def make_and_time(make: Callable, devices: int = REPLICAS, steps: int = STEPS) -> None:
     """Times some steps of what is made, in a process with so many devices."""
     import tensorflow as tf
 
@@ -186,10 +186,12 @@ def make_and_time(make: Callable, devices: int = REPLICAS) -> None:
     tf.config.set_logical_device_configuration(
         tf.config.list_physical_devices("CPU")[0], configurations
     )
-    time_steps(*make(tf))
+    time_steps(*make(tf), steps)
 
 
-def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: int) -> None:
+def time_steps(
+    step: Callable[[], object], barrier: Callable[[], object], rank: int, steps: int = STEPS
+) -> None:
     """Times some steps; rank 0 reports them."""
     step()
     step()  # PyTorch plans its buckets anew after the first one
@@ -198,7 +200,7 @@ def time_steps(step: Callable[[], object], barrier: Callable[[], object], rank: 
     barrier()
     # One step follows the other, as in training: after a barrier, ranks would begin at different
     # times.
-    for _ in range(STEPS):
+    for _ in range(steps):
         sent = hosts.sent_bytes()
         begin = time.perf_counter()
         step()

@@ -17,6 +17,8 @@ import common
 
 SIDES = ("none", "fp16", "int8", "powersgd", "dgc")
 RATE_MBIT = 100
+# These steps are short and depend on the CPU, so they vary more than those that wait for the link.
+STEPS = {"powersgd": 32, "dgc": 32}
 
 
 def main() -> None:
@@ -30,7 +32,8 @@ def main() -> None:
         allreduce.make_and_time(
             make_dgc
             if options.worker == "dgc"
-            else lambda tf: allreduce.tfdist_plain(tf, options.worker)
+            else lambda tf: allreduce.tfdist_plain(tf, options.worker),
+            steps=STEPS.get(options.worker, allreduce.STEPS),
         )
         return
     by_side = allreduce.run_sides(__file__, SIDES, RATE_MBIT, options.rounds)
