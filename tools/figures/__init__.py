@@ -14,7 +14,11 @@ TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 
 def refresh(text: str) -> str:
     """Returns the page's text with its tables regenerated."""
-    rows = {"environments": tables.environments(), "time_to_accuracy": tables.time_to_accuracy()}
+    rows = {
+        "environments": tables.environments(),
+        "time_to_accuracy": tables.time_to_accuracy(),
+        "storage_s3": tables.storage_s3(),
+    }
     for table in tables.TABLES:
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in scaling.TABLES:

@@ -102,6 +102,54 @@ def checkpoint(results: dict) -> Rows:
         yield [cell.format(**case) for cell in columns.values()]
 
 
+def tcp_scaling(results: dict) -> Rows:
+    yield ["Ranks", "Time (ms)", "Connections that it opens"]
+    for ranks, case in results["ranks"].items():
+        yield [f"{int(ranks):,}", with_range(case["times_ms"]), str(case["connections"])]
+
+
+def storage(results: dict) -> Rows:
+    columns = {
+        "Pause, first save": "first_pause_s",
+        "Pause, later saves": "later_pause_s",
+        "In the background, first save": "first_background_s",
+        "In the background, later saves": "later_background_s",
+    }
+    yield ["Ranks", *columns]
+    for ranks, case in results["metadata"].items():
+        yield [f"{int(ranks):,}", *(_summary_ms(case[key]) for key in columns.values())]
+
+
+def storage_s3() -> Rows:
+    yield ["", "tfdist", "s3fs's `put_file` or `get_file`", "Ratio"]
+    times = stored("storage")["s3"]
+    for title, ours, other in (
+        ("Saving", times["save_s"], times["s3fs_put_s"]),
+        ("Resuming", times["resume_s"], times["s3fs_get_s"]),
+    ):
+        ratio = ours["median"] / other["median"]
+        yield [title, _summary_ms(ours), _summary_ms(other), f"{ratio:.2f}"]
+
+
+def _summary_ms(seconds: dict) -> str:
+    low, high = seconds["range"]
+    return f"{1000 * seconds['median']:.0f} ms ({1000 * low:.0f} to {1000 * high:.0f})"
+
+
+def simulated_world(results: dict) -> Rows:
+    columns = {
+        "Tracing (CPU time, one run)": "{trace_s:.0f} s",
+        "Largest message (elements)": "{largest_message:,}",
+        "Traffic": "{traffic:.3f}",
+    }
+    yield ["Optimizer", "Ranks", *columns]
+    titles = {"Adam": "Adam", "global_clipnorm": "Adam with `global_clipnorm`", "Lamb": "Lamb"}
+    for case, trace in results["traces"].items():
+        name, _, ranks = case.partition(" on ")
+        if name in titles:
+            yield [titles[name], ranks, *(cell.format(**trace) for cell in columns.values())]
+
+
 def memory(results: dict) -> Rows:
     yield ["", "Ranks", "Building", "Training", "Saving in `fit`", "Saving after `fit`"]
     for mode, ranks in (
@@ -279,6 +327,9 @@ TABLES = (
     allreduce,
     compression,
     checkpoint,
+    tcp_scaling,
+    storage,
+    simulated_world,
     memory,
     sharded_steps,
     dgc,
