@@ -156,9 +156,12 @@ def trace(
     specs = [tf.TensorSpec(shape) for shape in shapes]
     start_s = time.process_time()
     graph = traced.get_concrete_function(specs).graph
+    trace_s = time.process_time() - start_s
+    # Most of a compiled update is in nested functions.
+    nested = sum(len(function.node_def) for function in graph.as_graph_def().library.function)
     return {
-        "trace_s": time.process_time() - start_s,
-        "operations": len(graph.get_operations()),
+        "trace_s": trace_s,
+        "operations": len(graph.get_operations()) + nested,
         "messages": len(world.lengths),
         "largest_message": max(world.lengths),
         "traffic": world.traffic / sum(spec.shape.num_elements() for spec in specs),
