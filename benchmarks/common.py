@@ -8,6 +8,7 @@ import os
 import pathlib
 import platform
 import re
+import shutil
 import subprocess
 import sys
 from typing import Any
@@ -128,6 +129,8 @@ def parse_result(output: str) -> Any:
 
 def _commit() -> str:
     """Returns the last commit that changed the package, with "-dirty" if it was edited since."""
+    if shutil.which("git") is None:
+        return "unknown"
 
     def git(*arguments: str) -> str:
         command = ["git", *arguments, "--", "tfdist", "callbacks"]
