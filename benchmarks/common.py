@@ -45,7 +45,7 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
             "tfdist": tfdist.__version__,  # the metadata of an editable install can be older
             **{name: v for name in packages if (v := _version(name))},
         },
-        "commit": _commit(),
+        "commit": package_commit(),
     }
     (RESULTS / f"{name}.json").write_text(json.dumps({**about, **results}, indent=1) + "\n")
     return RESULTS / f"{name}.png"
@@ -127,7 +127,7 @@ def parse_result(output: str) -> Any:
     return json.loads(line[line.index("RESULT ") + 7 :])
 
 
-def _commit() -> str:
+def package_commit() -> str:
     """Returns the last commit that changed the package, with "-dirty" if it was edited since."""
     if shutil.which("git") is None:
         return "unknown"

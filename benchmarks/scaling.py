@@ -21,7 +21,6 @@ import contextlib
 import pathlib
 import signal
 import statistics
-import subprocess
 import sys
 import time
 
@@ -34,7 +33,6 @@ from scaling_sides.workloads import WORKLOADS
 
 from tools.figures import scaling as figures
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
 MLPS = ("mlp", "gated_mlp")
 WITHOUT_PEERS = ("gated_mlp", *figures.HELD_OUT)
 SELECTABLE = [name for name, side in SIDES.items() if side.baseline]
@@ -103,10 +101,9 @@ class Results:
     def __init__(self, *, is_stored: bool) -> None:
         self.failures = []
         self._is_stored = is_stored
-        describe = ["git", "describe", "--always", "--dirty"]
         self._origin = {
             "command": " ".join(["python benchmarks/scaling.py", *sys.argv[1:]]),
-            "revision": subprocess.check_output(describe, cwd=ROOT, text=True).strip(),
+            "revision": common.package_commit(),
             "cpu": common.cpu_name(),
         }
 
