@@ -70,9 +70,10 @@ def main() -> None:
 def run(side: str, python: pathlib.Path, script: str = __file__) -> float:
     """Returns the milliseconds per step of a new job, using the tfdist in the script's tree."""
     python = python.absolute()  # not resolved: a link into an environment is what makes it one
+    own_programs = pathlib.Path(sys.executable).parent  # PyTorch's environment has no mpirun
     environ = {
         **os.environ,
-        "PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}",
+        "PATH": os.pathsep.join([str(python.parent), str(own_programs), os.environ["PATH"]]),
         "PYTHONPATH": str(pathlib.Path(script).resolve().parents[1]),
         "TF_CPP_MIN_LOG_LEVEL": "3",
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
