@@ -31,6 +31,7 @@ from tfdist.step.agreement.checker import AgreementChecker, StepComparison
 from tfdist.step.analysis.replica import StepReplica
 from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
 from tfdist.step.analysis.tracing import Batch, corrected, label_samples, run_analyzed
+from tfdist.step.barrier_order import after_barrier
 from tfdist.step.batch_division import count_shards, of_replicas, shard_batch, shard_global_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
@@ -327,7 +328,8 @@ class StepRunner:
         # Compute. The optimizer calls `exchange` and `update` from in here.
         graph = tf.compat.v1.get_default_graph()
         num_earlier_ops = len(graph.get_operations())
-        outputs = replicas(fn, shards, kwargs)
+        with after_barrier((shards, kwargs), self.group):
+            outputs = replicas(fn, shards, kwargs)
         if step.comparison is not None and not tf.executing_eagerly():
             step.comparison.record(graph.get_operations()[num_earlier_ops:], step.static_counts)
 
@@ -356,7 +358,8 @@ class StepRunner:
         step.averages = False  # the replicas' gradients are terms of a sum
         self.has_global_outputs = True
         count_shards(step, arguments, self.group, self.sync)  # the step's barrier
-        return planned.run()
+        with after_barrier(arguments, self.group):
+            return planned.run()
 
     def _run_eagerly(
         self,
