@@ -57,7 +57,13 @@ def _times(comparisons: dict, pair: tuple[str, str]) -> list[list[float]]:
         times_s = by_sides.get(frozenset({f"plain{suffix}", f"tfdist{suffix}"}))
         return median(times_s[f"tfdist{suffix}"]) if times_s else math.inf
 
-    for suffix in sorted(("", "-xla"), key=tfdist_step_s):
+    def preference(suffix):
+        # The benchmark times both XLA settings in turn, and compares the faster one with JAX.
+        # Their stored step times are minutes apart, so they only break a tie.
+        is_chosen = frozenset({"jax", f"tfdist{suffix}"}) in by_sides
+        return not is_chosen, tfdist_step_s(suffix)
+
+    for suffix in sorted(("", "-xla"), key=preference):
         above, below = (side.replace("*", suffix) for side in pair)
         settings = []
         for sides in ((above, below), (above, f"{below}-unfused")):

@@ -253,7 +253,6 @@ def time_to_accuracy() -> Rows:
     for names, labels in {
         ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
         ("lars-wide", "recipe-sparser"): (wide, "99.5%", "2"),
-        ("lars-wide", "recipe-sparser-3"): (wide, "99.5%", "3 (dense: 2)"),
         ("lars", "recipe"): ("256, 256, float16", "99%", "3"),
     }.items():
         dense, sparse = (cases[f"{name}-timed"] for name in names)
