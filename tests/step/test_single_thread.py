@@ -141,6 +141,26 @@ def test_ragged_and_sparse_arguments_wait_for_the_barrier_only_with_one_thread()
     assert waits == [num_threads == 1] * 4
 
 
+@pytest.mark.essential
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_initializer_of_a_new_variable_does_not_run_the_barrier():
+    tf.config.threading.set_inter_op_parallelism_threads(1)
+    strategy = tfdist.HierarchicalStrategy()
+    x = tf.constant([1.0, 2.0])
+    variables = []
+    initial_values = []
+
+    def step(x):
+        if not variables:
+            initial_values.append(tf.square(x))
+            variables.append(tf.Variable(initial_values[0]))
+        return variables[0] + x
+
+    run = tf.function(lambda: strategy.run(step, (x,)))
+    assert run().numpy().tolist() == [2.0, 6.0]
+    assert not any("tfdist_barrier" in op.name for op in ancestors(initial_values[0].op))
+
+
 def test_large_variables_are_updated_one_after_another():
     variables = [tf.Variable(tf.zeros([2**15])) for _ in range(3)]
 
