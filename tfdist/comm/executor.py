@@ -131,6 +131,17 @@ class Sequencer:
             return operation()
         return self._in_order(operation)
 
+    def in_program_order(self, communicate: Callable[[], _Result]) -> _Result:
+        """Orders messages that have no barrier, such as a subgroup's, among all others.
+
+        TensorFlow runs a branch that uses variables concurrently with the messages outside of it.
+        Two on one connection would mix. On separate connections, ranks with one inter-op thread
+        would deadlock if they began with different ones.
+        """
+        if self._backend.is_alone or tf.executing_eagerly():
+            return communicate()
+        return self._through_token(communicate)
+
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         if self.clock is None or tf.executing_eagerly() or "is_untimed" in graph_state():
             return send()
@@ -255,7 +266,13 @@ class Sequencer:
         return graph_state()["barrier"]
 
     def _in_order(self, operation: Callable[[], _Result]) -> _Result:
-        with outside_xla(), tf.control_dependencies([self._read_token()]):
+        with outside_xla():
+            return self._through_token(operation)
+
+    def _through_token(self, operation: Callable[[], _Result]) -> _Result:
+        with outside_xla():
+            token = self._read_token()
+        with tf.control_dependencies([token]):
             result = operation()
         with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(tf.nest.flatten(result)):
             self._token.assign_add(1)

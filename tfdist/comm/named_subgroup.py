@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -25,6 +25,7 @@ from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.worker_thread import WorkerThread
 from tfdist.xla.scopes import outside_xla
 
+_Result = TypeVar("_Result")
 Partition: TypeAlias = Callable[[Topology], Groups]
 """Divides all ranks into disjoint groups. It is called again when ranks change."""
 Usage: TypeAlias = Literal["steps", "devices", "gradients", "local steps", "background"]
@@ -40,7 +41,7 @@ class NamedSubgroup(Subgroup):
     """This rank's group of a partition, as `ProcessGroup.split` returns it.
 
     The all-reduces, all-gathers, `reduce_scatter` and `all_to_all` are collectives of the group's
-    ranks. No barrier checks them, and they must run one at a time, in one order on all ranks.
+    ranks. They run in program order, which must be the same on all ranks; no barrier checks it.
 
     Attributes:
         is_connected: Whether it reaches the job's current ranks.
@@ -124,24 +125,30 @@ class NamedSubgroup(Subgroup):
         """Whether `all_reduce_fused` applies the strategy's compression when given a state."""
         return self._reducer is not None
 
+    def _in_order(self, collective: Callable[[], _Result]) -> _Result:
+        # A group that continues alone may grow without a new trace.
+        if not self.continues_alone and self.size == 1:
+            return collective()
+        return self._executor.in_program_order(collective)
+
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         if not self.continues_alone:
-            return self._collectives.all_reduce(tensor, name)
+            return self._in_order(lambda: self._collectives.all_reduce(tensor, name))
 
         def all_reduce(own: np.ndarray) -> np.ndarray:
             # Looked up when the graph runs, so that reconnecting needs no new trace.
             return self._or_own(lambda array: self._ring.all_reduce_array(array), own)
 
-        return call_on_host(all_reduce, tensor, name, tensor.shape)
+        return self._in_order(lambda: call_on_host(all_reduce, tensor, name, tensor.shape))
 
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._collectives.reduce_scatter(tensor, name)
+        return self._in_order(lambda: self._collectives.reduce_scatter(tensor, name))
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._collectives.all_gather(tensor, name)
+        return self._in_order(lambda: self._collectives.all_gather(tensor, name))
 
     def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        return self._collectives.all_to_all(tensor, name)
+        return self._in_order(lambda: self._collectives.all_to_all(tensor, name))
 
     def all_reduce_fused(
         self, tensors: Sequence[tf.Tensor], state: ReducerState | None = None, *, number: int = 0
@@ -154,7 +161,7 @@ class NamedSubgroup(Subgroup):
             number: Distinguishes the calls of one step, for backends that match messages by name.
         """
         if state is not None and self._reducer is not None:
-            return self._reducer.all_reduce(tensors, state)
+            return self._in_order(functools.partial(self._reducer.all_reduce, tensors, state))
         joined = join(tensors)
         with outside_xla():
             total = self.all_reduce(joined, f"tfdist.subgroup.{number}")

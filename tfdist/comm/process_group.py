@@ -421,6 +421,10 @@ class ProcessGroup:
         """Runs a subgroup's collective after earlier ones, under the same name on all ranks."""
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
+    def in_program_order(self, communicate: Callable[[], _Result]) -> _Result:
+        """Orders operations that send to or wait for other ranks, also in a local step."""
+        return self._global_executor.in_program_order(communicate)
+
     def between_collectives(self, operation: Callable[[], tf.Tensor]) -> tf.Tensor:
         """Orders an operation that may use the control plane between the adjacent collectives."""
         return self._executor.between_collectives(operation)

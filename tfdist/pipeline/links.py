@@ -7,6 +7,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.p2p.channels import Kind
+from tfdist.comm.process_group import ProcessGroup
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.stage_ranks import Link, StageRanks
@@ -39,10 +40,11 @@ class Neighbors:
     preprocessing would mismatch them.
     """
 
-    def __init__(self, owners: StageRanks, cut: Cut, own: range) -> None:
+    def __init__(self, group: ProcessGroup, owners: StageRanks, cut: Cut, own: range) -> None:
         self._made = cut.crossing(own.stop - 1) if own.stop > 0 else []
         self._used = cut.crossing(own.start - 1) if own.start > 0 else []
         self._specs = cut.specs
+        self._group = group
         self._owners = owners
         self._has_gradient = {
             index: spec.dtype.is_floating and index not in cut.inputs
@@ -66,7 +68,9 @@ class Neighbors:
         """
         targets = _targets(minibatch)
         specs = [self._specs[i] for i in self._used]
-        loss, *received = _receive(self._owners.before, [_SCALAR, *specs, *map(spec_of, targets)])
+        loss, *received = self._receive(
+            self._owners.before, [_SCALAR, *specs, *map(spec_of, targets)]
+        )
         tensors = dict(zip(self._used, received, strict=False))
         received_targets = iter(received[len(specs) :])
         targets = tf.nest.map_structure(
@@ -80,7 +84,7 @@ class Neighbors:
 
     def receive_backward(self) -> Backward:
         indices = [i for i in self._made if self._has_gradient[i]]
-        share, scale, *received = _receive(
+        share, scale, *received = self._receive(
             self._owners.after, [_SCALAR, _SCALAR, *(self._specs[i] for i in indices)]
         )
         return {
@@ -94,20 +98,24 @@ class Neighbors:
             link.send_queue.put(self._owners.epoch, arrays)  # type: ignore[union-attr]
             return np.int64(0)
 
-        return tf.numpy_function(put, tensors, tf.int64, name="to_a_stage").op
+        return self._group.in_program_order(
+            lambda: tf.numpy_function(put, tensors, tf.int64, name="to_a_stage").op
+        )
+
+    def _receive(self, link: Link | None, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
+        kinds = [Kind(spec.shape.rank, spec.dtype.as_numpy_dtype) for spec in specs]
+        dtypes = [spec.dtype for spec in specs]
+
+        def get() -> list[np.ndarray]:
+            return link.inbox.get(kinds)  # type: ignore[union-attr]
+
+        received = self._group.in_program_order(
+            lambda: tf.numpy_function(get, [], dtypes, name="from_a_stage")
+        )
+        for tensor, spec in zip(received, specs, strict=True):
+            tensor.set_shape(spec.shape)
+        return list(received)
 
 
 def _targets(minibatch: Minibatch) -> list[tf.Tensor]:
     return [target for target in tf.nest.flatten(minibatch["targets"]) if target is not None]
-
-
-def _receive(link: Link | None, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
-    kinds = [Kind(spec.shape.rank, spec.dtype.as_numpy_dtype) for spec in specs]
-
-    def get() -> list[np.ndarray]:
-        return link.inbox.get(kinds)  # type: ignore[union-attr]
-
-    received = tf.numpy_function(get, [], [spec.dtype for spec in specs], name="from_a_stage")
-    for tensor, spec in zip(received, specs, strict=True):
-        tensor.set_shape(spec.shape)
-    return list(received)

@@ -61,7 +61,7 @@ class Stages:
         self.own = range(len(self)) if self._owners is None else self._owners.stages(len(self))
         self.neighbors: Any = None
         if self._owners is not None:
-            self.neighbors = Neighbors(self._owners, self._cut, self.own)
+            self.neighbors = Neighbors(self._runner.group, self._owners, self._cut, self.own)
         self.variables = {k: list(self._cut.parts[k].model.trainable_variables) for k in self.own}
 
         factors = None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
@@ -13,10 +11,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.comm.graph_state import distinct
 from tfdist.comm.named_subgroup import NamedSubgroup
 from tfdist.comm.reducers.selection import Groups
-from tfdist.comm.tensors import host_variable
-from tfdist.compatibility import Feature
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
-from tfdist.step.features import optimizer_features
 from tfdist.step.runner import StepRunner
 from tfdist.sync.local_sgd import LocalSGD
 from tfdist.sync.policies.averaging import WeightAveraging
@@ -41,7 +36,6 @@ class PeriodicAveraging(WeightAveraging):
             if self._group.has_device_subgroups and self._group.ranks_per_model == 1:
                 self._device_group = self._group.split("host devices", self._by_host, "devices")
         self._is_local = self._is_traced_local = self._was_synchronous = False
-        self._token = host_variable(0, tf.int64)
 
     def _by_host(self, topology: Topology) -> Groups:
         return self._peers.within(topology.groups)
@@ -89,30 +83,11 @@ class PeriodicAveraging(WeightAveraging):
         if not self._runner.updater.is_partitioned:
             step = self._runner.context.step
             number = step.num_reductions if step else 0
-            return self._in_order(lambda: ranks.all_reduce_fused([flat], number=number)[0])
+            return ranks.all_reduce_fused([flat], number=number)[0]
         # A rank that owns no variable has no use for the sum, and would skip ahead to receiving the
         # new weights.
-        return tf.reshape(
-            self._in_order(lambda: self._group.in_order(lambda name: ranks.all_reduce(flat, name))),
-            flat.shape,
-        )
-
-    def _in_order(self, collective: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """Runs a collective, in order with those of K-FAC.
-
-        K-FAC sums its factors in a branch, which TensorFlow orders with other collectives only
-        through a variable.
-        """
-        optimizers = optimizers_of(self._model)
-        if not any(Feature.KFAC in optimizer_features(optimizer) for optimizer in optimizers):
-            return collective()
-        with outside_xla(), tf.device("CPU:0"):
-            token = self._token.read_value()
-        with outside_xla(), tf.control_dependencies([token]):
-            result = collective()
-        with outside_xla(), tf.device("CPU:0"), tf.control_dependencies([result]):
-            self._token.assign_add(1)
-        return result
+        total = self._group.in_order(lambda name: ranks.all_reduce(flat, name))
+        return tf.reshape(total, flat.shape)
 
     def _share_of_host(self, ranks: NamedSubgroup, samples: tf.Tensor | None) -> tf.Tensor:
         """Returns this rank's share of its host's samples.
@@ -123,11 +98,7 @@ class PeriodicAveraging(WeightAveraging):
         with outside_xla(), tf.device("CPU:0"), distinct(number):
             own = tf.cast(1 if samples is None else samples, tf.int64)
             # With a variable in it, Horovod's operation is not folded into a constant.
-            counts = self._in_order(
-                lambda: ranks.all_gather(
-                    tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}"
-                )
-            )
+            counts = ranks.all_gather(tf.stack([own, self._counts[0]]), f"tfdist.samples.{number}")
             return tf.cast(own / tf.maximum(tf.reduce_sum(counts[::2]), 1), tf.float32)
 
     def begin_steps(self, model: keras.Model) -> None:
