@@ -1,14 +1,18 @@
 """Gradients that arrive later: by the rule, in NumPy, and with no delay those of one process."""
 
+import time
+
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist
 from tests.errors import refused
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tests.sync.test_local_sgd import check_run_in_parts, some_rows, train
+from tests.xla.test_compiled_steps import on_two_hosts
 from tfdist.errors import InvalidArgumentError
 from tfdist.sync import BoundedStaleness
 
@@ -55,6 +59,35 @@ def test_gradients_come_some_steps_later():
         model.fit(x, y, batch_size=8, shuffle=False, verbose=0)  # the last batch has 4 samples
         expected = rule(x, y, np.ones((6, 1)), sync, 8, 0.05)
         np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
+
+
+class SlowFirstRank(keras.callbacks.Callback):
+    def on_train_batch_begin(self, batch, logs=None):
+        if self.model.distribute_strategy.is_chief:
+            time.sleep(0.1)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "horovod"), Layout(2, 1, "mpi"))
+def test_a_rank_with_one_thread_waits_for_a_slow_one():
+    tf.config.threading.set_inter_op_parallelism_threads(1)
+    # Wide enough to be compressed.
+    x = np.random.default_rng(0).normal(0, 0.02, (60, 2**15)).astype("float32")
+    y = np.ones((60, 1), "float32")
+    sync = BoundedStaleness(1)
+    expected = rule(x, y, np.zeros((2**15, 1)), sync, 8, 0.05)
+    for options, jit_compile, atol in (
+        ({}, False, 1e-7),
+        ({}, True, 1e-7),
+        ({"compression": "int8"}, False, 1e-4),
+    ):
+        with on_two_hosts(sync=sync, **options).scope():
+            layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+            model = keras.Sequential([keras.Input(x.shape[1:]), layer])
+            optimizer = keras.optimizers.SGD(0.05)
+            model.compile(optimizer, "mse", jit_compile=jit_compile, steps_per_execution=2)
+        model.fit(x, y, batch_size=8, shuffle=False, verbose=0, callbacks=[SlowFirstRank()])
+        np.testing.assert_allclose(model.get_weights()[0], expected, atol=atol)
 
 
 def test_the_compensation_is_that_of_the_paper():

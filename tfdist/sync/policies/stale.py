@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import concurrent.futures
+import functools
 import time
 import zlib
 from collections.abc import Mapping
@@ -13,6 +14,8 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, unwrap
+from tfdist.comm.compute_threads import has_one_inter_op_thread
+from tfdist.comm.future_waiter import FutureWaiter
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedStepError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
@@ -38,6 +41,8 @@ class StaleGradients(LocalStepPolicy):
         self.staleness = sync.staleness
         self._in_flight: dict[int, collections.deque[InFlight]] = {}
         self._mean_squares: dict[int, np.ndarray | None] = {}
+        self._waiter = FutureWaiter() if has_one_inter_op_thread() else None
+        self._sent_at_s = 0.0
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         super().on_fit_begin(arguments)
@@ -71,25 +76,43 @@ class StaleGradients(LocalStepPolicy):
                 str([indices[id(unwrap(variable))] for variable in variables]).encode()
             )
 
-        def exchange(*arrays: np.ndarray) -> np.ndarray:
-            return self._exchange_later(number, *map(np.array, arrays))
-
         with outside_xla():
-            delayed = tf.numpy_function(
-                exchange, [packed, weights], tf.float32, name="tfdist_delay"
+            delayed = self._group.in_program_order(
+                lambda: self._exchange_later(number, [packed, weights])
             )
         return unpack(delayed, gradients)
 
-    def _exchange_later(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
+    def _exchange_later(self, number: int, inputs: list[tf.Tensor]) -> tf.Tensor:
+        send = functools.partial(self._send, number)
+        receive = functools.partial(self._receive, number)
+        if self._waiter is not None and not tf.executing_eagerly():
+            with tf.control_dependencies([self._waiter.wait_for(send, inputs)]):
+                return tf.numpy_function(receive, inputs, tf.float32, name="tfdist_delay")
+
+        def exchange(*arrays: np.ndarray) -> np.ndarray:
+            send(*arrays)
+            return receive(*arrays)
+
+        return tf.numpy_function(exchange, inputs, tf.float32, name="tfdist_delay")
+
+    def _send(
+        self, number: int, packed: np.ndarray, weights: np.ndarray
+    ) -> concurrent.futures.Future[np.ndarray]:
+        """Starts this step's all-reduce, and returns what `_receive` will wait for."""
         sent = self._in_flight.setdefault(number, collections.deque())
-        sent.append(InFlight(self._begin_exchange(packed, number), weights))
+        sent.append(InFlight(self._begin_exchange(np.array(packed), number), np.array(weights)))
+        self._sent_at_s = time.perf_counter()
+        return sent[0].total if len(sent) > self._sync.staleness else resolved(packed)
+
+    def _receive(self, number: int, packed: np.ndarray, weights: np.ndarray) -> np.ndarray:
+        """Returns the gradient that is due in this step, or zeros in the first steps."""
+        sent = self._in_flight[number]
         if len(sent) <= self._sync.staleness:
             return np.zeros(len(packed) - 1, np.float32)
         arrived = sent.popleft()
-        start_s = time.perf_counter()
         total = arrived.total.result()
         self.exchanges += 1
-        self.exchange_s += time.perf_counter() - start_s
+        self.exchange_s += time.perf_counter() - self._sent_at_s
         mean = total[:-1] / np.maximum(total[-1:], 1)
         before = self._mean_squares.get(number)
         # Loss scaling skips it.
