@@ -1,5 +1,6 @@
 """Waits in a graph for work on another thread, without occupying an inter-op thread."""
 
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
@@ -17,20 +18,32 @@ class FutureWaiter:
     def __init__(self) -> None:
         with tf.init_scope(), tf.device("CPU:0"):
             self._done = tf.queue.FIFOQueue(capacity=-1, dtypes=[tf.bool], shapes=[[]])
+        self._lock = threading.Lock()
+        self._watched: Future[np.ndarray] | None = None
 
     def wait_for(
         self, start: Callable[..., Future[np.ndarray]], inputs: Sequence[tf.Tensor]
     ) -> tf.Tensor:
         """Returns a tensor that is ready once the future of `start(*inputs)` is done."""
-
-        def count_pending(*arrays: np.ndarray) -> np.int32:
-            future = start(*arrays)
-            if future.done():
-                return np.int32(0)
-            future.add_done_callback(lambda _: self._done.enqueue(np.True_))
-            return np.int32(1)
-
         with tf.device("CPU:0"):
-            num_pending = tf.numpy_function(count_pending, list(inputs), tf.int32)
-            num_pending.set_shape([])
-            return self._done.dequeue_many(num_pending)
+            num_signals = tf.numpy_function(
+                lambda *arrays: self._watch(start(*arrays)), list(inputs), tf.int32
+            )
+            num_signals.set_shape([])
+            return self._done.dequeue_many(num_signals)
+
+    def _watch(self, future: Future[np.ndarray]) -> np.int32:
+        """Returns how many signals to dequeue: the future's, and any that an aborted step left."""
+        if future.done():
+            return np.int32(0)
+        with self._lock:
+            self._watched = future
+            num_left = int(self._done.size())
+        future.add_done_callback(self._signal)
+        return np.int32(num_left + 1)
+
+    def _signal(self, future: Future[np.ndarray]) -> None:
+        with self._lock:
+            if future is self._watched:
+                self._watched = None
+                self._done.enqueue(np.True_)
