@@ -14,7 +14,6 @@ from tfdist.compatibility import Feature
 from tfdist.data.batches import count_samples
 from tfdist.pipeline.counters import Counters
 from tfdist.pipeline.in_flight import InFlight
-from tfdist.pipeline.layers.keras_versions import step_number
 from tfdist.pipeline.passes import no_minibatches, Passes, State
 from tfdist.pipeline.prediction import predict_weights, smoothed_update
 from tfdist.pipeline.schedule import (
@@ -229,12 +228,6 @@ class AsyncRunner:
         with tf.init_scope():  # this may run before the first update is traced
             updater.release(self._optimizer)
         variables = {id(unwrap(variable)): variable for variable in self._stages.variables[k]}
-        # The step count orders this all-gather with those of updates in branches, which TensorFlow
-        # would run concurrently.
-        with tf.control_dependencies([step_number(self._optimizer)]):
-            updates = updater.from_owners(
-                list(map(unwrap, variables.values())), lambda weight: update(variables[id(weight)])
-            )
-        with tf.control_dependencies(updates):
-            self._counters.set(start, first + applied)
-        return updates
+        return updater.from_owners(
+            list(map(unwrap, variables.values())), lambda weight: update(variables[id(weight)])
+        )

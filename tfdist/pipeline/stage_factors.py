@@ -105,8 +105,6 @@ class StageFactors:
         sums = local = Sums(layers, stages[min(stages)].samples)
         if owners is None:
             return self._factors.using(FactorSums(*sums, layers, self._sum_products))
-        # Outside of the optimizer: TensorFlow orders a branch among the stage's messages only if it
-        # uses no variable.
         if layers:
             sums = tf.cond(
                 self._is_due(layers),

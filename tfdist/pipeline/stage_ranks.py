@@ -90,7 +90,7 @@ class StageRanks(PartitionedUpdater):
         self.peers = runner.group.split("data", lambda _: replicas, "gradients")
         self.along = runner.group.split("pipeline", lambda _: self.pipelines)
         if has_local_steps:
-            # Metrics are summed while a branch of the optimizer may still be using "pipeline".
+            # Sync policies find the ranks of one model under this name.
             runner.group.split("model", lambda _: self.pipelines)
 
         self._shard_groups: list[list[int]] = []
