@@ -82,3 +82,22 @@ def test_a_feature_leaves_changing_ranks_to_the_process_group(feature):
     assert files
     for name in ("is_elastic", "TcpTransport"):
         assert not [file.name for file in files if name in file.read_text()]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "horovod"))
+def test_a_rank_may_ignore_the_result_of_a_subgroup():
+    group = tfdist.HierarchicalStrategy().extended.group
+    subgroup = group.split("all", all_ranks)
+
+    @tf.function
+    def all_reduce(x):
+        totals = [
+            subgroup.all_reduce(x, "first"),
+            group.in_order(lambda name: subgroup.all_reduce(2 * x, name)),
+        ]
+        return totals if group.rank == 0 else [3 * x]
+
+    totals = [float(total[0]) for total in all_reduce(tf.ones([1]))]
+    group.barrier(lambda: "end")
+    assert totals == ([2, 4] if group.rank == 0 else [3])

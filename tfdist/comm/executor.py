@@ -240,10 +240,19 @@ class Sequencer:
         notes["sent"] = number
         with tf.control_dependencies([barrier]), distinct(number), outside_xla():
             if in_order or self._backend.in_order:
-                return self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
-            result = send(f"tfdist.{kind}.{number}")
-        # A backend's operation may not be stateful: a rank that ignores its result would prune it,
-        # and the others would hang.
+                result = self._in_order(lambda: send(f"tfdist.{kind}.{number}"))
+                if self._backend.in_order or _is_stateful(result):
+                    return result
+            else:
+                result = send(f"tfdist.{kind}.{number}")
+        return self.keep_alive(result)
+
+    def keep_alive(self, result: _Result) -> _Result:
+        """Makes a graph compute the result of a collective, and returns it.
+
+        Horovod's operations are not stateful: a rank that ignores a result would prune its
+        operation, and the others would hang. A control dependency does not prevent that.
+        """
         length = 1
         if self._backend is not self._backend.host:
             # No element is copied from the GPU. A constant zero would be optimized away.
@@ -281,6 +290,11 @@ class Sequencer:
     def _read_token(self) -> tf.Tensor:
         with tf.device("CPU:0"):
             return self._token.read_value()
+
+
+def _is_stateful(result: object) -> bool:
+    """Returns whether some tensors come from operations that TensorFlow never prunes."""
+    return all(tensor.op.op_def.is_stateful for tensor in tf.nest.flatten(result))
 
 
 def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:

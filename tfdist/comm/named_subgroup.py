@@ -129,7 +129,10 @@ class NamedSubgroup(Subgroup):
         # A group that continues alone may grow without a new trace.
         if not self.continues_alone and self.size == 1:
             return collective()
-        return self._executor.in_program_order(collective)
+        result = self._executor.in_program_order(collective)
+        if self._backend.in_order or tf.executing_eagerly():
+            return result
+        return self._executor.keep_alive(result)
 
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
         if not self.continues_alone:

@@ -493,7 +493,7 @@ def test_local_steps_have_the_factors_of_their_host():
 
 
 @pytest.mark.slow
-@on_ranks(Layout(4, 1, "mpi"))
+@on_ranks(Layout(4, 1, "mpi"), Layout(4, 1, "horovod"))
 def test_hosts_shard_their_factors_and_resume():
     """One rank of each host owns the only layer."""
 
