@@ -2,7 +2,7 @@
 
 import pytest
 
-from tfdist.cli.output import encode_failure, Output, summarize
+from tfdist.cli.output import encode_exception, encode_failure, Output, summarize
 
 BOX = (
     "-" * 74
@@ -91,3 +91,11 @@ def test_identical_failures_are_reported_once():
 
 def test_a_signal_without_a_name_is_reported_by_its_number():
     assert b"was killed by signal 40" in encode_failure(1, "host", -40, [])
+
+
+def test_an_exception_is_held_back_and_is_no_failure_report():
+    report = encode_exception(1, "b", ["  File a", "", "ValueError: no"]).decode()
+    text, output = shown("mpirun", *report)
+    assert text == ""
+    assert output.failures == {}
+    assert output.exceptions == {1: ["b raised an exception", "  File a", "", "ValueError: no"]}

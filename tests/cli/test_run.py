@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from tests.harness import launch_environ, skip_unless_installed
 from tfdist.cli.app import app
+from tfdist.cluster.uncaught import NOTICE
 
 TFDIST = [sys.executable, "-c", "from tfdist.cli import main; main()"]
 SCRIPT = """
@@ -26,6 +27,18 @@ else:
 
 def run(*argv):
     return CliRunner().invoke(app, ["run", *argv])
+
+
+def run_two_ranks(folder, launcher, *arguments):
+    argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py", *arguments]
+    environ = {
+        name: value
+        for name, value in launch_environ(folder).items()
+        if not name.startswith("OMPI_")
+    }
+    return subprocess.run(
+        argv, cwd=folder, env=environ, capture_output=True, text=True, timeout=120, check=False
+    )
 
 
 def test_the_command_is_shown_and_not_started():
@@ -137,15 +150,7 @@ def test_invalid_arguments(argv, message):
 def test_a_script_runs_on_two_ranks(tmp_path):
     skip_unless_installed("mpi")
     (tmp_path / "script.py").write_text(SCRIPT)
-    argv = [*TFDIST, "run", "--launcher", "mpirun", "-np", "2", "script.py", "--epochs", "3"]
-    environ = {
-        name: value
-        for name, value in launch_environ(tmp_path).items()
-        if not name.startswith("OMPI_")
-    }
-    result = subprocess.run(
-        argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False
-    )
+    result = run_two_ranks(tmp_path, "mpirun", "--epochs", "3")
     assert result.returncode == 0, result.stderr
     assert "RESULT 2 ['--epochs', '3']" in result.stdout
     assert "Rank 1 has waited 60 s" in result.stderr
@@ -188,15 +193,7 @@ raise ValueError("of rank 1")
 def test_a_failing_rank_is_reported_once(launcher, how, expected, tmp_path):
     skip_unless_installed({"mpirun": "mpi", "horovodrun": "horovod"}[launcher])
     (tmp_path / "script.py").write_text(FAILING)
-    argv = [*TFDIST, "run", "--launcher", launcher, "-np", "2", "script.py", how]
-    environ = {
-        name: value
-        for name, value in launch_environ(tmp_path).items()
-        if not name.startswith("OMPI_")
-    }
-    result = subprocess.run(
-        argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120, check=False
-    )
+    result = run_two_ranks(tmp_path, launcher, how)
     output = result.stdout + result.stderr
     assert result.returncode not in (0, None)
     assert result.stdout in ("hello of rank 0\n", "")  # mpirun drops what it has not yet passed on
@@ -204,6 +201,48 @@ def test_a_failing_rank_is_reported_once(launcher, how, expected, tmp_path):
         assert output.count(line) == 1, output
     assert "prterun" not in output
     assert "Horovod detected" not in output
+
+
+SLOW_TO_EXIT = """
+import atexit, sys, time
+# Registered first, so it runs after tfdist has told the other rank.
+atexit.register(lambda: time.sleep(float(sys.argv[1]) * rank))
+import tfdist
+strategy = tfdist.distribute()
+rank = strategy.rank
+
+def load_vocabulary():
+    raise KeyError("of rank 1")
+
+if rank == 1:
+    load_vocabulary()
+time.sleep(float(sys.argv[2]))
+strategy.barrier()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("launcher", "exit_s", "busy_s"),
+    [
+        ("mpirun", 0, 0),
+        ("mpirun", 10, 0),
+        ("horovodrun", 10, 0),
+        ("tensorflow", 10, 0),
+        ("mpirun", 0, 60),  # rank 1 aborts the job
+    ],
+)
+def test_the_traceback_is_shown_once_however_long_its_rank_takes_to_exit(
+    launcher, exit_s, busy_s, tmp_path
+):
+    if launcher != "tensorflow":
+        skip_unless_installed({"mpirun": "mpi", "horovodrun": "horovod"}[launcher])
+    (tmp_path / "script.py").write_text(SLOW_TO_EXIT)
+    result = run_two_ranks(tmp_path, launcher, str(exit_s), str(busy_s))
+
+    assert result.returncode != 0
+    assert result.stderr.count("in load_vocabulary") == 1, result.stderr
+    assert NOTICE not in result.stderr
 
 
 TALKING = """

@@ -64,9 +64,7 @@ def follow(
     by_outcomes = exit_code(outputs[1].outcomes)
     if signal.SIGINT in received:
         # The launcher's own complaint about interrupted ranks is left out.
-        failures = outputs[0].failures | outputs[1].failures
-        if failures:
-            _write(sys.stderr, _failure_summary(*outputs, has_failed=True))
+        _write(sys.stderr, _rank_reports(*outputs))
         # An elastic mpirun hides the exit codes of its ranks.
         is_unknown = (
             launcher == "mpirun" and job.min_processes and "saved" not in outputs[1].outcomes
@@ -255,14 +253,19 @@ def _write(target: IO[str], text: str) -> bool:
     return True
 
 
+def _rank_reports(out: Output, err: Output) -> str:
+    """Returns the last report of each rank that has failed, or has raised and was then killed."""
+    reports = out.exceptions | err.exceptions | out.failures | err.failures
+    return summarize(reports, f"{out.shown}\n{err.shown}")
+
+
 def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
-    """Returns the failure reports of the ranks, or the launcher's own message if there are none."""
+    """Returns the reports of the ranks, after the launcher's message if none reported its exit."""
     failures = {**out.failures, **err.failures}
     shown = f"{out.shown}\n{err.shown}"
     if has_failed:
-        if failures:
-            return summarize(failures, shown)
-        return "".join(out.launcher_lines + err.launcher_lines)
+        launcher_lines = [] if failures else out.launcher_lines + err.launcher_lines
+        return "".join(launcher_lines) + _rank_reports(out, err)
 
     # An elastic job continued without them; workers that came too late to join are no loss.
     too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 MAX_LINES = 60  # the last ones of a failing rank
 _MARKER = "\x02"
 _REPORT_LINE = re.compile(f"{_MARKER}(\\d+):([^{_MARKER}\n]*)\n?")
+_EXCEPTION_LINE = re.compile(rf"{_MARKER}raised (\d+) ([^{_MARKER}\n]*)")
 _STARTED = re.compile(rf"{_MARKER}started (\d+) ([1-9]\d*) (\S+) (\w\S*)")
 _EXITED = re.compile(rf"{_MARKER}exited (\d+) (\d+)")
 _OUTCOME = re.compile(rf"{_MARKER}outcome \d+ (\w+)")
@@ -42,6 +43,13 @@ def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> byte
     return report.encode(errors="replace")
 
 
+def encode_exception(rank: int, host: str, tail: Sequence[str]) -> bytes:
+    """Encodes the report of a rank that is still exiting; its failure report replaces this one."""
+    lines = [f"{host} raised an exception", *tail]
+    report = "".join(f"{_MARKER}raised {rank} {line}\n" for line in lines)
+    return report.encode(errors="replace")
+
+
 def encode_event(rank: int, event: str, *values: object) -> bytes:
     """Encodes an event of a rank for `tfdist run`.
 
@@ -65,6 +73,7 @@ class Output:
         self._rule = ""
         self._in_launcher_message = False
         self.failures: dict[int, list[str]] = {}  # the reports, by rank
+        self.exceptions: dict[int, list[str]] = {}  # those of `encode_exception`
         self.launcher_lines: list[str] = []  # the launcher's own failure messages
         self.shown = ""  # the tail of the text shown so far
 
@@ -95,6 +104,8 @@ class Output:
         self._begins_line = True
         for rank, text in _REPORT_LINE.findall(line):
             self.failures.setdefault(int(rank), []).append(text)
+        for rank, text in _EXCEPTION_LINE.findall(line):
+            self.exceptions.setdefault(int(rank), []).append(text)
         self.started |= {
             int(rank): (int(pid), host, address)
             for rank, pid, host, address in _STARTED.findall(line)

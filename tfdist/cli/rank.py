@@ -22,9 +22,10 @@ import threading
 import time
 from typing import IO
 
-from tfdist.cli.output import encode_event, encode_failure, MAX_LINES
+from tfdist.cli.output import encode_event, encode_exception, encode_failure, MAX_LINES
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, prepare_script_signals, Supervisor
 from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES, STATE_REFUSED
+from tfdist.cluster.uncaught import CAPTURED, NOTICE
 
 _LINE_LENGTH = 2_000
 # When this process exits, mpirun kills rank 0, which may be about to print the same error.
@@ -47,6 +48,8 @@ def main() -> None:
     saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
     os.environ["TFDIST_GRACE_PERIOD_S"] = grace_period
     os.environ[SAVES] = saves
+    captures_output = rank != 0 and mode == "first"
+    os.environ[CAPTURED] = "1" if captures_output else "0"
     script = os.getpid()
     if mode == "exec":
         # The parent becomes the script, and the child supervises it.
@@ -69,14 +72,13 @@ def main() -> None:
             _report(encode_event(rank, "outcome", outcome))
         return
 
-    captures_output = rank != 0 and mode == "first"
     stdout = subprocess.PIPE if captures_output else None
     stderr = subprocess.STDOUT if captures_output else None
     child = subprocess.Popen(
         argv, preexec_fn=_prepare_script, stdout=stdout, stderr=stderr, errors="replace"
     )
     tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
-    reader = threading.Thread(target=_collect_tail, args=(child.stdout, tail), daemon=True)
+    reader = threading.Thread(target=_collect_tail, args=(rank, child.stdout, tail), daemon=True)
     reader.start()
     supervisor.watch(child.pid, lambda: child.poll() is None)
     code = child.wait()
@@ -141,11 +143,15 @@ def _report(data: bytes) -> None:
         sys.stderr.flush()
 
 
-def _collect_tail(stream: IO[str] | None, tail: collections.deque[str]) -> None:
+def _collect_tail(rank: int, stream: IO[str] | None, tail: collections.deque[str]) -> None:
     if stream is None:
         return
     is_first = False
     while line := stream.readline(_LINE_LENGTH):
+        if line.endswith(NOTICE):
+            tail.extend(line.removesuffix(NOTICE).splitlines())  # output without a final newline
+            _report(encode_exception(rank, socket.gethostname(), list(tail)))
+            continue
         tail.append(line.rstrip())
         if _IS_FIRST.search(line):
             is_first = True

@@ -16,6 +16,7 @@ import numpy as np
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.settings import differences
+from tfdist.cluster.uncaught import announce_exception
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, terms
 from tfdist.comm.health.monitor import Monitor, Wait
@@ -451,5 +452,7 @@ def patch_excepthook(patch: Patch) -> None:
         for coordinator in _coordinators:
             coordinator._failure = describe_error(error)
         previous(kind, error, trace)
+        if isinstance(error, Exception):  # Ctrl-C is no failure
+            announce_exception()
 
     patch.set(sys, "excepthook", record_failure)
