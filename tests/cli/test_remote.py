@@ -2,13 +2,17 @@
 
 import sys
 import time
+from unittest import mock
 
 import pytest
 
 from tests.cli.stand_ins import host_list, measure_start, start
 from tests.cli.test_signals import wait_until
 from tfdist.cli.agent import EXIT_MARKER, EXIT_RECORD
+from tfdist.cli.hosts import read_hosts
 from tfdist.cli.remote import split_output
+from tfdist.cli.start import Job
+from tfdist.cli.workers import Workers
 
 FILLS_STDOUT = """
 import os, pathlib, select
@@ -45,6 +49,20 @@ def test_hosts_log_in_once_and_concurrently(tmp_path, monkeypatch):
     login = "until [ $(wc -l < logins) -ge 3 ]; do sleep 0.05; done"
     measure_start(tmp_path, 3, 16, file_limits=(16, 40), login=login)
     assert (tmp_path / "logins").read_text() == "\n" * 3
+
+
+def test_a_failed_login_is_repeated_only_for_a_joining_worker():
+    hosts = read_hosts([host_list(1, 2)])
+    workers = Workers(Job(2, hosts, ("true",), min_processes=1, max_processes=2))
+    with mock.patch("tfdist.cli.workers.RemoteHost") as login:
+        login.return_value.lost_code = 255
+        workers._start(0)
+        workers._start(1)
+        assert login.call_count == 1
+
+        workers._running.clear()
+        workers._add_worker()
+        assert login.call_count == 2
 
 
 @pytest.mark.slow

@@ -268,7 +268,9 @@ class Workers:
             return
 
         connection = self._connections.get(host)
-        if connection is None or connection.lost_code is not None:
+        # A host's initial ranks share one login, even if it fails before all have been started.
+        is_joining = rank >= self._job.size
+        if connection is None or (is_joining and connection.lost_code is not None):
             connection = RemoteHost(self._job, host)
             self._connections[host] = connection
         self._running[connection.start(rank, argv, variables)] = rank
