@@ -10,6 +10,7 @@ from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
 from tests.steps import BATCH, logged, replicas, X, Y
 from tests.training import dense
+from tfdist._compat.keras_version import KERAS_3
 
 
 class StoresBatchSize(keras.layers.Layer):
@@ -80,6 +81,12 @@ class HasLocalLiteral(ForOneProcess):
         return descend(self, (x, y + tf.zeros((BATCH // 2, 2))), 1)
 
 
+class HasLocalLiteralAfterCall(HasLocalLiteral):
+    def train_step(self, data):
+        self(data[0])
+        return super().train_step(data)
+
+
 class EvaluatesPerReplica(ForOneProcess):
     def test_step(self, data):
         return {"loss": tf.reduce_mean(self(data[0])) / replicas()}
@@ -124,12 +131,21 @@ def test_other_signs_of_a_step_for_replicas():
     check(RunsEagerly, BATCH // 2)
 
 
+def check_fails_with_warning(model_class):
+    with tfdist.HierarchicalStrategy().scope(), logged() as warnings, pytest.raises(ValueError):
+        train(model_class)
+    assert any("StoresBatchSize was built for the global batch" in line for line in warnings)
+
+
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_global_size_in_a_step_for_replicas_is_named():
-    with tfdist.HierarchicalStrategy().scope(), logged() as warnings, pytest.raises(ValueError):
-        train(HasLocalLiteral)
-    assert any("StoresBatchSize was built for the global batch" in line for line in warnings)
+    check_fails_with_warning(HasLocalLiteralAfterCall)
+    if KERAS_3:
+        check_fails_with_warning(HasLocalLiteral)
+    else:
+        # Keras 2 builds layers in the step, whose global trace fails before it reaches them.
+        check(HasLocalLiteral, BATCH // 2)
 
 
 @pytest.mark.slow
