@@ -2,6 +2,7 @@
 
 import pytest
 
+from tfdist.cli.follow import _failure_summary
 from tfdist.cli.output import encode_exception, encode_failure, Output, summarize
 
 BOX = (
@@ -99,3 +100,14 @@ def test_an_exception_is_held_back_and_is_no_failure_report():
     assert text == ""
     assert output.failures == {}
     assert output.exceptions == {1: ["b raised an exception", "  File a", "", "ValueError: no"]}
+
+
+def test_a_traceback_follows_the_launchers_message_if_no_rank_reported_its_exit():
+    report = encode_exception(1, "b", ["  File a", "ValueError: no"]).decode()
+    _, stdout = shown("mpirun")
+    _, stderr = shown("mpirun", report, BOX)
+
+    summary = _failure_summary(stdout, stderr, has_failed=True)
+
+    assert summary.index("prterun detected") < summary.index("File a")
+    assert summary.count("ValueError: no") == 1
