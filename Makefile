@@ -92,7 +92,7 @@ test-horovod: .venv/tested
 
 # The oldest versions that the current stack allows, and Keras 2.
 test-oldest test-addons: test-%: .venv-%/ready
-	.venv-$*/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),,or $(FAST))"
+	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),,or $(FAST))"
 
 # The selection of `make test` on any TensorFlow and Keras 3; each pair keeps its own environment.
 test-pair: $(PAIR)/ready

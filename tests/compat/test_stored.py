@@ -78,16 +78,21 @@ def test_a_checkpoint_of_one_process_resumes(release, name, tmp_path, caplog):
     assert ("tfdist 0.1.0" in caplog.text) == ((release, name) == ("0.1.0", "two_optimizers"))
 
 
-@pytest.mark.slow
-@pytest.mark.every_stack
-@on_ranks(Layout(2, 1, "mpi"))
-def test_checkpoints_of_two_ranks_resume():
-    strategy = tfdist.HierarchicalStrategy()
-    for release in RELEASES:
+def assert_two_ranks_resume(releases, strategy):
+    for release in releases:
         for name in (name for name, case in cases.TRAININGS.items() if case.ranks == 2):
             assert_resumes(
                 release, name, strategy, pathlib.Path(f"{release}-{name}-{strategy.rank}")
             )
+
+
+# Each release adds minutes over all stacks, so CI takes the one that needs the most migration.
+@pytest.mark.slow
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 1, "mpi"))
+def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_two_ranks_resume(RELEASES[:1], strategy)
     for number in range(4, FORMAT + 1):
         assert_resumes(
             f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}")
@@ -95,12 +100,15 @@ def test_checkpoints_of_two_ranks_resume():
 
 
 @pytest.mark.slow
-@pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
-def test_the_state_of_each_feature_resumes():
+def test_two_ranks_resume_from_later_releases():
+    assert_two_ranks_resume(RELEASES[1:], tfdist.HierarchicalStrategy())
+
+
+def assert_each_feature_resumes(releases):
     rank = tfdist.HierarchicalStrategy().rank
     tf.get_logger().addHandler(logged := logging.handlers.BufferingHandler(10**6))
-    for release in RELEASES[1:]:
+    for release in releases:
         folder = unpack(f"features/{release}", f"{release}-{rank}")
         for name in feature_cases.FEATURES:
             actual = feature_cases.train(name, folder / name, 3)
@@ -111,6 +119,19 @@ def test_the_state_of_each_feature_resumes():
     assert not [
         record.getMessage() for record in logged.buffer if "AutoGraph" in record.getMessage()
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_feature_resumes_from_its_oldest_fixture():
+    assert_each_feature_resumes(RELEASES[1:2])
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_feature_resumes_from_later_releases():
+    assert_each_feature_resumes(RELEASES[2:])
 
 
 @pytest.mark.every_stack
