@@ -30,7 +30,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent.parent / "examples"))
 
 import characters
 
-# Timings are repeated for each release, so they have a file with its own versions.
+# Timings depend on the machine, so they have a file with its own versions.
 ACCURACIES = common.RESULTS / "dgc.json"
 TIMINGS = common.RESULTS / "time_to_accuracy.json"
 TASKS = {"images": characters.load_images, "text": characters.load_text}

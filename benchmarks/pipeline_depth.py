@@ -66,7 +66,7 @@ def main() -> None:
 
 def save(section: str, key: str, result: dict) -> None:
     print(section, key, result, flush=True)
-    # Timings are repeated for each release, so they have a file with its own versions.
+    # Timings depend on the machine, so they have a file with its own versions.
     name = "pipeline_depth_speed" if section == "speed" else "pipeline_depth"
     with pathlib.Path(__file__).open() as lock:  # parts may run side by side
         fcntl.flock(lock, fcntl.LOCK_EX)

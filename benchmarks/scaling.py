@@ -34,7 +34,8 @@ from scaling_sides.workloads import WORKLOADS
 from tools.figures import scaling as figures
 
 MLPS = ("mlp", "gated_mlp")
-WITHOUT_PEERS = ("gated_mlp", *figures.HELD_OUT)
+HELD_OUT = ("mobilenet", "lstm")
+WITHOUT_PEERS = ("gated_mlp", *HELD_OUT)
 SELECTABLE = [name for name, side in SIDES.items() if side.baseline]
 RATE_MBIT = 10_000
 # The machine's speed drifts within seconds, so a fast model takes several short turns in a round.

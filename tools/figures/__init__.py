@@ -16,7 +16,6 @@ def refresh(text: str) -> str:
     """Returns the page's text with its tables regenerated."""
     rows = {
         "environments": tables.environments(),
-        "time_to_accuracy": tables.time_to_accuracy(),
         "storage_s3": tables.storage_s3(),
     }
     for table in tables.TABLES:

@@ -7,8 +7,7 @@ from statistics import median
 
 from tools.figures.tables import milliseconds, MODELS, RESULTS, Rows, with_range
 
-MAIN = ("resnet50", "efficientnet", "vit", "gpt2", "recommender", "mlp")
-HELD_OUT = ("mobilenet", "lstm")
+MAIN = ("resnet50", "vit", "recommender", "mlp")
 # A row has a title, and the sides whose times are its numerator and denominator. A trailing "*"
 # stands for the XLA setting at which tfdist is faster on that model.
 BASIC = {
@@ -99,10 +98,6 @@ def scaling_two_hosts(results: dict) -> Rows:
     return _table(results["step"], "Efficiency, 10 Gbit/s", MAIN, TWO_HOSTS)
 
 
-def scaling_held_out(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, one host", HELD_OUT, BASIC | SHARDED)
-
-
 def scaling_step_times(results: dict) -> Rows:
     def cell(*times_s):
         return " / ".join(milliseconds(1000 * median(values), ".1f") for values in times_s)
@@ -120,20 +115,8 @@ def scaling_by_hand(results: dict) -> Rows:
     rows = {
         "The hand-written loop, without XLA": ("tfdist", "by-hand"),
         "The hand-written loop, with XLA": ("tfdist-xla", "by-hand-xla"),
-        "Plain processes, without XLA": ("tfdist", "plain"),
-        "Plain processes, with XLA": ("tfdist-xla", "plain-xla"),
     }
-    return _table(results["step"], "Step time of tfdist vs.", ("mlp", "gated_mlp"), rows)
-
-
-def scaling_first_step(results: dict) -> Rows:
-    def cell(ours, plain):
-        return f"{_ratio_cell(ours, plain)} of {median(plain):.0f} s"
-
-    by_model = results["first_step"]
-    rows = {label: pair[::-1] for label, pair in BASIC.items()}
-    title = "Time to the first step vs. plain processes"
-    return _table(by_model, title, tuple(by_model), rows, cell)
+    return _table(results["step"], "Step time of tfdist vs.", ("mlp",), rows)
 
 
 def draw(results: dict, path: pathlib.Path) -> None:
@@ -173,9 +156,7 @@ def draw(results: dict, path: pathlib.Path) -> None:
 TABLES = (
     scaling,
     scaling_two_hosts,
-    scaling_held_out,
     scaling_step_times,
     scaling_jax,
     scaling_by_hand,
-    scaling_first_step,
 )

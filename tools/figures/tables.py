@@ -8,17 +8,7 @@ from statistics import mean, median, pstdev
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 Rows = Iterator[list[str]]
-MODELS = {
-    "resnet50": "ResNet-50",
-    "efficientnet": "EfficientNetB0",
-    "vit": "ViT",
-    "gpt2": "GPT-2",
-    "recommender": "Recommender",
-    "mlp": "MLP",
-    "gated_mlp": "Gated MLP",
-    "mobilenet": "MobileNet",
-    "lstm": "LSTM",
-}
+MODELS = {"resnet50": "ResNet-50", "vit": "ViT", "recommender": "Recommender", "mlp": "MLP"}
 
 
 def stored(benchmark: str) -> dict:
@@ -33,26 +23,9 @@ def milliseconds(ms: float, below_100: str) -> str:
     return format(ms, ".0f" if ms >= 100 else below_100)
 
 
-def step_profile(results: dict) -> Rows:
-    parts = ["collectives", "packing", "barrier", "input"]
-    yield ["Milliseconds", "Plain step", "Distributed step", *map(str.capitalize, parts)]
-    for model, sides in results["times_ms"].items():
-        for side, times in sides.items():
-            options = {"sharded": "`shard_optimizer`", "xla": "XLA", "10g": "10 Gbit/s"}
-            title = ", ".join([MODELS[model], *(options[key] for key in options if key in side)])
-            added = [times[part][1] - times[part][0] for part in parts]
-            yield [title, *(milliseconds(ms, ".1f") for ms in (*times["step"], *added))]
-
-
 def partitioning(results: dict) -> Rows:
     yield ["Case", "Baseline", "Step", "First step"]
-    release = "Release 1.1.0"
     titles = {
-        "mlp": ("Residual MLP", release),
-        "transformer": ("Transformer", release),
-        "convnet": ("Convolutional network", release),
-        "resnet50": ("ResNet-50", release),
-        "gpt2": ("GPT-2, 12 narrow blocks", release),
         "simclr": ("SimCLR", "A manual `all_gather`"),
         "sync_batch_norm": ("`sync_batch_norm`, four convolutional blocks", "Without the option"),
         "global_randomness": ("`global_randomness`, the same network", "Without the option"),
@@ -63,7 +36,7 @@ def partitioning(results: dict) -> Rows:
 
 
 def allreduce(results: dict) -> Rows:
-    yield ["Milliseconds", "Small step", "All-reduce, one host", "Two hosts, 1 Gbit/s"]
+    yield ["Milliseconds", "One host", "Two hosts, 1 Gbit/s"]
     titles = {
         "tfdist-mpi": "tfdist, MPI",
         "tfdist-tensorflow": "tfdist, TCP",
@@ -72,10 +45,9 @@ def allreduce(results: dict) -> Rows:
         "multiworker": "MultiWorkerMirroredStrategy",
         "ddp": "PyTorch DDP, Gloo",
     }
-    small = stored("small_steps")["medians_ms"]
     layouts = results["medians_s"]
     for side in layouts["one host"]:
-        times_ms = [small[side], *(1000 * layout[side] for layout in layouts.values())]
+        times_ms = [1000 * layout[side] for layout in layouts.values()]
         yield [titles[side], *(milliseconds(ms, "#.3g") for ms in times_ms)]
 
 
@@ -138,7 +110,6 @@ def _summary_ms(seconds: dict) -> str:
 
 def simulated_world(results: dict) -> Rows:
     columns = {
-        "Tracing (CPU time, one run)": "{trace_s:.0f} s",
         "Largest message (elements)": "{largest_message:,}",
         "Traffic": "{traffic:.3f}",
     }
@@ -228,44 +199,6 @@ def dgc(results: dict) -> Rows:
             yield [title, *(cell(cases, name) if name in cases else "" for cases in tasks)]
 
 
-def time_to_accuracy() -> Rows:
-    def seconds(run: dict, goal: float) -> float | None:
-        return next(
-            (
-                s
-                for s, accuracy in zip(run["times_s"], run["accuracy"], strict=True)
-                if accuracy >= goal
-            ),
-            None,
-        )
-
-    yield [
-        "Width, first batch, precision",
-        "Sparsity",
-        "Ranks",
-        "Seed",
-        "Dense LARS, seed 0",
-        "Five methods",
-        "Speedup",
-    ]
-    cases = stored("time_to_accuracy")["runs"]["text"]
-    wide = "1,024, 128, bfloat16"
-    for names, labels in {
-        ("lars-wide", "recipe-wide"): (wide, "99%", "2"),
-        ("lars-wide", "recipe-sparser"): (wide, "99.5%", "2"),
-        ("lars", "recipe"): ("256, 256, float16", "99%", "3"),
-    }.items():
-        dense, sparse = (cases[f"{name}-timed"] for name in names)
-        for seed, own in sparse.items():
-            runs = dense["0"], own
-            times_s = [seconds(run, runs[0]["accuracy"][-1] - 1) for run in runs]
-            cells = (
-                f"{f'{s:.0f} s' if s else 'Never'} ({run['accuracy'][-1]:.1f}%)"
-                for s, run in zip(times_s, runs, strict=True)
-            )
-            yield [*labels, seed, *cells, f"{times_s[0] / times_s[1]:.2f}x" if all(times_s) else ""]
-
-
 def pipeline(results: dict) -> Rows:
     titles = ["One device", "spectrain", "stale", "stash", "gpipe", "1f1b"]
     yield ["", *titles]
@@ -283,20 +216,6 @@ def pipeline_depth(results: dict) -> Rows:
             f"{title}, 8 stages",
             *(f"{mean(scores):.2f}±{pstdev(scores):.2f}" for scores in sides),
         ]
-    for name, case in stored("pipeline_depth_speed")["results"]["speed"].items():
-        rates = case["samples_per_s"]
-        where = "simulated devices" if name == "simulated" else f"stages of width {case['width']}"
-        ratios = [
-            ours / other for ours, other in zip(rates["spectrain"], rates["gpipe"], strict=True)
-        ]
-        yield [f"Throughput vs. GPipe, {case['stages']} {where}", "", with_range(ratios)]
-
-
-def device_backend(results: dict) -> Rows:
-    yield ["gradients", "with its default packing", "with packs of 1 MiB"]
-    sides = ("MultiWorkerMirroredStrategy", "the same with packs of 1 MiB")
-    for size in (key for key in results if key.endswith(" MB")):
-        yield [size, *(with_range(results[size]["speedups"][side]) for side in sides)]
 
 
 def environments() -> Rows:
@@ -320,9 +239,7 @@ def environments() -> Rows:
 
 
 TABLES = (
-    step_profile,
     partitioning,
-    device_backend,
     allreduce,
     compression,
     checkpoint,
