@@ -23,7 +23,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic equality features
+SOAKS = checkpoint elastic equality features input
 SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -59,7 +59,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality or features
+soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality, features or input
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -163,7 +163,7 @@ system-slurm: .venv/ready
 	.venv/bin/python tests/system/run_slurm.py
 
 system-torch: .venv-torch/tested
-	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py tests/data/test_torch_loaders.py -k torch
+	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py tests/data/test_torch_loaders.py tests/data/test_split_input.py -k torch
 
 system-trackers: .venv-torch/tested
 	.venv-torch/bin/python -m pip install --quiet --no-compile -e '.[trackers]'
@@ -200,6 +200,10 @@ soak-equality: .venv/tested
 # Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run.
 soak-features: .venv/tested
 	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
+
+# Interrupt and resume 200 random input pipelines under `shard_input`, on 2 and 3 ranks.
+soak-input: .venv/dev
+	TFDIST_TEST_CHAINS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_split_chains.py
 
 # ---- Maintenance
 

@@ -21,6 +21,7 @@ from tfdist.callbacks._parts.epoch_logs import EpochLogs, fill_history, plain_lo
 from tfdist.callbacks._parts.resumption import (
     best_weights,
     callbacks_of,
+    input_shares,
     record_trained,
     Resumption,
 )
@@ -441,6 +442,7 @@ class CheckpointAndResume(ControlCallback):
             "model": signature(self.model),
             "rates": rate_indices(self.model),
             "script": self._script,
+            "input_shares": input_shares(),
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "torch": running_fit().epochs.torch_input.get_state(),
             "callbacks": callback_states.collect(fit_callbacks()),

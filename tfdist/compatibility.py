@@ -27,6 +27,7 @@ class Feature(enum.Enum):
     GLOBAL_CLIPPING = "clipping by the global norm"
     GLOBAL_SHARDING = "`shard_optimizer=True`"
     HOROVOD = "the Horovod backend"
+    INPUT_SHARDING = "`shard_input`"
     KERAS_2 = "Keras 2"
     KFAC = "`KFAC`"
     LOCAL_PIPELINE = "a pipeline within a process"
@@ -107,6 +108,13 @@ CONFLICTS = (
     ),
     _conflict(
         "ELASTIC PER_RANK_DATA", "the other ranks must be able to read the samples of a lost one"
+    ),
+    _conflict(
+        "ELASTIC INPUT_SHARDING", "the other ranks must be able to read the samples of a lost one"
+    ),
+    _conflict("INPUT_SHARDING SYNC", "ranks must agree on each batch; use `AutoShardPolicy.FILE`"),
+    _conflict(
+        "INPUT_SHARDING PIPELINE", "a pipeline divides batches itself; use `AutoShardPolicy.FILE`"
     ),
     _conflict(
         "SYNC POWER_SGD",

@@ -20,6 +20,7 @@ from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.split.dataset import SplitDataset
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
@@ -137,6 +138,11 @@ class Resumption:
                 "process trained in %s. Use a separate directory for each `fit`.",
                 directory,
             )
+        if self.position.read and self._about.get("input_shares") != input_shares():
+            _log.warning(
+                "`shard_input` or the number of ranks has changed since the checkpoint, so the "
+                "rest of this pass over the data repeats some samples and misses others."
+            )
         changed = changes(self._about.get("script", script), script)
         message = describe_resume(
             self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
@@ -218,6 +224,12 @@ class Resumption:
         self.restore_callbacks()
         if has_metrics:
             restore_metrics(self._model, self._state["metrics"], self._runner.group)
+
+
+def input_shares() -> list[int] | None:
+    """Returns the devices of each rank, if the order of the training data depends on them."""
+    data = running_fit().epochs.distributed_dataset
+    return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
 
 
 def best_weights(group: ProcessGroup) -> dict[str, Shard]:

@@ -358,7 +358,7 @@ CHAINS = {
             .batch(8)
             .repeat(2)
         ),
-        True,
+        False,  # a cached sample may go to any rank
     ),
     "text": (
         lambda: (

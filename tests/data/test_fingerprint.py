@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.fingerprint import fingerprint_of, fingerprint_of_sample, has_labels, numbered
+from tfdist.data.fingerprint import fingerprint_of, has_labels, numbered
 
 NUMBERS = np.arange(12).reshape(4, 3)
 LONG = np.zeros((2, 3000), "float32")
@@ -52,9 +52,6 @@ def test_the_start_of_long_samples():
     assert int(fingerprint_of(tf.constant(LONG))) == int(fingerprint_of(tf.constant(other)))
     assert int(fingerprint_of(tf.constant(LONG), covers="all")) != int(
         fingerprint_of(tf.constant(other), covers="all")
-    )
-    assert int(fingerprint_of_sample(tf.constant(LONG[0]))) != int(
-        fingerprint_of_sample(tf.constant(other[0]))
     )
 
 

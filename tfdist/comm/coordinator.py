@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import NamedTuple
 
@@ -54,7 +54,7 @@ class Coordinator:
     """A barrier that raises the same error on all ranks if they disagree.
 
     Mismatched collectives hang, or mix up data. So every step, and every other use of the network,
-    begins with a barrier: an all-reduce of 96 bytes, which shows whether all ranks have the same
+    begins with a barrier: an all-reduce of 104 bytes, which shows whether all ranks have the same
     purpose. If not, they all-gather their purposes. A rank whose script ends or fails also enters a
     barrier, with the reason.
 
@@ -77,6 +77,8 @@ class Coordinator:
         were_all_interrupted: Whether Ctrl-C has ended the last Keras method on all ranks together.
         weights_checksum: Returns a checksum of the weights that were trained outside of steps,
             which ranks compare when they leave.
+        next_batch: A hash of up to 40 bits that describes the batch that this rank has read ahead.
+        common_next_batch: That hash if all ranks had it, as of the last barrier; otherwise 0.
         monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each
             rank; empty for none.
@@ -96,6 +98,8 @@ class Coordinator:
         self.is_interrupted = False
         self.is_any_interrupted = False
         self.were_all_interrupted = False
+        self.next_batch = 0
+        self.common_next_batch = 0
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.weights_checksum: Callable[[], int] = lambda: 0
@@ -149,6 +153,15 @@ class Coordinator:
         """
         self.barrier(purpose)
         return self._communicate(np.array([value], np.int64), purpose).tolist()
+
+    def all_to_all(self, purpose: str, messages: Mapping[int, bytes]) -> dict[int, bytes]:
+        """Runs a barrier, and then `ControlPlane.all_to_all`.
+
+        This is a collective: every rank must call it.
+        """
+        self.barrier(purpose)
+        with self._reporting_lost_rank(purpose):
+            return self._control.all_to_all(messages)
 
     def first_text(self, purpose: str, text: str) -> str:
         """Returns the text of the first rank that has one; only that text is sent.
@@ -299,7 +312,9 @@ class Coordinator:
             state += _LEAVING
         if stays or self.monitor.interrupt.reason:
             state += _FAILED
-        return np.array([value, state, asks, *purpose_terms, flags, *data_terms], np.int64)
+        return np.array(
+            [value, state, asks, *purpose_terms, flags, *data_terms, self.next_batch], np.int64
+        )
 
     def _reduce(
         self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False
@@ -310,7 +325,7 @@ class Coordinator:
         interrupt = self.monitor.interrupt
         try:
             while True:
-                total, present, all_asks, *sums = self._communicate(
+                total, present, all_asks, *sums, next_batches = self._communicate(
                     local.copy(), text, reduces=True
                 ).tolist()
                 if all_asks < _REQUEST or present >= _FAILED:
@@ -328,6 +343,8 @@ class Coordinator:
             self.monitor.num_barriers += 1
         leaving, count = divmod(present % _FAILED, _LEAVING)  # a rank may have been lost since
         num_preempted, num_join_requests = divmod(all_asks % _REQUEST, _PREEMPTED)
+        next_batch = int(local[-1])
+        self.common_next_batch = next_batch if next_batches == next_batch * count else 0
         self.is_any_preempted = bool(num_preempted)
         self.has_join_requests = bool(num_join_requests)
         num_interrupted, flags = divmod(sums[4], _INTERRUPTED)
@@ -360,10 +377,15 @@ class Coordinator:
             self.has_join_requests = False
 
     def _communicate(self, array: np.ndarray, purpose: str, *, reduces: bool = False) -> np.ndarray:
-        try:
+        with self._reporting_lost_rank(purpose):
             if reduces:
                 return self._control.all_reduce_array(array)
             return self._control.all_gather_array(array)
+
+    @contextlib.contextmanager
+    def _reporting_lost_rank(self, purpose: str) -> Iterator[None]:
+        try:
+            yield
         except Exception as error:
             self._is_closed = True
             raise RankMismatchError(

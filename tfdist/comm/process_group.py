@@ -325,6 +325,10 @@ class ProcessGroup:
     def last_fingerprint(self) -> int:
         return abs(int(self._fingerprint.numpy())) % EVEN
 
+    def record_mismatch(self, error: RankMismatchError) -> None:
+        """Keeps an error for `mismatch_in`, before it passes through a graph."""
+        self._global_executor.mismatch = error
+
     def mismatch_in(self, message: str) -> RankMismatchError | None:
         """Returns the barrier's error behind a message; TensorFlow passes on only its text."""
         error = self._global_executor.mismatch

@@ -30,6 +30,7 @@ class StepClock:
         self._read_eagerly_s = 0.0
         self._step_waited_s = 0.0
         self._step_read_s = 0.0
+        self._reads_in_graph = False
         self._input_s = host_variable(0, tf.float64)
         self._wire_s = host_variable(0, tf.float64)
         self._idle_since_s = host_variable(0, tf.float64)
@@ -45,13 +46,23 @@ class StepClock:
         self._waited_s += self._step_waited_s
         self._read_eagerly_s += self._step_read_s
 
+    @property
+    def input_s(self) -> float:
+        """The total seconds of input."""
+        in_graph_s = float(self._input_s.numpy()) if self._reads_in_graph else 0.0
+        return self._read_eagerly_s + in_graph_s
+
     def read(self) -> tuple[float, float, float, int]:
         """Returns the total seconds of input, waiting and communication, and the bytes sent.
 
         Bytes are counted as they are passed to the backend.
         """
-        input_s = self._read_eagerly_s + float(self._input_s.numpy())
-        return input_s, self._waited_s, float(self._wire_s.numpy()), int(self._sent_bytes.numpy())
+        return (
+            self.input_s,
+            self._waited_s,
+            float(self._wire_s.numpy()),
+            int(self._sent_bytes.numpy()),
+        )
 
     def reading(self, next_batch: Callable[[], _Result]) -> _Result:
         """Times the reading of a batch, in a graph or, as in Keras 3, eagerly."""
@@ -60,6 +71,7 @@ class StepClock:
             batch = next_batch()
             self._step_read_s += time.perf_counter() - start_s
             return batch
+        self._reads_in_graph = True
         with tf.device("CPU:0"):
             start_s = tf.timestamp()
         with tf.control_dependencies([start_s]):

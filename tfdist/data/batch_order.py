@@ -32,7 +32,9 @@ class BatchOrder:
         replay: Those to use for the next pass, instead of drawing them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_split: bool = False) -> None:
+        # Under `shard_input` the global generator differs by rank, but one order is saved for all.
+        self._draw = random.Random(0).shuffle if is_split else random.shuffle
         self.current: Sequence[int] = ()
         self.replay: Sequence[int] = ()
 
@@ -47,5 +49,5 @@ class BatchOrder:
         if len(replay) == len(indices):
             indices[:] = replay
         else:
-            random.shuffle(indices)
+            self._draw(indices)
         self.current = tuple(indices)

@@ -24,8 +24,8 @@ whole batches          a batch that the step shards itself
 class BatchSource(Protocol):
     """The input of a `RankDataset`. Subclass it to inherit the defaults.
 
-    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput` and the clients of federated
-    averaging.
+    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput`, `SplitInput` and the clients
+    of federated averaging.
 
     Attributes:
         common_dataset: The dataset that all ranks have in common, if there is one; it explains a
@@ -50,6 +50,11 @@ class BatchSource(Protocol):
     def undecoded(self) -> tf.data.Dataset:
         """The cheapest dataset that has the shuffles and caches of `dataset`."""
         return self.dataset
+
+    @property
+    def repeats_work(self) -> bool:
+        """Whether `shard_input` could save this rank work."""
+        return False
 
     @property
     def client_datasets(self) -> list[tf.data.Dataset]:

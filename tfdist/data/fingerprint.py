@@ -89,11 +89,6 @@ def has_labels(spec: object) -> bool:
     return bool(_labels(dense_specs))
 
 
-def fingerprint_of_sample(sample: object) -> tf.Tensor:
-    """Returns a fingerprint of all of one sample."""
-    return _hash(tf.nest.flatten(sample))
-
-
 def joined(fingerprints: list[tf.Tensor]) -> tf.Tensor:
     """Combines fingerprints into one."""
     return _hash([tf.stack(fingerprints)])
@@ -111,6 +106,11 @@ def numbered(fingerprint: tf.Tensor, number: int | tf.Tensor) -> tf.Tensor:
     """
     number = tf.bitwise.bitwise_and(tf.cast(number, tf.int64), _NUMBER)
     return tf.bitwise.bitwise_or(tf.bitwise.bitwise_and(fingerprint, _HASH), number)
+
+
+def numbered_checksum(checksum: int, number: int) -> int:
+    """Does what `numbered` does, for a Python integer of 32 bits."""
+    return (checksum << NUMBER_BITS ^ checksum << 30) & _HASH | number & _NUMBER
 
 
 def accumulate(

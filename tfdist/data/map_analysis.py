@@ -1,11 +1,12 @@
 """Checks whether a traced `tf.data.Dataset.map` function is pure and works per sample."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
 from tfdist.data.batches import with_unknown_batch_size
+from tfdist.data.random_maps import has_constant_seed, has_draws, is_draw
 from tfdist.spmd.graphs import called_graphs
 from tfdist.spmd.independence import why_not_independent
 
@@ -57,27 +58,31 @@ def trace(
     return dataset.map(function)._map_func.function
 
 
-def why_not_pure(graph: tf.Graph) -> str:
+def why_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> str:
     """Returns why a function, or one that it calls, is not pure; "" if it is pure.
 
-    A pure function can be applied to only some elements, or in another process.
+    A pure function can be applied to only some elements, or in another process. With `may_draw`,
+    it may draw random numbers, for which the caller gives each rank a stream.
     """
+    return next(reasons_not_pure(graph, may_draw=may_draw), "")
+
+
+def reasons_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> Iterator[str]:
+    """Yields all reasons of `why_not_pure`."""
     for op in graph.get_operations():
+        if may_draw and is_draw(op):
+            continue
         if (op.op_def.is_stateful and op.type not in ONLY_READ) or op.type in SEEDLESS:
             reason = next(text for pattern, text in REASONS.items() if re.search(pattern, op.type))
-            return f"{reason} ({op.type})"
+            yield f"{reason} ({op.type})"
         for called in called_graphs(op):
-            why = (
-                why_not_pure(called)
-                if called
-                else f"calls a function that cannot be inspected ({op.type})"
-            )
-            if why:
-                return why
-    return ""
+            if called:
+                yield from reasons_not_pure(called, may_draw=may_draw)
+            else:
+                yield f"calls a function that cannot be inspected ({op.type})"
 
 
-def why_not_per_sample(graph: tf.Graph) -> str:
+def why_not_per_sample(graph: tf.Graph, *, may_draw: bool = False) -> str:
     """Returns why a function from `trace` cannot be applied to a shard; "" if it can.
 
     It can if its result for a shard equals that shard of its result for the batch.
@@ -86,4 +91,10 @@ def why_not_per_sample(graph: tf.Graph) -> str:
     differ in the last bit, since TensorFlow computes some ops (`exp`, `matmul`) differently for
     fewer samples.
     """
-    return why_not_pure(graph) or why_not_independent(graph)
+    reason = why_not_pure(graph, may_draw=may_draw)
+    if reason:
+        return reason
+    draws = may_draw and has_draws(graph)
+    if draws and not all(tensor.shape[1:].is_fully_defined() for tensor in graph.outputs):
+        return "may draw one shape for whole batches"
+    return why_not_independent(graph, has_own_seeds=draws and not has_constant_seed(graph))

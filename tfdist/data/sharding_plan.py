@@ -22,8 +22,8 @@ ORDER = (
 )
 # The advice for a reason that contains the key.
 _INSTEAD = {
-    "modifies state": "put the layer into the model, or use tfdist.data.augment",
-    "random numbers": "use tfdist.data.augment, or put the layer into the model",
+    "modifies state": "pass num_parallel_calls, or put the layer into the model",
+    "random numbers": "pass num_parallel_calls, or use tfdist.data.augment",
     "whole batches": "map before `batch`, or put the layer into the model",
     "longest": "map before it, or pass static padded_shapes",
     "filter": "filter before `map`",
@@ -32,7 +32,7 @@ _INSTEAD = {
     "to a file": "cache in memory",
     "between passes": "shuffle and augment after `cache`",
     "shuffle cannot": "shuffle before `map`",
-    "cached batches": "cache before `batch`",
+    "another rank": "distribute(shard_input=True)",
 }
 _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
@@ -118,15 +118,11 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
     return plan if plan.is_sharded else _all_global(plan)
 
 
-def with_global_batch_caches(node: Node) -> Node:
-    """Marks caches of batches as global, since cached shards become stale in an elastic job."""
+def with_global_caches(node: Node) -> Node:
+    """Marks caches as global, since cached shards become stale in an elastic job."""
     if node.kind == "cache":
-        return dataclasses.replace(
-            node, why_global=lambda: "cached batches must fit any number of ranks"
-        )
-    if node.kind in BATCHES:
-        return node
-    return dataclasses.replace(node, inputs=tuple(map(with_global_batch_caches, node.inputs)))
+        return dataclasses.replace(node, why_global=lambda: "a cache must fit any number of ranks")
+    return dataclasses.replace(node, inputs=tuple(map(with_global_caches, node.inputs)))
 
 
 def _all_global(plan: ShardingPlan) -> ShardingPlan:
@@ -140,7 +136,7 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     """
     if node.kind in BATCHES:
         reason = "" if is_end and node.kind == "padded_batch" else node.why_global()
-        samples = _of_samples(node.inputs[0])
+        samples = _of_samples(node.inputs[0], has_fixed_shards=node.kind != "rampable")
         if reason or not samples.is_sharded:
             return ShardingPlan(node, "global", (_all_global(samples),), reason)
         return ShardingPlan(node, "local", (samples,))
@@ -154,11 +150,19 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     return ShardingPlan(node, "local", inputs)
 
 
-def _of_samples(node: Node) -> ShardingPlan:
+def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
+    """Plans a transformation that yields samples.
+
+    `has_fixed_shards` means that they are batched as they are, so a rank can cache its shards.
+    """
     reason = _why_global(node)
     if reason:
         return ShardingPlan(node, "global", reason=reason)
-    inputs = tuple(map(_of_samples, node.inputs))
+    are_fixed = has_fixed_shards and node.kind in ("options", "prefetch")
+    inputs = tuple(_of_samples(upstream, has_fixed_shards=are_fixed) for upstream in node.inputs)
+    if node.kind == "cache" and inputs[0].is_sharded and not has_fixed_shards:
+        reason = "a cached sample may belong to another rank in the next epoch"
+        return ShardingPlan(node, "global", reason=reason)
     if node.kind == "shuffle":
         return _of_shuffle(node, inputs[0], "unmapped")
     if node.kind == "map":

@@ -17,6 +17,7 @@ from tfdist._compat.calls import Call, is_torch_loader, is_trained_on
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.split.loader import OwnLoader
 from tfdist.errors import UnsupportedError
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.torch_generator import imported_torch, set_torch_state, torch_state
@@ -63,6 +64,7 @@ class TorchInput:
         if is_torch_loader(x) and not self._is_per_rank:
             self._loader = x
         self._group = group
+        self.own_batches: OwnLoader | None = None  # replaces the loader under `shard_input`
         self._shares_generators = self.is_loader
         validation = call.arguments.get("validation_data") if call else None
         self._loaders: list[DataLoader] = list(filter(is_torch_loader, (x, validation)))
@@ -206,7 +208,7 @@ class TorchInput:
         self._pass = state
         length = len(loader) if hasattr(loader.dataset, "__len__") else None
 
-        batches = iter(loader)
+        batches = iter(loader if self.own_batches is None else self.own_batches)
         for batch in batches:
             state["loaded"] += 1
             surplus = []

@@ -1,5 +1,6 @@
 """Tracks which dataset the steps read, to explain a failure or a difference between ranks."""
 
+import itertools
 import json
 
 import tensorflow as tf
@@ -8,6 +9,8 @@ from tfdist._compat.calls import Call, is_trained_on
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.chain import facts_of, static_batch_size
 from tfdist.data.diagnosis import NUMBER_BITS, reason_of
+from tfdist.data.input_wait import InputWait
+from tfdist.data.split.share import Layout
 
 
 class InputTracker:
@@ -17,6 +20,10 @@ class InputTracker:
         dataset: The user's dataset that was iterated last; None if none was.
         first_stages: The first rank of each pipeline over ranks; empty without any.
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
+        wait: Measures the wait for input, on the rank that would report it.
+        python_layout: How the Python source behind the next dataset was split, or why it was not.
+        iterator_names: Numbers the iterators of split inputs.
+        notices: Why inputs were not split, as far as that was logged.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
@@ -24,6 +31,10 @@ class InputTracker:
         self.dataset: tf.data.Dataset | None = None
         self.first_stages: list[int] = []
         self.is_sharded = False
+        self.wait: InputWait | None = None
+        self.python_layout: Layout | str | None = None
+        self.iterator_names = itertools.count()
+        self.notices: set[str] = set()
 
     @property
     def batch_size(self) -> int | None:
@@ -48,11 +59,14 @@ class InputTracker:
         """Returns what is known of the dataset, as JSON."""
         return json.dumps(facts_of(self.dataset) if self.dataset is not None else {})
 
-    def explain_failure(self, message: str) -> str:
+    def explain_failure(self, message: str, *, is_split: bool = False) -> str:
         """Prefixes an error message with which batch could not be read, and why.
 
         Other ranks see only this first line.
         """
+        if is_split:  # its position in the user's dataset is unknown
+            reason = reason_of(message)
+            return f"Rank {self._group.rank} cannot read batches of its share: {reason}\n{message}"
         number = self._group.last_fingerprint % 2**NUMBER_BITS
         size = self.batch_size
         which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""

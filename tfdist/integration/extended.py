@@ -25,6 +25,7 @@ from tfdist.data.datasets.cache_files import creating_shards
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
+from tfdist.data.split.sources import split_dataset
 from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
@@ -151,6 +152,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     ) -> RankDataset:
         if self.runner.sync.has_client_data and is_trained_on(current_call()):
             return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
+        split = split_dataset(dataset, self._container_strategy())
+        if split is not None:
+            return split
         return distribute_dataset(dataset, self._container_strategy(), self.runner.inputs)
 
     def _distribute_datasets_from_function(

@@ -12,8 +12,10 @@ from tensorflow.python.ops import stateful_random_ops
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variables import copies, unwrap
 from tfdist.spmd.markers import mark, Seed
 from tfdist.spmd.op_seeds import record_seed
+from tfdist.state.random_states import is_python_unseeded
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
@@ -73,6 +75,10 @@ def patch_seeds(patch: Patch) -> None:
     @functools.wraps(original)
     def next_seed(self: keras.random.SeedGenerator, *args: object, **kwargs: object) -> tf.Tensor:
         seed = original(self, *args, **kwargs)
+        if self._initial_seed is None and tf.is_symbolic_tensor(seed) and is_python_unseeded():
+            # For `random_maps`, which sees only the handles that a function has captured.
+            for copy in copies(unwrap(self.state)):
+                copy.handle.tfdist_is_unseeded = True
         if is_tracing_globally() and tf.is_symbolic_tensor(seed):
             return mark([seed], Seed())[0]
         if tf.is_tensor(seed) and seed_offset():

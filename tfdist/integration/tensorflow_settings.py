@@ -21,7 +21,7 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.coordinator import Coordinator
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
-from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
 from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
@@ -74,10 +74,15 @@ def synchronize_process_settings(
         patch_onednn_ops()
     if world.has_peers:
         coordinate_checkpoint_saving(control)
+        # The states differ unless the script has seeded Python's generator.
+        states = coordinator.gather("compare generators", hash(random.getstate()[1]))
+        is_unseeded = len(set(states)) > 1 and context.global_seed() is None
         _share_seed(coordinator.gather("share a seed", secrets.randbits(31))[0])
         # A script may split its data at random: each rank would train on samples that another one
         # validates on.
         set_random_state(control.broadcast_array(random_state()))
+        if is_unseeded:
+            mark_as_unseeded()
         set_torch_state(control.broadcast_bytes(torch_state()))
 
 

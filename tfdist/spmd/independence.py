@@ -49,10 +49,11 @@ def for_any_batch_size(
     return tf.function(function, input_signature=signature, autograph=False)
 
 
-def why_not_independent(graph: tf.Graph) -> str:
+def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
     """Returns why a function's result for a shard may not be that shard of its result; or "".
 
-    All arguments but scalars have the samples on axis 0. The function must be pure.
+    All arguments but scalars have the samples on axis 0. The function must be pure, except that it
+    may draw random numbers if each shard `has_own_seeds`.
     """
     arguments = _arguments(graph)
     if any(tensor.dtype == tf.variant for tensor in arguments):
@@ -60,7 +61,7 @@ def why_not_independent(graph: tf.Graph) -> str:
     if any(tensor.shape.rank and tensor.shape[0] is not None for tensor in arguments):
         return "was traced for a fixed batch size"
 
-    reason = _Analysis(graph).why_not_independent()
+    reason = _Analysis(graph, has_own_seeds=has_own_seeds).why_not_independent()
     if reason and any(tensor.shape.rank is None for tensor in arguments):
         # Rules need ranks, but a function like `x / 255` is independent for all of them. A rule may
         # fail for a rank that its operation does not accept.
@@ -147,12 +148,15 @@ class _Analysis:
     Args:
         graph: The function.
         rank_offset: If set, arguments of unknown rank get ranks that differ from each other.
+        has_own_seeds: Whether the function's seeds differ between shards.
 
     Attributes:
         causes: Those of the operations on which a result depends.
     """
 
-    def __init__(self, graph: tf.Graph, rank_offset: int | None = None) -> None:
+    def __init__(
+        self, graph: tf.Graph, rank_offset: int | None = None, *, has_own_seeds: bool = False
+    ) -> None:
         self._batch = Batch(0)
         inputs = [Value.of(tensor) for tensor in graph.inputs]
         for index, tensor in enumerate(_arguments(graph)):
@@ -160,7 +164,7 @@ class _Analysis:
                 inputs[index] = samples_like(tensor, self._batch)
             if tensor.shape.rank is None and rank_offset is not None:
                 inputs[index].refine((None,) * (1 + (rank_offset + index) % _MAX_RANK))
-        self.plan = plan_graph(graph, inputs, self._result_placement)
+        self.plan = plan_graph(graph, inputs, self._result_placement, has_own_seeds=has_own_seeds)
 
         self._producers: dict[Value, Node] = {}
         self._causes: dict[Value, list[tf.Operation]] = {}

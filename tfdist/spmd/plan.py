@@ -130,6 +130,7 @@ def plan_graph(
     result_placement: Callable[[Value], Placement] = lambda value: REPLICATED,
     *,
     global_randomness: bool = False,
+    has_own_seeds: bool = False,
     shards_selections: bool = False,
     has_gathered_inputs: bool = False,
     obstacle: str = "",
@@ -141,6 +142,7 @@ def plan_graph(
         inputs: What the replicas have of each input, captures included.
         result_placement: Chooses the placement in which an output is returned.
         global_randomness: Whether random numbers are always drawn for the global batch.
+        has_own_seeds: Whether the graph's seeds differ between replicas as they are.
         shards_selections: Whether the rows that a mask selects may stay on their replicas.
         has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
         obstacle: A reason to run on the whole batch, if the caller knows one.
@@ -166,7 +168,7 @@ def plan_graph(
         )
         block = propagation.block(graph, values)
 
-        scheduler = Scheduler(global_randomness=global_randomness)
+        scheduler = Scheduler(global_randomness=global_randomness, has_own_seeds=has_own_seeds)
         results = [result_placement(value) for value in block.outputs]
         for value, placement in zip(block.outputs, results, strict=True):
             scheduler.need(value, placement, None)

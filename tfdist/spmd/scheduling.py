@@ -33,12 +33,14 @@ class Scheduler:
 
     Args:
         global_randomness: Whether random numbers are always drawn for the global batch.
+        has_own_seeds: Whether the graph's seeds differ between replicas as they are.
 
     Attributes:
         uses: Each use of a value, from the last to the first.
     """
 
-    def __init__(self, *, global_randomness: bool) -> None:
+    def __init__(self, *, global_randomness: bool, has_own_seeds: bool = False) -> None:
+        self._has_own_seeds = has_own_seeds
         self._global_randomness = global_randomness
         self.uses: list[tuple[Value, Placement]] = []
 
@@ -85,7 +87,11 @@ class Scheduler:
             return
         if signature.is_random:
             # A constant seed would give all replicas the same numbers.
-            can_vary = node.kind is Kind.ONCE or any(value.seed_source for value in node.inputs)
+            can_vary = (
+                self._has_own_seeds
+                or node.kind is Kind.ONCE
+                or any(value.seed_source for value in node.inputs)
+            )
             if self._global_randomness or len(result.needed) > 1 or not can_vary:
                 return
 

@@ -7,6 +7,20 @@ import numpy as np
 _PYTHON = 625
 _NUMPY = 624
 _GAUSS = 1
+# Process-wide, as Python's generator is.
+_unseeded_gauss: list[float] = []
+
+
+def mark_as_unseeded() -> None:
+    """Lets `is_python_unseeded` notice a later `random.seed`, which drops the cached Gaussian."""
+    while random.getstate()[2] is None:
+        random.gauss(0, 1)
+    _unseeded_gauss[:] = [random.getstate()[2]]
+
+
+def is_python_unseeded() -> bool:
+    """Returns whether Python's generator, which seeds Keras's layers, is known to have no seed."""
+    return random.getstate()[2] in _unseeded_gauss
 
 
 def random_state() -> np.ndarray:

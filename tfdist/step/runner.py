@@ -70,6 +70,7 @@ class StepOptions(NamedTuple):
     sync_batch_norm: bool = False
     global_randomness: bool = False
     partition_steps: bool = True
+    shard_input: bool = False
 
 
 class StepRunner:

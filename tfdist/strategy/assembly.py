@@ -23,6 +23,7 @@ from tfdist.data.datasets.cache_files import use_rank_files
 from tfdist.data.datasets.global_input import InputCheck
 from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.diagnosis import explain_difference
+from tfdist.data.input_wait import InputWait
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.errors import InvalidArgumentError
@@ -70,6 +71,7 @@ class Options:
     partition_steps: bool = True
     shard_embeddings: bool = True
     hide_other_gpus: bool = True
+    shard_input: bool = False
 
     def __post_init__(self) -> None:
         self._check_global_batch_options()
@@ -90,7 +92,7 @@ class Options:
             raise InvalidArgumentError(
                 message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights
             )
-        for name in ("shard_embeddings", "hide_other_gpus"):
+        for name in ("shard_embeddings", "hide_other_gpus", "shard_input"):
             check_known(name, getattr(self, name), (True, False))
         if self.shard_weights and not self.shard_embeddings:
             raise InvalidArgumentError(
@@ -139,6 +141,7 @@ class Options:
             Feature.SHARDING: self.shard_optimizer or None,
             Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
+            Feature.INPUT_SHARDING: self.shard_input,
             Feature.ELASTIC: backend.is_elastic,
             # Asked only then: it makes tfdist choose a Keras package.
             Feature.KERAS_2: backend.is_elastic and not KERAS_3,
@@ -237,12 +240,16 @@ def assemble(options: Options) -> Assembly:
         options.sync_batch_norm,
         options.global_randomness,
         options.partition_steps,
+        options.shard_input,
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
     coordinator.weights_checksum = runner.initial_values.undistributed.checksum
     # A worker that joins may end a round before it has traced a step.
     runner.group.round_comparison = StepComparison(runner.agreement, "The step", may_differ=True)
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
+    could_split = not (options.shard_input or options.pipelined or options.sync or world.is_elastic)
+    if could_split and world.size > 1 and world.rank == 0:
+        runner.inputs.wait = InputWait()
 
     if options.shard_weights:
         _shard_weights(runner, coordinator, backend, options, groups)
@@ -415,6 +422,7 @@ def _settings(options: Options, backend: Backend) -> dict[str, object]:
         "global_randomness": options.global_randomness,
         "partition_steps": options.partition_steps,
         "shard_embeddings": options.shard_embeddings,
+        "shard_input": options.shard_input,
         "communicator": backend.name,
         "compression": config_of(options.compression),
         "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,

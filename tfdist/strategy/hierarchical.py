@@ -21,6 +21,7 @@ from tfdist.comm.tensors import check_numbers
 from tfdist.compression import compression_of, PowerSGD
 from tfdist.data.datasets.cache_files import taking_turns
 from tfdist.data.datasets.global_input import explain_dataset, InputCheck
+from tfdist.data.split.sources import explain_split
 from tfdist.errors import UsageError
 from tfdist.integration.extended import HierarchicalExtended
 from tfdist.integration.install import patch_keras
@@ -106,6 +107,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         partition_steps: Whether custom layers and steps describe the global batch. If `False`,
             they run on each replica's samples with rescaled losses, and nothing is gathered. That
             is right only if they treat samples separately. Defaults to `True`.
+        shard_input: Whether each rank reads only its share of the data in `fit` and `evaluate`.
+            An epoch still has every sample once, at the same global batch size, but in another
+            order. Defaults to `False`: batches hold the samples that one process would see.
 
     Raises:
         InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is
@@ -140,6 +144,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         shard_embeddings: bool = True,
         hide_other_gpus: bool = True,
         partition_steps: bool = True,
+        shard_input: bool = False,
     ) -> None:
         check_installed_versions()
         check_backend()
@@ -161,6 +166,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             shard_embeddings=shard_embeddings,
             hide_other_gpus=hide_other_gpus,
             partition_steps=partition_steps,
+            shard_input=shard_input,
         )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own
@@ -515,7 +521,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             map    its own, 1 of 1
             range  all
         """
-        return explain_dataset(dataset, self._world)
+        options = self.extended.runner.options
+        table = explain_dataset(dataset, self._world, global_randomness=options.global_randomness)
+        return explain_split(dataset, self._world, table) if options.shard_input else table
 
     def experimental_distribute_dataset(
         self, dataset: tf.data.Dataset, options: InputOptions = None

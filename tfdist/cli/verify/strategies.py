@@ -90,6 +90,8 @@ def force_exact_options(patch: Patch, recorder: RankRecorder) -> None:
         is_partitioned = has_global_batch and options.get("loss_reduction", "auto") == "auto"
         is_partitioned = is_partitioned and bool(options.get("partition_steps", True))
         options.update(sync_batch_norm=has_global_batch, global_randomness=is_partitioned)
+        if options.pop("shard_input", False):
+            recorder.result.notes.add("Turned off shard_input, which changes the order of samples.")
         if not is_partitioned:
             recorder.result.notes.add(
                 "The strategy's options make steps run per replica, so random layers differ."

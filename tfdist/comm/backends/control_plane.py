@@ -4,6 +4,7 @@ import abc
 import json
 import os
 import socket
+from collections.abc import Mapping
 
 import numpy as np
 
@@ -14,6 +15,8 @@ AWAKE_S = 1e-3
 """How long a rank busy-polls for a short message before it sleeps: a small model's steps follow
 each other faster.
 """
+Buffers = Mapping[int, np.ndarray]
+"""Arrays of bytes, by the other rank."""
 
 
 class ControlPlane(abc.ABC):
@@ -54,6 +57,28 @@ class ControlPlane(abc.ABC):
         Without point-to-point messages, this is a broadcast.
         """
         return self.broadcast_array(array, source)
+
+    def all_to_all(self, messages: Mapping[int, bytes]) -> dict[int, bytes]:
+        """Sends non-empty messages to other ranks, and returns those for this one, by source."""
+        own = [[self.rank, destination, len(data)] for destination, data in messages.items()]
+        routes = self.all_gather_array(np.array(own, np.int64).reshape(-1, 3))
+        outgoing = {rank: np.frombuffer(data, np.uint8) for rank, data in messages.items()}
+        incoming = {
+            source: np.empty(length, np.uint8)
+            for source, _, length in routes[routes[:, 1] == self.rank].tolist()
+        }
+        self._deliver(routes, outgoing, incoming)
+        return {source: array.tobytes() for source, array in incoming.items()}
+
+    def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
+        """Fills `incoming`. Each row of `routes` is a message's source, destination and length.
+
+        Without point-to-point messages, this is an all-gather.
+        """
+        data = self.all_gather_array(np.concatenate([np.empty(0, np.uint8), *outgoing.values()]))
+        for (source, destination, length), end in zip(routes, routes[:, 2].cumsum(), strict=True):
+            if destination == self.rank:
+                incoming[source][:] = data[end - length : end]
 
     def abort(self) -> None:
         """Ends this process and, where the backend can, all others, at once."""

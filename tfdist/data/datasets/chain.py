@@ -11,13 +11,16 @@ import re
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.data.ops.structured_function import StructuredFunctionWrapper
 from tensorflow.python.data.util import structure
+from tensorflow.python.framework import config
 
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.datasets.resources import graph_of, original_of, resource_of
 from tfdist.data.fingerprint import fingerprint_of
 from tfdist.data.map_analysis import why_not_per_sample, why_not_pure
+from tfdist.data.random_maps import call_on_stream, has_draws, has_seeded_draws
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.spmd.graphs import called_graphs
 
@@ -84,16 +87,40 @@ def batch_size_of(*transformations: tf.data.Dataset) -> int | None:
 
 def has_state(dataset: tf.data.Dataset) -> bool:
     """Returns whether functions in a pipeline draw random numbers, or call Python."""
-    return any(why_not_pure(graph) for inner in sources(dataset) for graph in _graphs(inner))
+    return any(why_not_pure(graph) for inner in sources(dataset) for graph in graphs_of(inner))
 
 
 def has_random_ops(dataset: tf.data.Dataset) -> bool:
     """Returns whether functions in a pipeline use TensorFlow's or Keras's random generators."""
     for source in sources(dataset):
-        for reason in map(why_not_pure, _graphs(source)):
+        for reason in map(why_not_pure, graphs_of(source)):
             if "random" in reason or "modifies state" in reason:
                 return True
     return False
+
+
+def calls_python(dataset: tf.data.Dataset) -> bool:
+    """Returns whether functions in a pipeline call Python code."""
+    return any("PyFunc" in op.type for source in sources(dataset) for op in operations(source))
+
+
+def is_random_map(dataset: tf.data.Dataset) -> bool:
+    """Returns whether the last transformation is a `map` that draws random numbers."""
+    return kind_of(dataset) == "map" and has_draws(dataset._map_func.function.graph)
+
+
+def is_parallel(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a transformation may call its function for several elements at once."""
+    calls = getattr(dataset, "_num_parallel_calls", None)
+    return calls is not None and int(calls) != 1
+
+
+def has_reproducible_draws(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a transformation draws the same random numbers in each run of one process."""
+    # With op determinism, tf.data calls stateful functions in order.
+    if is_parallel(dataset) and not config.is_op_determinism_enabled():
+        return False
+    return any(map(has_seeded_draws, graphs_of(dataset)))
 
 
 def source_arrays(dataset: tf.data.Dataset) -> list[tf.Tensor]:
@@ -135,7 +162,7 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
         return getattr(original, "_reshuffle_each_iteration", True) is not False
     if isinstance(dataset, tf.compat.v1.data.Dataset):  # a wrapper that hides its transformation
         return True
-    if len(sources(dataset)) == 1 and _kind(dataset) not in _FIXED_SOURCES:
+    if len(sources(dataset)) == 1 and kind_of(dataset) not in _FIXED_SOURCES:
         return True
     # A variant may hold another dataset.
     if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):
@@ -147,20 +174,21 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
 
 def _held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     """Returns the arrays of a source, and what the functions of a transformation have captured."""
-    captured = [tensor for graph in _graphs(dataset) for tensor in graph.external_captures]
+    captured = [tensor for graph in graphs_of(dataset) for tensor in graph.external_captures]
     return [*getattr(dataset, "_tensors", []), *captured]
 
 
 def operations(dataset: tf.data.Dataset) -> list[tf.Operation]:
     """Returns the ops of a transformation's functions, and of the functions that these call."""
-    graphs = _graphs(dataset)
+    graphs = graphs_of(dataset)
     for graph in graphs:
         for op in graph.get_operations():
             graphs.extend(called for called in called_graphs(op) if called is not None)
     return [op for graph in graphs for op in graph.get_operations()]
 
 
-def _graphs(dataset: tf.data.Dataset) -> list[tf.Graph]:
+def graphs_of(dataset: tf.data.Dataset) -> list[tf.Graph]:
+    """Returns the traced functions of a dataset's last transformation."""
     return [
         wrapper.function.graph
         for wrapper in dataset._functions()
@@ -181,14 +209,17 @@ def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
     return inner.with_options(options)
 
 
-def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
+def read_chain(
+    dataset: tf.data.Dataset, *, is_batched: bool = True, may_draw: bool = False
+) -> Node:
     """Returns the pipeline as a tree of nodes.
 
-    Elements are batches downstream of the transformation that batches.
+    Elements are batches downstream of the transformation that batches. With `may_draw`, random
+    numbers keep a `map` from being sharded only if they are reproducible.
     """
-    kind = _kind(dataset)
+    kind = kind_of(dataset)
     inputs = dataset._inputs()
-    if kind == "batch" and _kind(inputs[0]) == "dense_to_ragged":
+    if kind == "batch" and kind_of(inputs[0]) == "dense_to_ragged":
         kind = "ragged_batch"
         inputs = inputs[0]._inputs()
     if kind == "unbatch":
@@ -197,18 +228,20 @@ def read_chain(dataset: tf.data.Dataset, *, is_batched: bool = True) -> Node:
         kind = "batch"
         inputs = _before_batch(inputs[0])
     nodes = tuple(
-        read_chain(upstream, is_batched=is_batched and kind not in BATCHES) for upstream in inputs
+        read_chain(upstream, is_batched=is_batched and kind not in BATCHES, may_draw=may_draw)
+        for upstream in inputs
     )
     return Node(
         kind,
         nodes,
-        lambda: _why_global(kind, dataset, is_batched),
+        lambda: _why_global(kind, dataset, is_batched, may_draw),
         _element_bytes(dataset.element_spec),
         dataset,
     )
 
 
-def _kind(dataset: tf.data.Dataset) -> str:
+def kind_of(dataset: tf.data.Dataset) -> str:
+    """Names the last transformation of a dataset, such as "map"."""
     if hasattr(dataset, "tfdist_ramp"):
         return "rampable"
     if hasattr(dataset, "tfdist_original"):
@@ -218,12 +251,13 @@ def _kind(dataset: tf.data.Dataset) -> str:
     return _KINDS.get(name, name)
 
 
-def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool) -> str:
+def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool, may_draw: bool) -> str:
     if kind == "map":
+        may_draw = may_draw and not has_reproducible_draws(dataset)
         if is_batched:
-            reason = _why_not_for_shards(dataset)
+            reason = why_not_for_shards(dataset, may_draw=may_draw)
         else:
-            reason = why_not_pure(dataset._map_func.function.graph)
+            reason = why_not_pure(dataset._map_func.function.graph, may_draw=may_draw)
         return reason and f"its function {reason}"
     if kind == "cache" and dataset._filename.numpy():
         return "cache writes all samples to a file"
@@ -253,9 +287,9 @@ def _held_bytes(dataset: tf.data.Dataset) -> int:
     return total
 
 
-def _why_not_for_shards(dataset: tf.data.Dataset) -> str:
+def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> str:
     """Returns why the function of a `map` of batches cannot be applied to shards."""
-    reason = why_not_pure(dataset._map_func.function.graph)
+    reason = why_not_pure(dataset._map_func.function.graph, may_draw=may_draw)
     if reason:
         return reason
     try:
@@ -264,7 +298,7 @@ def _why_not_for_shards(dataset: tf.data.Dataset) -> str:
         return f"does not accept a shard of a batch ({type(error).__name__})"
     if retraced is not dataset and retraced.tfdist_has_changed:
         return "uses Python values that have changed since `map` was called"
-    return why_not_per_sample(retraced._map_func.function.graph)
+    return why_not_per_sample(retraced._map_func.function.graph, may_draw=may_draw)
 
 
 def _computation(dataset: tf.data.Dataset) -> list[object]:
@@ -281,13 +315,13 @@ def _computation(dataset: tf.data.Dataset) -> list[object]:
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
     """Returns the input of `batch`, if `unbatch` would restore exactly that; else empty."""
-    while _kind(batches) in ("prefetch", "options", "restructured"):
-        if _kind(batches) == "restructured":
+    while kind_of(batches) in ("prefetch", "options", "restructured"):
+        if kind_of(batches) == "restructured":
             # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.
             batches = batches._inputs()[0]
         batches = batches._inputs()[0]
 
-    if _kind(batches) == "batch" and not batches._drop_remainder:
+    if kind_of(batches) == "batch" and not batches._drop_remainder:
         return batches._inputs()
     return []
 
@@ -327,19 +361,29 @@ def _element_bytes(spec: object) -> int | None:
     )
 
 
-def call_mapped(dataset: tf.data.Dataset, element: object) -> object:
-    """Calls the traced function of a `map` or `filter` on an element of its input."""
-    wrapper = dataset._predicate if _kind(dataset) == "filter" else dataset._map_func
+def call_mapped(dataset: tf.data.Dataset, element: object, stream: int | None = None) -> object:
+    """Calls the traced function of a `map` or `filter` on an element of its input.
+
+    With a `stream`, it draws the random numbers of that rank.
+    """
+    wrapper = dataset._predicate if kind_of(dataset) == "filter" else dataset._map_func
+    return call_traced(wrapper, element, stream)
+
+
+def call_traced(wrapper: StructuredFunctionWrapper, element: object, stream: int | None) -> object:
+    """Calls any function of a transformation; see `call_mapped`."""
     tensors = structure.to_tensor_list(wrapper._input_structure, element)
-    return structure.from_compatible_tensor_list(
-        wrapper.output_structure, wrapper.function(*tensors)
-    )
+    if stream is None:
+        outputs = wrapper.function(*tensors)
+    else:
+        outputs = call_on_stream(wrapper.function, tensors, stream)
+    return structure.from_compatible_tensor_list(wrapper.output_structure, outputs)
 
 
 def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
     """Returns the facts from which `explain_difference` infers why ranks read different data."""
     chain = sources(dataset)
-    reasons = [(source, why_not_pure(graph)) for source in chain for graph in _graphs(source)]
+    reasons = [(source, why_not_pure(graph)) for source in chain for graph in graphs_of(source)]
     shuffles = [source for source in map(original_of, chain) if hasattr(source, "_seed2")]
     seeds = [[int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles]
     facts: dict[str, object] = {

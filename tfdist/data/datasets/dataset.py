@@ -80,7 +80,13 @@ def distribute_dataset(
     reads_ahead = world.size == 1 or not forbids_reading_ahead(call)
     shards_maps = policy != _POLICY.DATA
     source = GlobalInput(
-        dataset, world, reads_ahead, shards_maps, strategy.check_input, reads_global_batches
+        dataset,
+        world,
+        reads_ahead,
+        shards_maps,
+        strategy.check_input,
+        reads_global_batches,
+        strategy.extended.runner.options.global_randomness,
     )
 
     # The notice is not for datasets that Keras creates from arrays, nor for each `evaluate`.
@@ -93,6 +99,7 @@ def distribute_dataset(
         and source.plan.reasons
         and source.plan.has_global_map
         and is_user_dataset
+        and not strategy.extended.runner.options.shard_input  # which has a notice of its own
     ):
         line = "Each rank maps all samples, since %s. See strategy.explain_input(dataset)."
         notice(_log, line, with_advice(source.plan.reasons[0]))
@@ -128,8 +135,13 @@ class RankDataset(input_lib.DistributedDataset):
         self.epochs_replayed = 0
         self.has_replayed_pass = False
 
+    @property
+    def has_own_length(self) -> bool:
+        """Whether the number of steps may differ from the length of the user's dataset."""
+        return self.is_per_rank
+
     def skip(self, count: int) -> RankDataset:
-        return RankDataset(self._source.skip(count), self._strategy)
+        return type(self)(self._source.skip(count), self._strategy)
 
     def batch_like(self, *, may_read: bool) -> object:
         return self._source.batch_like(may_read=may_read)
@@ -145,11 +157,15 @@ class RankDataset(input_lib.DistributedDataset):
             self._strategy.extended.runner.inputs.dataset = source.common_dataset
         self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
         with tf.device("CPU:0"):
-            dataset = source.dataset  # federated clients change from round to round
-            iterator = RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
+            iterator = self._create_iterator()
         if tf.executing_eagerly():
             weakref.finalize(iterator, _drop, iterator.__dict__).atexit = False
         return iterator
+
+    def _create_iterator(self) -> RankIterator:
+        source = self._source
+        dataset = source.dataset  # federated clients change from round to round
+        return RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
 
     @property
     def element_spec(self) -> object:

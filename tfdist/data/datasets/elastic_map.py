@@ -34,7 +34,7 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
     if plan.scope == "global":
         return UnmappedBatches(node.dataset, _take)
     if node.kind in BATCHES:
-        return _of_samples(Batching(node), unmapped(plan.inputs[0]))
+        return _of_samples(Batching(node), unmapped(None, plan.inputs[0]))
     inputs = [unmapped_batches(input_plan) for input_plan in plan.inputs]
     if node.kind == "zip":
 

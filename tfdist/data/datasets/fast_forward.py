@@ -10,7 +10,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.notice import notice
 from tfdist.data.datasets.chain import sources
-from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
+from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.iteration_count import advance_nested_shuffles, shuffles_of
 from tfdist.data.datasets.resources import original_of
@@ -55,9 +55,9 @@ def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
     dataset = call.arguments.get("validation_data")
     if isinstance(dataset, tf.data.Dataset) and shuffles_of(dataset):
         # Distribute it directly, without comparing ranks.
-        dataset = distribute_dataset(dataset, data._strategy, data._strategy.extended.runner.inputs)
+        dataset = data._strategy.extended._experimental_distribute_dataset(dataset, None)
     validation = for_elastic_steps(dataset, data._strategy, None)
-    if isinstance(validation, RankDataset) and shuffles_of(validation._dataset):
+    if isinstance(validation, RankDataset) and shuffles_of(validation._source.undecoded):
         return validation
     return None
 
@@ -66,7 +66,9 @@ def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -
     """Returns whether validation uses a shuffle of the training data during a training pass."""
     if validation is None:
         return False
-    shared_shuffles = set(shuffles_of(validation._dataset)) & set(shuffles_of(data._dataset))
+    shared_shuffles = set(shuffles_of(validation._source.undecoded)) & set(
+        shuffles_of(data._source.undecoded)
+    )
     return bool(shared_shuffles and call.arguments.get("steps_per_epoch"))
 
 

@@ -13,7 +13,13 @@ import tensorflow as tf
 from tfdist.cluster.world import World
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding, take_shards
-from tfdist.data.datasets.chain import facts_of, has_state, read_chain, without_read_ahead
+from tfdist.data.datasets.chain import (
+    facts_of,
+    has_state,
+    read_chain,
+    sources,
+    without_read_ahead,
+)
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.rebuild import Batching
@@ -25,7 +31,7 @@ from tfdist.data.sharding_plan import (
     Node,
     plan_sharding,
     ShardingPlan,
-    with_global_batch_caches,
+    with_global_caches,
 )
 from tfdist.errors import ArgumentTypeError
 
@@ -61,6 +67,7 @@ class GlobalInput(BatchSource):
     check: InputCheck = "auto"
     # Whether the step shards the batches instead, since the ranks may change.
     is_whole: bool = False
+    global_randomness: bool = False
 
     def __post_init__(self) -> None:
         if not self.reads_ahead:
@@ -82,10 +89,13 @@ class GlobalInput(BatchSource):
     @functools.cached_property
     def plan(self) -> ShardingPlan:
         """What is applied to all samples, and what to this rank's own."""
-        if self.shards_maps:
-            chain = read_chain(self.common_dataset)
-            return plan_sharding(with_global_batch_caches(chain) if self.is_whole else chain)
-        return ShardingPlan(Node("as written", dataset=self.common_dataset), "global")
+        dataset = self.common_dataset
+        if not self.shards_maps:
+            return ShardingPlan(Node("as written", dataset=dataset), "global")
+        if self.is_whole:
+            return plan_sharding(with_global_caches(read_chain(dataset)))
+        may_draw = not self.global_randomness and not self.world.is_elastic
+        return plan_sharding(read_chain(dataset, may_draw=may_draw))
 
     @property
     def padding(self) -> Padding:
@@ -161,23 +171,35 @@ class GlobalInput(BatchSource):
         if self.elements == "fingerprinted shards":
             shards = shards[1]
         spec = shards[0] if self.world.num_local > 1 and not self.is_whole else shards
-        dense = [part.shape for part in tf.nest.flatten(spec) if isinstance(part, tf.TensorSpec)]
-        if not may_read or all(
-            shape.rank is not None and shape[1:].is_fully_defined() for shape in dense
-        ):
-            return tf.nest.map_structure(
-                lambda part: part if hasattr(part, "shape") else None, spec
-            )
-        return first_unshuffled(without_read_ahead(self.common_dataset))
+        return specs_or_first_batch(spec, self.common_dataset, may_read=may_read)
+
+    @functools.cached_property
+    def repeats_work(self) -> bool:
+        """Whether every rank reads files or runs functions for all samples."""
+        repeated = [data for node in self.plan.global_nodes() for data in sources(node.dataset)]
+        has_work = any(data._functions() or hasattr(data, "_filenames") for data in repeated)
+        return self.shards_maps and has_work
 
 
-def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
+def specs_or_first_batch(spec: object, dataset: tf.data.Dataset, *, may_read: bool) -> object:
+    """Implements `BatchSource.batch_like`, given the spec of a shard."""
+    dense = [part.shape for part in tf.nest.flatten(spec) if isinstance(part, tf.TensorSpec)]
+    if not may_read or all(
+        shape.rank is not None and shape[1:].is_fully_defined() for shape in dense
+    ):
+        return tf.nest.map_structure(lambda part: part if hasattr(part, "shape") else None, spec)
+    return first_unshuffled(without_read_ahead(dataset))
+
+
+def explain_dataset(
+    dataset: tf.data.Dataset, world: World, *, global_randomness: bool = False
+) -> str:
     """Describes how a dataset is sharded under its `AutoShardPolicy`; see `explain_plan`."""
     if not isinstance(dataset, tf.data.Dataset):
         raise ArgumentTypeError(
             "`explain_input` takes a tf.data.Dataset that is not distributed yet. With arrays, "
             "each rank takes its shard of each batch; a PyDataset is read in part if it defines "
-            "`rows` and `num_rows`.",
+            "`rows` and `num_rows`, or with `shard_input`.",
             dataset=type(dataset).__name__,
         )
     policy = dataset.options().experimental_distribute.auto_shard_policy
@@ -187,7 +209,11 @@ def explain_dataset(dataset: tf.data.Dataset, world: World) -> str:
             "transformation to it."
         )
     source = GlobalInput(
-        dataset, world, shards_maps=policy != _POLICY.DATA, is_whole=world.is_elastic
+        dataset,
+        world,
+        shards_maps=policy != _POLICY.DATA,
+        is_whole=world.is_elastic,
+        global_randomness=global_randomness,
     )
     return explain_plan(source.plan, world.size)
 

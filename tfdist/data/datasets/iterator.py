@@ -6,18 +6,19 @@ import functools
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
-from tfdist._compat.calls import current_call, steps_per_execution
+from tfdist._compat.calls import current_call, is_running, steps_per_execution
 from tfdist._compat.end_of_data import read_in_order
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 from tfdist.data.dummy_samples import can_copy
 
+_Element = TypeVar("_Element")
 # TensorFlow keeps these in host memory even for a GPU.
 _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)
 
@@ -76,12 +77,35 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def _read(self) -> object:
         """Reads an element. With per-rank data this is a collective: every rank must call it."""
         if self._elements != "replica batches":
-            return self._strategy.extended.group.timed_read(self._ahead or self._iterator.get_next)
+            return self._timed(self._next_element)
         any_rank_has_data, batches = self._next_per_rank()
         # When all ranks have ended, the exhausted iterator raises the error.
         return tf.cond(
             any_rank_has_data, lambda: batches, lambda: [self._iterator.get_next() for _ in batches]
         )
+
+    def _next_element(self) -> object:
+        return self._ahead() if self._ahead else self._iterator.get_next()
+
+    def _next_optional(self) -> tf.experimental.Optional:
+        runner = self._strategy.extended.runner
+        if not runner.options.shard_input:
+            return self._iterator.get_next_as_optional()
+        # Such a read may be a collective, and must not overlap with those of the previous step.
+        optionals = []
+
+        def read() -> tf.Tensor:
+            optionals.append(self._iterator.get_next_as_optional())
+            return optionals[0].has_value()
+
+        runner.group.between_collectives(read)
+        return optionals[0]
+
+    def _timed(self, read: Callable[[], _Element]) -> _Element:
+        runner = self._strategy.extended.runner
+        if runner.inputs.wait is not None and is_running():
+            read = functools.partial(runner.inputs.wait.reading, read)
+        return runner.group.timed_read(read)
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """Returns the shards of the next batch, or an empty optional at the end.
@@ -102,7 +126,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         if self._elements == "replica batches":
             any_rank_has_data, batches = self._next_per_rank()
             return self._optional(any_rank_has_data, lambda: batches)
-        element = self._strategy.extended.group.timed_read(self._iterator.get_next_as_optional)
+        element = self._timed(self._next_optional)
         has_one_replica = len(self._strategy.extended.worker_devices) == 1
         is_ready = self._elements == "whole batches" or (
             self._elements == "shards" and has_one_replica
@@ -337,8 +361,8 @@ class ReadAhead:
 
     def _copy_to_devices(self, batch: Sequence[object]) -> object:
         if len(self._devices) == 1:
-            return _copy_to(batch, self._devices[0])
-        return tuple(map(_copy_to, batch, self._devices))
+            return copy_to(batch, self._devices[0])
+        return tuple(map(copy_to, batch, self._devices))
 
 
 def are_gpus(devices: Sequence[str]) -> bool:
@@ -346,10 +370,13 @@ def are_gpus(devices: Sequence[str]) -> bool:
     return all("GPU" in device for device in devices)
 
 
-def _copy_to(shard: object, device: str) -> object:
+def copy_to(shard: object, device: str) -> object:
+    """Copies a shard to a device, except for what TensorFlow keeps on the host."""
     with tf.device(device):
         return tf.nest.map_structure(
-            lambda tensor: tensor if tensor.dtype in _STAY_ON_HOST else tf.identity(tensor),
+            lambda tensor: (
+                tensor if tensor is None or tensor.dtype in _STAY_ON_HOST else tf.identity(tensor)
+            ),
             shard,
             expand_composites=True,
         )

@@ -1,5 +1,6 @@
 """The changeable batch size behind `tfdist.data.rampable`."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import tensorflow as tf
@@ -12,8 +13,10 @@ class Ramp(NamedTuple):
     first: int  # the initial size
     num_samples: int  # of an epoch; negative if unknown
 
-    def batch(self, samples: tf.data.Dataset) -> tf.data.Dataset:
-        """Batches by the size that the variable has when each batch starts."""
+    def batch(
+        self, samples: tf.data.Dataset, part: Callable[[tf.Tensor], tf.Tensor] = tf.identity
+    ) -> tf.data.Dataset:
+        """Batches by the size that the variable has when each batch starts, or a `part` of it."""
         with tf.init_scope(), tf.device("CPU:0"):
             zero = tf.zeros([], tf.int64)
 
@@ -26,8 +29,8 @@ class Ramp(NamedTuple):
 
         return samples.group_by_window(
             key_func=key,
-            reduce_func=lambda _, window: window.batch(self.size),
-            window_size_func=lambda _: self.size.read_value(),
+            reduce_func=lambda _, window: window.batch(part(self.size.read_value())),
+            window_size_func=lambda _: part(self.size.read_value()),
         )
 
     @property

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+import functools
+import itertools
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeVar
 
 import tensorflow as tf
-from tensorflow.python.data.util import nest, structure
+from tensorflow.python.data.util import nest
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN
@@ -19,7 +21,8 @@ from tfdist.data.batches import (
     slice_batch,
     take_shards,
 )
-from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
+from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_and_arrays
+from tfdist.data.datasets.chain import call_mapped, is_parallel, is_random_map, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
 from tfdist.data.datasets.rebuild import Batching, no_autograph, reapply, remap
 from tfdist.data.diagnosis import NUMBER_BITS
@@ -27,7 +30,6 @@ from tfdist.data.fingerprint import (
     accumulate,
     Coverage,
     fingerprint_of,
-    fingerprint_of_sample,
     with_evenness,
     with_norm,
     zipped,
@@ -64,7 +66,10 @@ class ShardedMap:
     @cached_on_dataset
     def build(self, origin: int, plan: ShardingPlan) -> tf.data.Dataset:
         """Builds "fingerprinted shards" whose running fingerprint starts from `origin`."""
-        if plan.scope == "global":
+        arrays = indices_and_arrays(plan.node.dataset) if self.coverage != "all" else None
+        if arrays is not None:
+            dataset = fast_map(arrays, self._gather, "gather", self)
+        elif plan.scope == "global":
             dataset = fast_map(plan.node.dataset, self._take, "take whole", self)
         else:
             dataset = self._elements(plan)
@@ -87,7 +92,11 @@ class ShardedMap:
                 node.dataset, lambda batch: self._take(batch, may_be_scalar=True), "take", self
             )
         if node.kind in BATCHES:
-            return self._map_local_samples(Batching(node), unmapped(plan.inputs[0]))
+            samples = unmapped(self.world.rank, plan.inputs[0])
+            shards = self._map_local_samples(Batching(node), samples)
+            # The plan keeps a cache local only if all passes are equal, so this one cannot differ
+            # from the user's.
+            return shards.cache() if samples.is_cached else shards
         inputs = [self._elements(subplan) for subplan in plan.inputs]
         if node.kind == "zip":
             return fast_map(
@@ -98,7 +107,10 @@ class ShardedMap:
 
             @no_autograph
             def call(fingerprint: tf.Tensor, shards: tuple[object, ...]) -> _Element:
-                return fingerprint, tuple(call_mapped(mapped, shard) for shard in shards)
+                pairs = zip(shards, self.world.parts, strict=True)
+                return fingerprint, tuple(
+                    call_mapped(mapped, shard, replica) for shard, replica in pairs
+                )
 
             return remap([node], call, inputs[0])
         return reapply(node, inputs[0])
@@ -110,12 +122,19 @@ class ShardedMap:
             shards = (batch,) * len(self.world.parts)
         else:
             shards = take_shards(batch, self.world.parts, self.world.num_replicas)
-        return self._fingerprint(batch), shards
+        return self._fingerprint(batch, batch), shards
 
-    def _fingerprint(self, batch: object) -> tf.Tensor:
+    def _gather(self, element: tuple[tf.Tensor, object]) -> _Element:
+        """Gathers this rank's shards from whole arrays."""
+        indices, arrays = element
+        shards = take_shards(indices, self.world.parts, self.world.num_replicas)
+        fingerprint = self._fingerprint(indices, compared_rows(arrays, indices))
+        return fingerprint, tuple(gather_rows(arrays, shard) for shard in shards)
+
+    def _fingerprint(self, batch: object, compared: object) -> tf.Tensor:
         if self.check == "off":
             return tf.constant(0, tf.int64)
-        fingerprint = with_norm(fingerprint_of(batch, self.coverage), batch, self.coverage)
+        fingerprint = with_norm(fingerprint_of(compared, self.coverage), compared, self.coverage)
         if self.coverage == "labels" and not tf.config.get_visible_devices("GPU"):
             # Without labels, the ranks' batches may differ in size unnoticed, which CPUs allow.
             return fingerprint % EVEN
@@ -141,7 +160,9 @@ class ShardedMap:
             # would be no element.
             filler = tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)
             chosen = tf.concat([chosen, filler], 0)
-            tags = tf.tile(tf.stack([count, self._fingerprint(batch)])[None], [tf.size(chosen), 1])
+            tags = tf.tile(
+                tf.stack([count, self._fingerprint(batch, batch)])[None], [tf.size(chosen), 1]
+            )
             return tf.nest.map_structure(lambda tensor: tf.gather(tensor, chosen), batch), tags
 
         def local_size(count: int | tf.Tensor) -> int | tf.Tensor:
@@ -162,9 +183,7 @@ class ShardedMap:
             return tags[0, 1], tuple(shards)
 
         local = fast_map(batching.global_batches(samples.dataset), select, "select", self).unbatch()
-        mapped = remap(
-            samples.maps, no_autograph(lambda sample, tag: (samples.apply(sample), tag)), local
-        )
+        mapped = samples.map_tagged(local)
         return fast_map(
             batching.local_batches(mapped, local_size), split, "split", static_size, world
         )
@@ -179,76 +198,73 @@ def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
     )
 
 
+class Stage(NamedTuple):
+    """A deferred transformation, as a function of one sample."""
+
+    node: Node
+    apply: Callable[..., object]
+
+    @property
+    def draws_in_order(self) -> bool:
+        """Whether parallel calls could give an image and its mask different random numbers."""
+        return is_random_map(self.node.dataset) and not is_parallel(self.node.dataset)
+
+
 class Unmapped(NamedTuple):
-    """Samples whose maps are deferred."""
+    """Samples whose maps, and the cache after these, are deferred."""
 
     dataset: tf.data.Dataset
-    apply: Callable[..., object]  # applies the maps to a sample
-    maps: list[Node]
+    stages: tuple[Stage, ...] = ()
+    is_cached: bool = False
+
+    @property
+    def maps(self) -> list[Node]:
+        return [stage.node for stage in self.stages]
+
+    def apply(self, sample: object) -> object:
+        for stage in self.stages:
+            sample = stage.apply(sample)
+        return sample
+
+    def map_tagged(self, pairs: tf.data.Dataset) -> tf.data.Dataset:
+        """Maps pairs of a sample and its tag, by as few transformations as possible."""
+        for _, stages in itertools.groupby(self.stages, lambda stage: stage.draws_in_order):
+            pairs = self._fused(stages, pairs)
+        return pairs
+
+    def _fused(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
+        fused = self._replace(stages=tuple(stages))
+        return remap(
+            fused.maps, no_autograph(lambda sample, tag: (fused.apply(sample), tag)), pairs
+        )
 
 
 @cached_on_dataset
-def unmapped(plan: ShardingPlan) -> Unmapped:
-    """Defers the local maps of a plan of samples."""
+def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
+    """Defers the local maps of a plan of samples; they draw random numbers from `stream`."""
     node = plan.node
     if plan.scope == "global":
-        return Unmapped(node.dataset, lambda sample: sample, [])
-    inputs = [unmapped(subplan) for subplan in plan.inputs]
-    maps = [map_node for upstream in inputs for map_node in upstream.maps]
+        return Unmapped(node.dataset)
+    inputs = [unmapped(stream, subplan) for subplan in plan.inputs]
     if node.kind == "zip":
-
-        def apply(sample: tuple[object, ...]) -> object:
-            mapped = [source.apply(part) for source, part in zip(inputs, sample, strict=True)]
-            return nest.pack_sequence_as(node.dataset._datasets, mapped)
-
-        return Unmapped(
-            tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs)), apply, maps
-        )
+        stages = [
+            Stage(stage.node, functools.partial(_apply_to_part, stage.apply, index))
+            for index, upstream in enumerate(inputs)
+            for stage in upstream.stages
+        ]
+        pack = Stage(node, functools.partial(nest.pack_sequence_as, node.dataset._datasets))
+        samples = tf.data.Dataset.zip(tuple(upstream.dataset for upstream in inputs))
+        return Unmapped(samples, (*stages, pack))
     (upstream,) = inputs
     if node.kind == "map":
-        return Unmapped(
-            upstream.dataset,
-            lambda sample: call_mapped(node.dataset, upstream.apply(sample)),
-            [*maps, node],
-        )
+        stage = Stage(node, lambda sample: call_mapped(node.dataset, sample, stream))
+        return upstream._replace(stages=(*upstream.stages, stage))
     if node.kind == "cache":
-        # The plan keeps a cache local only if all passes are equal, so this one cannot differ from
-        # the user's.
-        return Unmapped(upstream.dataset.cache(), _memoized(upstream.apply, node.dataset), maps)
-    return Unmapped(reapply(node, upstream.dataset), upstream.apply, maps)
+        return upstream._replace(is_cached=True)
+    return upstream._replace(dataset=reapply(node, upstream.dataset))
 
 
-def _memoized(
-    function: Callable[[object], object], cache: tf.data.Dataset
-) -> Callable[[object], object]:
-    """Replaces the user's `cache` by a table of the function's results, with the same lifetime.
-
-    A sample may belong to another rank in the next epoch, so a rank's table grows until it has seen
-    all samples.
-    """
-    spec = cache.element_spec
-    dtypes = [part.dtype for part in structure.get_flat_tensor_specs(spec)]
-    if not hasattr(cache, "tfdist_table"):
-        with tf.init_scope(), tf.device("CPU:0"):
-            cache.tfdist_table = tf.lookup.experimental.MutableHashTable(
-                tf.int64, tf.string, [""] * len(dtypes)
-            )
-    table = cache.tfdist_table
-
-    def call_once(sample: object) -> object:
-        key = fingerprint_of_sample(sample)
-        cached = table.lookup(key)
-
-        def call() -> tf.Tensor:
-            results = structure.to_tensor_list(spec, function(sample))
-            serialized = tf.stack([tf.io.serialize_tensor(tensor) for tensor in results])
-            with tf.control_dependencies([table.insert(key, serialized)]):
-                return tf.identity(serialized)
-
-        serialized = tf.cond(cached[0] == "", call, lambda: cached)
-        tensors = [
-            tf.io.parse_tensor(serialized[index], dtype) for index, dtype in enumerate(dtypes)
-        ]
-        return structure.from_compatible_tensor_list(spec, tensors)
-
-    return call_once
+def _apply_to_part(
+    function: Callable[[object], object], index: int, sample: tuple[object, ...]
+) -> tuple[object, ...]:
+    return (*sample[:index], function(sample[index]), *sample[index + 1 :])

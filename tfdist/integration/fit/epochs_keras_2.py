@@ -63,7 +63,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             *args, **_without_generator_workers(arguments, tf.distribute.get_strategy())
         )
         self.iterator: object = None  # of the dataset, from the first epoch on
-        if getattr(self._dataset, "is_per_rank", False) and not self._steps_per_epoch:
+        if getattr(self._dataset, "has_own_length", False) and not self._steps_per_epoch:
             # Keras has counted the steps of the user's dataset, which differ by rank.
             steps = int(self._dataset.cardinality)
             self.set_steps(steps if steps >= 0 else None)

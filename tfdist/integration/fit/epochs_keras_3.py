@@ -20,7 +20,7 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
-from tfdist.integration.fit.inputs import with_local_shards
+from tfdist.integration.fit.inputs import split_loader, SplitPyDataset, with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -47,6 +47,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self.torch_input = TorchInput(
             arguments.get("x"), call, group_of(distribute_strategy), has_clients=has_clients
         )
+        split_loader(self.torch_input, arguments.get("x"), distribute_strategy)
         training_input = None
         if call is not None and isinstance(call.epochs, Epochs):  # this is the validation data
             training_input = call.epochs.torch_input
@@ -62,9 +63,9 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self._first = 0
         self._last = 0
         self._start: TrainingPosition | None = None
-        self._order = BatchOrder()
+        self._order = BatchOrder(is_split=isinstance(arguments.get("x"), SplitPyDataset))
         self._is_reading = False
-        if getattr(self._distributed_dataset, "is_per_rank", False):
+        if getattr(self._distributed_dataset, "has_own_length", False):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             self.data_adapter._dataset = self._distributed_dataset
             self.set_steps(self.data_adapter.num_batches)

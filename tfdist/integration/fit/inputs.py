@@ -17,6 +17,10 @@ from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours
 from tfdist.data.grain_batches import GrainBatches, read_grain
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.split.loader import OwnLoader
+from tfdist.data.split.py_dataset import count_batches, OwnBatches
+from tfdist.data.split.sources import check_reads_all, splitting_call, splitting_python
+from tfdist.data.torch_loaders import TorchInput
 from tfdist.step.runner import runner_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does
@@ -30,6 +34,7 @@ def with_local_shards(
 
     ```
     PyDataset with `rows` and `num_rows`   a PyDataset with the same workers
+    other PyDataset, with `shard_input`    the same, which reads some of the batches
     grain.MapDataset, grain.DataLoader     a dataset from a generator, as in Keras
     anything else                          unchanged: ranks read all samples, and keep their shard
     ```
@@ -39,25 +44,83 @@ def with_local_shards(
     runner = runner_of(strategy)
     x = arguments.get("x")
     check_input(x)
+    runner.inputs.python_layout = None  # Keras may have refused the previous input
     reads_global_batches = runner.group.size == 1 or runner.inputs.reads_global_batches(
         current_call()
     )
-    if (reads_global_batches and not runner.inputs.shards_may_change) or arguments.get(
-        "class_weight"
-    ):
+    if reads_global_batches and not runner.inputs.shards_may_change:
+        return arguments
+    has_rows = callable(getattr(x, "rows", None)) and callable(getattr(x, "num_rows", None))
+    if isinstance(x, _PyDataset) and (arguments.get("class_weight") or not has_rows):
+        return _with_own_batches(arguments, strategy)
+    if arguments.get("class_weight"):
         return arguments
     if runner.sync.has_client_data and is_trained_on(current_call()):
         return arguments
-    if (
-        isinstance(x, _PyDataset)
-        and callable(getattr(x, "rows", None))
-        and callable(getattr(x, "num_rows", None))
-    ):
+    if isinstance(x, _PyDataset):
         return arguments | {"x": ShardedPyDataset(x, runner.group.world)}
     batches = read_grain(x) if KERAS_3 else None
     if batches is None:
         return arguments
     return arguments | {"x": _dataset(batches, runner.group.world), "shuffle": False}
+
+
+def _with_own_batches(
+    arguments: dict[str, Any], strategy: tf.distribute.Strategy
+) -> dict[str, Any]:
+    call = splitting_call(strategy)
+    if call is None:
+        return arguments
+    runner = runner_of(strategy)
+    dataset = arguments["x"]
+    with splitting_python(strategy):
+        # Ranks would be at different indices when an epoch's hooks reshuffle the samples.
+        if count_batches(dataset) is not None or not is_trained_on(call):
+            check_reads_all(call, count_batches(dataset))
+        batches = OwnBatches(dataset, runner.group)
+        runner.inputs.python_layout = batches.layout
+        return arguments | {"x": SplitPyDataset(dataset, batches, runner.group.size)}
+    return arguments
+
+
+def split_loader(torch_input: TorchInput, x: object, strategy: tf.distribute.Strategy) -> None:
+    """Makes a `DataLoader` load only this rank's share, under `shard_input`."""
+    call = splitting_call(strategy)
+    if call is None or not torch_input.is_loader:
+        return
+    runner = runner_of(strategy)
+    with splitting_python(strategy):
+        loader = OwnLoader(x, runner.group.world)
+        runner.inputs.python_layout = loader.layout
+        torch_input.own_batches = loader
+
+
+class SplitPyDataset(_PyDataset):
+    """Presents `OwnBatches` to Keras."""
+
+    def __init__(self, dataset: keras.utils.PyDataset, batches: OwnBatches, num_ranks: int) -> None:
+        if KERAS_3:
+            # Most places in the queue go to empty batches.
+            queue_size = max(dataset.max_queue_size, dataset.workers * num_ranks)
+            super().__init__(dataset.workers, dataset.use_multiprocessing, queue_size)
+        self._original = dataset
+        self._batches = batches
+
+    def __len__(self) -> int:
+        return len(self._original)
+
+    @property
+    def num_batches(self) -> int | None:
+        return count_batches(self._original)
+
+    def __getitem__(self, index: int) -> object:
+        return self._batches[index]
+
+    def on_epoch_begin(self) -> None:
+        self._batches.run_hook(self._original.on_epoch_begin)
+
+    def on_epoch_end(self) -> None:
+        self._batches.run_hook(self._original.on_epoch_end)
 
 
 class ShardedPyDataset(_PyDataset):

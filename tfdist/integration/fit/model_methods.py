@@ -185,5 +185,5 @@ def _explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
             raise CompilationError(message, error=type(error).__name__) from error
         if not reads_data(error.message):
             raise
-        message = runner.inputs.explain_failure(error.message)
+        message = runner.inputs.explain_failure(error.message, is_split=runner.options.shard_input)
         raise type(error)(error.node_def, error.op, message) from error

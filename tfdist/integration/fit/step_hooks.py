@@ -9,6 +9,8 @@ from typing import TypeVar
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.split.sources import input_seeds
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.preemption.handler import current_handler
 from tfdist.preemption.stopping import stopper_of
@@ -33,6 +35,11 @@ class StepHooks:
     torch_input: TorchInput
     _steps: Iterator[object]
     _is_in_step = False
+    _has_stepped = False
+
+    @property
+    def distributed_dataset(self) -> object:
+        raise NotImplementedError
 
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
         """Yields the steps of an epoch, with hooks before the first and around each.
@@ -56,6 +63,10 @@ class StepHooks:
         num_steps = runner.sync.begin_epoch(model)  # may differ by rank
         if num_steps is not None:
             self.set_steps(num_steps)  # type: ignore[attr-defined]
+        data = self.distributed_dataset
+        if runner.inputs.wait and isinstance(data, RankDataset) and data._source.repeats_work:
+            steps = runner.inputs.wait.watching(steps, skips_first=not self._has_stepped)
+        self._has_stepped = True
         for step in steps:
             if monitor:
                 monitor.begin_step()
@@ -71,7 +82,7 @@ class StepHooks:
     def catch_stop_iteration(self) -> Iterator[None]:
         """Extends Keras's context around all steps of an epoch; metrics are read after it."""
         has_stopped = False
-        with super().catch_stop_iteration():  # type: ignore[misc]
+        with self._reading(), super().catch_stop_iteration():  # type: ignore[misc]
             yield
             # Keras has left its loop early. Unlike `stop_training`, which a thread may set at any
             # time, this is the same on all ranks.
@@ -90,6 +101,16 @@ class StepHooks:
             # Pipeline models define this hook.
             if hasattr(model, "tfdist_end_epoch"):
                 model.tfdist_end_epoch()
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            with input_seeds(self.distributed_dataset, current_call()):
+                yield
+        except BaseException:
+            if self.torch_input.own_batches is not None:
+                self.torch_input.own_batches.close()
+            raise
 
     def finish_steps(self) -> None:
         """Reshuffles the data as after any epoch; Keras skips that if the last step has stopped."""

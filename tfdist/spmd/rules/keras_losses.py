@@ -30,6 +30,13 @@ def is_per_sample_loss(wrapper: object, rank: int | None) -> bool:
     return name in KERAS_RULES and KERAS_RULES[name](wrapper, {rank})
 
 
+def is_per_sample_function(function: object) -> bool:
+    """Returns whether a rule shows that for a function with its default arguments."""
+    if not inspect.isfunction(function) or not is_keras_module(str(function.__module__)):
+        return False
+    return function.__name__ in KERAS_RULES and KERAS_RULES[function.__name__](function, {None})
+
+
 @keras_rule("accuracy binary_accuracy binary_matches categorical_accuracy")
 @keras_rule("binary_crossentropy binary_focal_crossentropy categorical_crossentropy")
 @keras_rule("categorical_focal_crossentropy categorical_generalized_cross_entropy")

@@ -11,7 +11,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends import limits
-from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.backends.control_plane import Buffers, ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
@@ -80,6 +80,12 @@ class HorovodControlPlane(ControlPlane):
         if self._tcp is not None:
             return self._tcp.send_to_chief(array, source)
         return super().send_to_chief(array, source)
+
+    def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
+        if self._tcp is not None:
+            self._tcp._deliver(routes, outgoing, incoming)
+        else:
+            super()._deliver(routes, outgoing, incoming)
 
     def open_mailbox(self) -> Mailbox | None:
         return self._tcp.open_mailbox() if self._tcp is not None else None

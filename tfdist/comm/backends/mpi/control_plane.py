@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tfdist.comm.backends import limits
-from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
+from tfdist.comm.backends.control_plane import AWAKE_S, Buffers, ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mpi.mailbox import MpiMailbox
 from tfdist.comm.backends.mpi.transport import wait_until
@@ -70,6 +70,15 @@ class MpiControlPlane(ControlPlane):
             for part in limits.split_array(as_bytes(array)):
                 wait_until(self._comm.Irecv(part, source).Test, self._interrupt)
         return array
+
+    def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
+        requests = []
+        for source, array in incoming.items():
+            requests += [self._comm.Irecv(part, source) for part in limits.split_array(array)]
+        for destination, array in outgoing.items():
+            requests += [self._comm.Isend(part, destination) for part in limits.split_array(array)]
+        for request in requests:
+            wait_until(request.Test, self._interrupt)
 
     def open_mailbox(self) -> MpiMailbox:
         return MpiMailbox(self._comm)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from tfdist.comm.backends.control_plane import AWAKE_S, ControlPlane
+from tfdist.comm.backends.control_plane import AWAKE_S, Buffers, ControlPlane
 from tfdist.comm.backends.p2p.transport import as_bytes, DEFAULT_CHUNK_BYTES
 from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 from tfdist.comm.backends.tcp.transport import Request, TcpTransport
@@ -115,6 +115,11 @@ class TcpControlPlane(ControlPlane):
             array = np.empty(array.shape, array.dtype)
             self._transport.wait_all([self._transport.receive(array, source)])
         return array
+
+    def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
+        receives = [self._transport.receive(array, rank) for rank, array in incoming.items()]
+        sends = [self._transport.send(array, rank) for rank, array in outgoing.items()]
+        self._transport.wait_all(receives + sends)
 
     def open_mailbox(self) -> TcpMailbox:
         return TcpMailbox(self._transport._mesh)

@@ -1,0 +1,86 @@
+"""The shares of a pipeline add up to what one process reads, or it is not split."""
+
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.data.counting import parse
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.data.split.pipeline import split_pipeline
+from tfdist.data.split.rows import deserialize, RowQueue, serialize
+from tfdist.data.split.share import CannotSplitError
+
+Dataset = tf.data.Dataset
+RANKS = 4
+
+
+def batches_of_ranks(dataset):
+    worlds = [World(rank, Topology(("a",) * RANKS, (1,) * RANKS)) for rank in range(RANKS)]
+    shares = [split_pipeline(dataset, world).dataset for world in worlds]
+    return [batch.numpy().tolist() for share in shares for batch in share]
+
+
+@pytest.fixture
+def file(tmp_path):
+    path = tmp_path / "rows"
+    path.write_text("\n".join("bad" if row == 4 else str(row) for row in range(16)))
+    return str(path)
+
+
+def test_a_bad_record_shifts_no_other(file):
+    for rows in (
+        tf.data.experimental.CsvDataset(file, [tf.int32]).map(lambda row: row),
+        Dataset.from_tensor_slices([file]).flat_map(
+            lambda name: tf.data.TextLineDataset(name).map(parse)
+        ),
+    ):
+        batches = batches_of_ranks(rows.ignore_errors().batch(4))
+        assert sorted(sum(batches, [])) == [row for row in range(16) if row != 4]
+
+
+def test_groups_stay_complete():
+    queries = Dataset.range(16).group_by_window(lambda n: n // 4, lambda _, rows: rows.batch(4), 4)
+    assert sorted(batches_of_ranks(queries)) == np.arange(16).reshape(4, 4).tolist()
+
+
+def test_a_map_that_mixes_samples_gets_whole_batches():
+    mixed = Dataset.range(21).shuffle(21, 1).batch(4).map(lambda batch: batch[::-1])
+    batches = batches_of_ranks(mixed)
+    assert sorted(map(len, batches)) == [1, 4, 4, 4, 4, 4]
+    assert sorted(sum(batches, [])) == list(range(21))
+
+
+def test_zipped_maps_with_one_seed_stay_paired():
+    draws = [Dataset.range(8).map(lambda _: tf.random.uniform([], seed=3)) for _ in range(2)]
+    pairs = Dataset.zip(tuple(draws)).map(lambda *pair: tf.stack(pair)).batch(4)
+    images, masks = np.concatenate(batches_of_ranks(pairs)).T
+    np.testing.assert_array_equal(images, masks)
+    assert len(set(images)) == 8
+
+
+def test_what_could_lose_or_leak_samples_is_not_split(file):
+    drawn = Dataset.range(20).map(lambda n: (n, tf.random.uniform([], seed=3)))
+    for dataset in (
+        drawn.filter(lambda _, draw: draw < 0.8).batch(4),
+        Dataset.range(20).shuffle(20, 1).take(8).batch(4),
+        tf.data.TextLineDataset(file).batch(8).filter(lambda rows: tf.size(rows) == 8),
+    ):
+        with pytest.raises(CannotSplitError):
+            batches_of_ranks(dataset)
+
+
+def test_ragged_sparse_and_string_samples_can_be_sent():
+    batch = {
+        "ragged": tf.ragged.constant([[1], [2, 3]]),
+        "sparse": tf.sparse.from_dense([[0, 4], [5, 0]]),
+        "text": tf.constant(["a", "b"]),
+    }
+    queue = RowQueue(())
+    queue.push(batch)
+    queue.push(deserialize(serialize(batch), tf.nest.map_structure(tf.type_spec_from_value, batch)))
+    rows = queue.pop(3)
+    assert rows["ragged"].to_list() == [[1], [2, 3], [1]]
+    assert tf.sparse.to_dense(rows["sparse"]).numpy().tolist() == [[0, 4], [5, 0], [0, 4]]
+    assert rows["text"].numpy().tolist() == [b"a", b"b", b"a"]
+    assert len(queue) == 1

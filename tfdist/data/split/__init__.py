@@ -1,0 +1,11 @@
+"""`shard_input=True`: each rank reads only its share of the data, as with the policy FILE.
+
+Unlike with that policy, steps still receive the shards of a global batch, so nothing after the
+iterator knows the difference. Start with `sources`, which decides whether an input is split.
+
+```
+pipeline, py_dataset, loader   split a source, and give a rank its own elements
+streams                        make global batches of these, by sending samples where needed
+dataset                        hands the shards to Keras
+```
+"""

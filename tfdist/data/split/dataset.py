@@ -1,0 +1,231 @@
+"""The distributed dataset and iterator of an input that is split at its source."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import weakref
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.cluster.world import World
+from tfdist.comm.process_group import EVEN, group_of
+from tfdist.data.batch_source import BatchSource, Elements
+from tfdist.data.batches import local_batch_size, Padding, with_unknown_batch_size
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
+from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
+from tfdist.data.fingerprint import numbered_checksum
+from tfdist.data.split.share import Share
+from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
+from tfdist.errors import RankMismatchError
+
+
+@dataclasses.dataclass(eq=False)
+class SplitInput(BatchSource):
+    """A rank's share, and the state of the iterator that was created last; Keras reads no other.
+
+    Attributes:
+        may_mix: Whether the samples of whole batches may be regrouped.
+    """
+
+    common_dataset: tf.data.Dataset = dataclasses.field()
+    share: Share = dataclasses.field()
+    world: World = dataclasses.field()
+    may_mix: bool = False
+    reads_ahead: bool = True
+    num_skipped: int = 0
+
+    def __post_init__(self) -> None:
+        self.current: list[Iterator[object]] = [iter(())]
+
+    @property
+    def elements(self) -> Elements:
+        return "fingerprinted shards"
+
+    @property
+    def padding(self) -> Padding:
+        return self.share.layout.padding
+
+    @property
+    def num_batches(self) -> tf.Tensor:
+        count = int(self.common_dataset.cardinality())
+        if count >= 0 and not self.share.layout.keeps_length:
+            return tf.constant(tf.data.UNKNOWN_CARDINALITY, tf.int64)
+        return self.common_dataset.skip(self.num_skipped).cardinality()
+
+    def skip(self, steps: int) -> SplitInput:
+        return dataclasses.replace(self, num_skipped=self.num_skipped + steps)
+
+    def batch_like(self, *, may_read: bool) -> object:
+        return specs_or_first_batch(self._shard_specs[0], self.common_dataset, may_read=may_read)
+
+    @functools.cached_property
+    def undecoded(self) -> tf.data.Dataset:
+        """This rank's elements, as `Passes` reads them."""
+        dataset = tf.data.Dataset.zip((tf.data.Dataset.range(tf.int64.max), self.share.dataset))
+        if self.share.layout.repeats:
+            dataset = dataset.repeat()
+        dataset = in_order(dataset.with_options(self.common_dataset.options()))
+        return dataset.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else dataset
+
+    @functools.cached_property
+    def dataset(self) -> tf.data.Dataset:
+        """The current iterator, for steps that read inside their graph."""
+        specs = self._shard_specs
+        signature = (tf.TensorSpec([], tf.int64), specs if len(specs) > 1 else specs[0])
+        current = self.current  # TensorFlow keeps the generator, which must not keep the data
+        dataset = tf.data.Dataset.from_generator(lambda: current[0], output_signature=signature)
+        options = tf.data.Options()
+        # A read is a collective, so nothing may prefetch it.
+        options.autotune.enabled = False
+        options.experimental_optimization.apply_default_optimizations = False
+        options.experimental_optimization.inject_prefetch = False
+        # It waits for the pipeline, which may need the only inter-op thread.
+        options.threading.private_threadpool_size = 1
+        return dataset.with_options(options)
+
+    @functools.cached_property
+    def _spec(self) -> object:
+        return tf.nest.map_structure(_of_any_size, self.share.dataset.element_spec)
+
+    @functools.cached_property
+    def _shard_specs(self) -> tuple[object, ...]:
+        """The specs of the local replicas' shards, whose size is static if the batch's is."""
+
+        def of_shard(replica: int, spec: tf.TypeSpec) -> tf.TypeSpec:
+            if not isinstance(spec, tf.TensorSpec) or not spec.shape.rank or spec.shape[0] is None:
+                return _of_any_size(spec)
+            size = local_batch_size(spec.shape[0], [replica], self.world.num_replicas)
+            return tf.TensorSpec([size, *spec.shape[1:]], spec.dtype)
+
+        specs = self.common_dataset.element_spec
+        return tuple(
+            tf.nest.map_structure(functools.partial(of_shard, replica), specs)
+            for replica in self.world.parts
+        )
+
+    def read(
+        self, iterator: tf.data.Iterator, peers: Peers, name: int
+    ) -> Iterator[tuple[Shards, Shards | None]]:
+        """Yields the shards of each step, with those that are likely to follow."""
+        layout = self.share.layout
+        arguments = Passes(iterator), self._spec, layout, self.world, peers, name
+        stream: Stream
+        if layout.batch_size is None:
+            stream = BatchStream(*arguments)
+            steps = stream.steps(may_mix=self.may_mix)
+        else:
+            stream = SampleStream(*arguments)
+            steps = stream.steps(layout.batch_size(), int(self.common_dataset.cardinality()))
+        for shards in itertools.islice(steps, self.num_skipped, None):
+            yield shards, stream.upcoming
+
+
+class SplitDataset(RankDataset):
+    """The distributed dataset of a `SplitInput`."""
+
+    _source: SplitInput
+
+    @property
+    def has_own_length(self) -> bool:
+        return not self._source.share.layout.keeps_length
+
+    def _create_iterator(self) -> RankIterator:
+        source = self._source
+        pipeline = iter(source.undecoded)
+        name = next(self._strategy.extended.runner.inputs.iterator_names)
+        steps = source.read(pipeline, self._strategy._coordinator, name)
+        elements = _Elements(steps, source.share, self._strategy)
+        source.current[0] = weakref.proxy(elements)
+        in_graph = iter(source.dataset)
+        in_graph.tfdist_counts_before = getattr(pipeline, "tfdist_counts_before", {})
+        return _SplitIterator(in_graph, elements, self._strategy, source.padding)
+
+
+class _Elements:
+    """An iterator over "fingerprinted shards", which may copy the next ones to the GPUs."""
+
+    def __init__(
+        self,
+        steps: Iterator[tuple[Shards, Shards | None]],
+        share: Share,
+        strategy: tf.distribute.Strategy,
+    ) -> None:
+        self._steps = enumerate(steps, 1)
+        # Called after the first read, when a Python source has chosen the order of the pass.
+        self._checksum = functools.cache(share.layout.checksum)
+        self._strategy = strategy
+        self.copier: ThreadPoolExecutor | None = None
+        self._copy: tuple[Shards, Future[tuple[object, ...]]] | None = None
+
+    def __iter__(self) -> _Elements:
+        return self
+
+    def __next__(self) -> tuple[np.int64, object]:
+        # On GPUs, the error at the end of the data could also fail a copy that is still running.
+        copied, on_gpus = (self._copy[0], self._copy[1].result()) if self._copy else (None, ())
+        self._copy = None
+        try:
+            with tf.device("CPU:0"):
+                number, (shards, upcoming) = next(self._steps)
+        except RankMismatchError as error:
+            group_of(self._strategy).record_mismatch(error)
+            raise
+
+        values = shards.values
+        if self.copier is not None:
+            values = on_gpus if copied is shards else self._to_devices(shards)
+            if upcoming is not None:
+                self._copy = upcoming, self.copier.submit(self._to_devices, upcoming)
+        checksum = 0 if self._strategy.check_input == "off" else self._checksum()
+        fingerprint = numbered_checksum(checksum, number) + EVEN * shards.is_even
+        return np.int64(fingerprint), values if len(values) > 1 else values[0]
+
+    def _to_devices(self, shards: Shards) -> tuple[object, ...]:
+        return tuple(map(copy_to, shards.values, self._strategy.extended.worker_devices))
+
+
+class _SplitIterator(RankIterator):
+    """Reads eagerly without the copies that a generator's dataset makes."""
+
+    def __init__(
+        self,
+        in_graph: tf.data.Iterator,
+        elements: _Elements,
+        strategy: tf.distribute.Strategy,
+        padding: Padding,
+    ) -> None:
+        super().__init__(in_graph, strategy, "fingerprinted shards", padding)
+        self._source = elements
+
+    def read_ahead(self) -> None:
+        has_gpus = are_gpus(self._strategy.extended.worker_devices)
+        if has_gpus and not self._padding and self._source.copier is None:
+            self._source.copier = ThreadPoolExecutor(1, "tfdist-read-ahead")
+
+    def _next_element(self) -> object:
+        if not tf.executing_eagerly():
+            return super()._next_element()
+        try:
+            fingerprint, shards = next(self._source)
+        except StopIteration:
+            raise tf.errors.OutOfRangeError(None, None, "End of sequence") from None
+        with tf.device("CPU:0"):
+            return tf.constant(np.array(fingerprint)), shards
+
+    def position(self) -> tuple[tf.Tensor, None]:
+        raise tf.errors.UnimplementedError(None, None, "Input that is split cannot be rewound.")
+
+
+def _of_any_size(spec: tf.TypeSpec) -> tf.TypeSpec:
+    if isinstance(spec, tf.RaggedTensorSpec):
+        shape = [None, *spec.shape[1:]]
+        return tf.RaggedTensorSpec(shape, spec.dtype, spec.ragged_rank, spec.row_splits_dtype)
+    if isinstance(spec, tf.SparseTensorSpec) and spec.shape.rank:
+        return tf.SparseTensorSpec([None, *spec.shape[1:]], spec.dtype)
+    return with_unknown_batch_size(spec)

@@ -1,0 +1,106 @@
+"""Splits the sampler of a PyTorch `DataLoader` among the ranks."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import sys
+import zlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from tfdist.cluster.world import World
+from tfdist.data.split.generators import reproducible_checksum, seeded
+from tfdist.data.split.share import CannotSplitError, Layout, sizes_by_rank
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
+_SETTINGS = (
+    "num_workers",
+    "collate_fn",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+    "persistent_workers",
+)
+_NUM_COMPARED = 16  # samples
+
+
+class OwnLoader:
+    """Loads this rank's shard of each batch, or some whole batches if `collate_fn` may need them.
+
+    All ranks run the user's sampler, with the generators that `TorchInput` keeps equal.
+
+    Raises:
+        CannotSplitError: If the loader has no sampler of known length.
+    """
+
+    def __init__(self, loader: DataLoader, world: World) -> None:
+        data = sys.modules["torch"].utils.data
+        if type(loader).__iter__ is not data.DataLoader.__iter__:
+            raise CannotSplitError("its DataLoader overrides `__iter__`")
+        if isinstance(loader.dataset, data.IterableDataset):
+            raise CannotSplitError("an IterableDataset has no sampler")
+        try:
+            len(loader.batch_sampler)
+        except TypeError:
+            raise CannotSplitError("its DataLoader has no batch sampler of known length") from None
+
+        self._original = loader
+        self._world = world
+        is_stacked = loader.collate_fn is data.default_collate
+        self._makes_shards = is_stacked and (loader.batch_size or 0) >= world.num_replicas
+        self._indices: list[list[int]] = []
+        settings = {name: getattr(loader, name) for name in _SETTINGS}
+        self._loader = data.DataLoader(loader.dataset, batch_sampler=self._indices, **settings)
+        self._of_samples: int | None = None
+        self._checksum = 0
+        self._iterator: Iterator[object] = iter(())
+
+    @property
+    def layout(self) -> Layout:
+        batch_size = (lambda: self._original.batch_size) if self._makes_shards else None
+        return Layout(batch_size, checksum=lambda: self._checksum)
+
+    def __iter__(self) -> Iterator[object]:
+        batches = [list(indices) for indices in self._original.batch_sampler]
+        seed = int(sys.modules["torch"].randint(2**31, ()))
+        if self._of_samples is None and batches:
+            self._of_samples = self._checksum_of(batches[0])
+        self._checksum = zlib.crc32(repr((batches, self._of_samples)).encode())
+        self._indices[:] = self._own(batches)
+
+        dataset = self._original.dataset
+        with seeded(dataset, seed, self._world.rank):  # workers take their seeds from here
+            self._iterator = iter(self._loader)
+        for number in itertools.count():
+            with seeded(dataset, seed, self._world.rank, number):
+                batch = next(self._iterator, None)
+            if batch is None:
+                return
+            yield batch
+
+    def close(self) -> None:
+        """Ends the workers of an abandoned pass; the garbage collector would break their pipes."""
+        self._iterator = iter(())
+
+    def _own(self, batches: list[list[int]]) -> list[list[int]]:
+        rank = self._world.rank
+        if not self._makes_shards:
+            return batches[rank :: self._world.size]
+        sizes = {size: sizes_by_rank(size, self._world) for size in set(map(len, batches))}
+        shards = []
+        for indices in batches:
+            by_rank = sizes[len(indices)]
+            shards.append(indices[sum(by_rank[:rank]) :][: by_rank[rank]])
+        return [shard for shard in shards if shard]
+
+    def _checksum_of(self, indices: list[int]) -> int:
+        """Hashes some samples, since an index must mean the same one on all ranks."""
+        self._indices[:] = [indices[:_NUM_COMPARED] if self._makes_shards else indices]
+        # A dataset may work only in workers, and those that persist must not start with this seed.
+        loader = copy.copy(self._loader)
+        vars(loader)["persistent_workers"] = False
+        return reproducible_checksum(loader.dataset, lambda: next(iter(loader))) or 0
