@@ -41,5 +41,6 @@ awk -v a="$accuracy" 'BEGIN { exit !(a > 0.9) }' || {
     exit 1
 }
 echo "two ranks in one container: test accuracy $accuracy after 4 epochs"
+buildah run --isolation chroot "$container" -- tfdist run -np 2 examples/imagenet.py --small | grep images_per_s
 [ -n "${BRIEF:-}" ] || .venv/bin/python tests/system/image_hosts.py "$name"
 echo "image-test passed"
