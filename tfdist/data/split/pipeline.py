@@ -97,6 +97,9 @@ def split_pipeline(dataset: tf.data.Dataset, world: World) -> Share:
     Raises:
         CannotSplitError: If the shares might not add up to the dataset.
     """
+    shapes = [getattr(spec, "shape", None) for spec in tf.nest.flatten(dataset.element_spec)]
+    if all(shape is None or shape.rank == 0 for shape in shapes):
+        raise CannotSplitError("it is not batched")
     return _Splitter(read_chain(dataset), world).share()
 
 

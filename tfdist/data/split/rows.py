@@ -7,7 +7,7 @@ from typing import TypeVar
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.batches import Padding, slice_batch, static_count
+from tfdist.data.batches import Padding, shard_bounds, slice_batch, static_count
 
 _Nest = TypeVar("_Nest")
 
@@ -73,6 +73,13 @@ def _concatenate(parts: Sequence[object]) -> object:
 def count_rows(batch: object) -> int:
     """Returns the number of samples in an eager batch."""
     return static_count(batch) or 0
+
+
+def shard_of(batch: object, index: int, num_shards: int) -> object:
+    """Does what `take_shard` does, without an operation for each step of its arithmetic."""
+    return tf.nest.map_structure(
+        lambda part: slice_batch(part, *shard_bounds(count_rows(part), index, num_shards)), batch
+    )
 
 
 def serialize(batch: object) -> bytes:

@@ -14,8 +14,8 @@ from typing import NamedTuple, Protocol
 import tensorflow as tf
 
 from tfdist.cluster.world import World
-from tfdist.data.batches import is_batched, shard_bounds, slice_batch, take_shard
-from tfdist.data.split.rows import count_rows, deserialize, RowQueue, serialize
+from tfdist.data.batches import is_batched, shard_bounds, slice_batch
+from tfdist.data.split.rows import count_rows, deserialize, RowQueue, serialize, shard_of
 from tfdist.data.split.share import Layout, sizes_by_rank
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.samples import plan_transfers, Transfer
@@ -262,7 +262,7 @@ class BatchStream(Stream):
     def _mix(self, batch: object) -> list[Shards]:
         count = self._world.size
         size = count_rows(batch)
-        return [self._split_locally(take_shard(batch, step, count), size) for step in range(count)]
+        return [self._split_locally(shard_of(batch, step, count), size) for step in range(count)]
 
     def _scatter(self, batch: object) -> list[Shards]:
         world = self._world
@@ -271,7 +271,7 @@ class BatchStream(Stream):
         if batch is not None:
             sizes = [part.shape[0] for part in tf.nest.flatten(batch) if is_batched(part)]
             is_even = all(size % world.num_replicas == 0 for size in sizes)
-            shards = (take_shard(batch, index, world.num_replicas) for index in itertools.count())
+            shards = (shard_of(batch, index, world.num_replicas) for index in itertools.count())
             for rank, devices in enumerate(world.topology.devices):
                 by_rank[rank] = tuple(itertools.islice(shards, devices))
 
