@@ -63,7 +63,7 @@ def main() -> None:
             tfdist.callbacks.CheckpointAndResume(f"{options.out}/checkpoints"),
             tfdist.callbacks.LearningRateWarmup(warmup_epochs, start=0.01),
             tfdist.callbacks.PolynomialDecay(options.epochs, power=2, start_epoch=warmup_epochs),
-            ImagesPerSecond(options.batch_size),
+            images_per_second(options.batch_size),
         ],
     )
     model.save(f"{options.out}/model.keras")
@@ -165,21 +165,20 @@ def build_model(size: int, *, is_small: bool) -> keras.Model:
     )
 
 
-class ImagesPerSecond(keras.callbacks.Callback):
+def images_per_second(batch_size: int) -> keras.callbacks.Callback:
     """Adds the training throughput of all ranks together to the logs of each epoch."""
+    times_s = []
 
-    def __init__(self, batch_size: int) -> None:
-        super().__init__()
-        self.batch_size = batch_size
+    def record(step, logs):
+        times_s.append(time.perf_counter())
 
-    def on_epoch_begin(self, epoch, logs=None):
-        self._times_s = [time.perf_counter()]
+    def report(epoch, logs):
+        logs["images_per_s"] = batch_size / np.diff(times_s).mean()
+        times_s.clear()
 
-    def on_train_batch_end(self, batch, logs=None):
-        self._times_s.append(time.perf_counter())
-
-    def on_epoch_end(self, epoch, logs=None):
-        logs["images_per_s"] = self.batch_size / np.diff(self._times_s).mean()
+    return keras.callbacks.LambdaCallback(
+        on_epoch_begin=record, on_train_batch_end=record, on_epoch_end=report
+    )
 
 
 def generate_images(data: str, count: int = 256) -> None:
