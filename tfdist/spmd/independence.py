@@ -158,6 +158,7 @@ class _Analysis:
         self, graph: tf.Graph, rank_offset: int | None = None, *, has_own_seeds: bool = False
     ) -> None:
         self._batch = Batch(0)
+        self._has_own_seeds = has_own_seeds
         inputs = [Value.of(tensor) for tensor in graph.inputs]
         for index, tensor in enumerate(_arguments(graph)):
             if tensor.shape.rank != 0:
@@ -201,7 +202,9 @@ class _Analysis:
 
     def _visit(self, block: Block) -> None:
         for node in block.nodes:
-            if effects.is_logging(node.op):
+            # How far a shard's own generator advances makes no difference.
+            advances = self._has_own_seeds and node.op.type == "RngReadAndSkip"
+            if advances or effects.is_logging(node.op):
                 continue
             causes = list(dict.fromkeys(self._causes_of(node)))
             if causes and node.has_effect:
