@@ -13,8 +13,8 @@ _FUSED = frozenset(
     Abs Add AddV2 BroadcastGradientArgs BroadcastTo Cast ConcatV2 DivNoNan Elu EnsureShape Equal Erf
     Erfc Exp ExpandDims Fill FloorDiv FloorMod Greater GreaterEqual Identity LeakyRelu Less
     LessEqual Log LogicalAnd LogicalNot LogicalOr Maximum Minimum Mul MulNoNan Neg NotEqual Pack Pad
-    Pow Range RealDiv Relu Relu6 Reshape Rsqrt Select SelectV2 Selu Sigmoid Softplus Sqrt Square
-    SquaredDifference Squeeze StopGradient StridedSlice Sub Tanh Transpose
+    Pow Range RealDiv Relu Relu6 Reshape Rsqrt Select SelectV2 Selu Sigmoid Softmax Softplus Sqrt
+    Square SquaredDifference Squeeze StopGradient StridedSlice Sub Tanh Transpose
     """.split()
 )
 _UNKNOWN_LENGTH = 64
