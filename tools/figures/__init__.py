@@ -1,12 +1,12 @@
 """Generates the tables of docs/benchmarks.md from benchmarks/results: `python -m tools.figures`.
 
 Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py,
-gpu_cost.py or scaling.py.
+gpu_cost.py, input_work.py or scaling.py.
 """
 
 import re
 
-from tools.figures import gpu_cost, scaling, tables
+from tools.figures import gpu_cost, input_work, scaling, tables
 
 PAGE = tables.ROOT / "docs" / "benchmarks.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
@@ -20,6 +20,8 @@ def refresh(text: str) -> str:
     }
     for table in (*tables.TABLES, gpu_cost.gpu_cost):
         rows[table.__name__] = table(tables.stored(table.__name__))
+    for table in (input_work.input_work, input_work.input_scaling):
+        rows[table.__name__] = table(tables.stored("input_work"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
 

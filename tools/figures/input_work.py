@@ -1,0 +1,55 @@
+"""The tables of input_work.json."""
+
+from statistics import median
+from typing import Any
+
+from tools.figures.tables import Rows, with_range
+
+
+def input_work(results: dict[str, Any]) -> Rows:
+    figures = ["Bytes", "Memory"]
+    yield [
+        "Pipeline",
+        "One process, CPU s",
+        "Default: CPU",
+        *figures,
+        "`shard_input`: CPU",
+        *figures,
+    ]
+    for name, sides in results["cases"].items():
+        if "plain" in sides:
+            plain = sides["plain"]
+            cpu_s = f"{median(epoch['cpu_s'] for epoch in plain):.2f}"
+            yield [
+                f"`{name}`",
+                cpu_s,
+                *_cells(sides["default"], plain),
+                *_cells(sides["shard_input"], plain),
+            ]
+
+
+def _cells(epochs: list[dict[str, float]], plain: list[dict[str, float]]) -> list[str]:
+    def ratios(name: str) -> list[float]:
+        return [ours[name] / theirs[name] for ours, theirs in zip(epochs, plain, strict=True)]
+
+    is_cached = plain[-1]["read_bytes"] < 10**6
+    return [
+        with_range(ratios("cpu_s")),
+        "" if is_cached else f"{median(ratios('read_bytes')):.2f}",
+        f"{median(ratios('peak_bytes')):.2f}",
+    ]
+
+
+def input_scaling(results: dict[str, Any]) -> Rows:
+    yield ["With `shard_input`", "Medians", "Ratio"]
+    rows = {
+        "simulated": ("CPU ms for a step's input: one of 256 ranks / one alone", "256", "1", 1000),
+        "example": ("Images per second on 2 ranks: tfdist / Horovod", "shard_input", "horovod", 1),
+    }
+    for name, (label, above, below, unit) in rows.items():
+        if sides := results["cases"].get(name):
+            medians = f"{unit * median(sides[above]):.0f} / {unit * median(sides[below]):.0f}"
+            ratios = [
+                ours / theirs for ours, theirs in zip(sides[above], sides[below], strict=True)
+            ]
+            yield [label, medians, with_range(ratios)]
