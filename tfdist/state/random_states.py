@@ -1,5 +1,6 @@
 """The global random generators of Python and NumPy."""
 
+import functools
 import random
 
 import numpy as np
@@ -7,20 +8,32 @@ import numpy as np
 _PYTHON = 625
 _NUMPY = 624
 _GAUSS = 1
+_WORDS = 624  # the Mersenne Twister renews these after as many draws
+_MAX_RENEWALS = 2000
 # Process-wide, as Python's generator is.
-_unseeded_gauss: list[float] = []
+_unseeded_states: list[tuple[int, ...]] = []
 
 
 def mark_as_unseeded() -> None:
-    """Lets `is_python_unseeded` notice a later `random.seed`, which drops the cached Gaussian."""
-    while random.getstate()[2] is None:
-        random.gauss(0, 1)
-    _unseeded_gauss[:] = [random.getstate()[2]]
+    """Records that the script has not seeded Python's generator so far."""
+    _unseeded_states[:] = [random.getstate()[1]]
 
 
 def is_python_unseeded() -> bool:
     """Returns whether Python's generator, which seeds Keras's layers, is known to have no seed."""
-    return random.getstate()[2] in _unseeded_gauss
+    return any(_leads_to(state, random.getstate()[1][:_WORDS]) for state in _unseeded_states)
+
+
+@functools.lru_cache(maxsize=1)
+def _leads_to(state: tuple[int, ...], words: tuple[int, ...]) -> bool:
+    """Returns whether up to about a million draws, and no `random.seed`, lie between two states."""
+    generator = random.Random()
+    generator.setstate((3, state, None))
+    for _ in range(_MAX_RENEWALS):
+        if generator.getstate()[1][:_WORDS] == words:
+            return True
+        generator.getrandbits(32 * _WORDS)
+    return False
 
 
 def random_state() -> np.ndarray:
