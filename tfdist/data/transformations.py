@@ -54,8 +54,8 @@ def augment(
     ```
 
     Stateful random ops, such as `tf.random.uniform` and Keras's layers, draw in the order of their
-    calls, so every rank must apply them to all samples. This function is applied to a rank's own
-    samples only.
+    calls, so they are reproducible only if every rank applies them to all samples. This function
+    is applied to a rank's own samples only.
 
     Args:
         function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's
