@@ -23,7 +23,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic equality features input
+SOAKS = checkpoint elastic equality features input rates
 SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -59,7 +59,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality, features or input
+soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality, features, input or rates
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -204,6 +204,10 @@ soak-features: .venv/tested
 # Interrupt and resume 200 random input pipelines under `shard_input`, on 2 and 3 ranks.
 soak-input: .venv/dev
 	TFDIST_TEST_CHAINS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_split_chains.py
+
+# Interrupt and resume 200 random lists of callbacks, and compare their rates with NumPy's.
+soak-rates: .venv/dev
+	TFDIST_TEST_LISTS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/callbacks/test_random_rates.py
 
 # ---- Maintenance
 

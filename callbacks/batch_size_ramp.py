@@ -1,9 +1,11 @@
 """Batch size ramp-up."""
 
+import logging
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from tfdist._compat.deprecated import current_ramp_arguments
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import BatchControl
 from tfdist.callbacks._parts.plateau import Plateau
@@ -13,6 +15,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import fit_data
 
+_log = logging.getLogger(__name__)
 _MEASURED = ("plateau", "noise_scale", "ranks")
 
 
@@ -27,28 +30,31 @@ class BatchSizeRamp(RateFactor):
     rate = base * f * B / B_0                      so once B has reached its limit, the rate falls
     ```
 
-    `mode="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` a dataset
-    from `tfdist.data.rampable`. Beyond that size, and always with `mode="accumulate"`, gradients
-    are accumulated, which needs `tfdist.optimizers.GradientAccumulation`. The steps per epoch, the
-    progress bar and `LearningRateScaling` follow. The first epoch has the initial size, and so has
-    the next `fit`. `logs["batch_size"]` is the epoch's batch size.
+    `method="data"` enlarges the batches themselves, up to `max_step_batch_size`: pass `fit` arrays,
+    or a dataset from `tfdist.data.rampable`. Beyond that size, and always with
+    `method="accumulate"`, gradients are accumulated, which needs
+    `tfdist.optimizers.GradientAccumulation`. An epoch keeps its number of samples, so
+    `steps_per_epoch` shrinks; the progress bar and `LearningRateScaling` follow.
+    `logs["batch_size"]` is the epoch's global batch size.
 
     Args:
         schedule: `{epoch: q}` multiplies the batch size by q, 1 or more, at these epochs. A decay
             callback of this package, such as `StepDecay({30: 0.2})`, is turned into growth (do not
             also pass it to `fit`). "plateau" multiplies by `factor` when `monitor` has not
-            decreased for `patience` epochs. "noise_scale" follows what a `NoiseScaleMonitor`
+            improved for `patience` epochs. "noise_scale" follows what a `NoiseScaleMonitor`
             earlier in the list has measured, by at most `factor` per epoch. "ranks" grows in
             proportion to the number of ranks as workers join, and does not shrink when they are
             lost.
-        mode: "data" or "accumulate". Defaults to `"data"`.
-        max_batch_size: The largest batch of an update. Defaults to `None`: no limit; the data must
-            allow it.
+        method: "data" or "accumulate". Defaults to `"data"`.
+        max_batch_size: The largest batch of an update. Defaults to `None`: the whole dataset,
+            unless batches are accumulated.
         max_step_batch_size: For "data", the largest batch of a step that fits in memory. Defaults
             to `None`: no limit.
         factor: q of "plateau", and the largest q of "noise_scale"; above 1. Defaults to 2.
         patience: The patience of "plateau" in epochs, 1 or more. Defaults to 3.
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
+        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: accuracy
+            and other scores rise, and all else falls.
         ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever
             an epoch needs more than before to keep the initial batch size per rank. Defaults to
             `None`.
@@ -56,7 +62,7 @@ class BatchSizeRamp(RateFactor):
 
     Raises:
         ValueError: If an argument is out of range, such as a factor below 1; in `fit`, if the batch
-            cannot grow: the dataset is not rampable, `steps_per_epoch` cuts it into epochs, or the
+            cannot grow: the dataset is not rampable, its batches are cached or rebatched, or the
             optimizer does not accumulate.
 
     Example:
@@ -74,22 +80,25 @@ class BatchSizeRamp(RateFactor):
     """
 
     needs_steps = False
+    resizes_batches = True
 
     def __init__(
         self,
         schedule: Mapping[int, float] | RateFactor | str,
         *,
-        mode: str = "data",
+        method: str = "data",
         max_batch_size: int | None = None,
         max_step_batch_size: int | None = None,
         factor: float = 2.0,
         patience: int = 3,
         monitor: str = "loss",
+        mode: str = "auto",
         ask_for: Callable[[int], object] | None = None,
         momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
-        check_known("mode", mode, ("data", "accumulate"))
+        method, mode = current_ramp_arguments(method, mode)
+        check_known("method", method, ("data", "accumulate"))
         for name, size in (
             ("max_batch_size", max_batch_size),
             ("max_step_batch_size", max_step_batch_size),
@@ -106,13 +115,13 @@ class BatchSizeRamp(RateFactor):
         self.schedule = schedule
         self._decay = _decay_of(schedule)
         self.needs_steps = self._decay is not None and self._decay.needs_steps
-        self.mode = mode
+        self.mode = method  # checkpoints record the setting by this name
         self.max_batch_size = max_batch_size
         self.max_step_batch_size = max_step_batch_size
         self.growth = factor
         self.patience = patience
         self.monitor = monitor
-        self._plateau = Plateau(monitor, patience)
+        self._plateau = Plateau(monitor, patience, mode)
         self._control: Any = None  # a `BatchControl` while `fit` runs
         self._grown = 1.0
         self._has_ended = False
@@ -120,6 +129,12 @@ class BatchSizeRamp(RateFactor):
         self._ask = ask_for
         self._first_ranks = 0
         self._asked = 0
+        self._samples = 0  # of the epoch that has begun
+        self._knows_growth = False
+
+    @property
+    def needs_rampable(self) -> bool:
+        return self.mode == "data"
 
     def factor(self, epoch: float) -> float:
         if self._control is None:
@@ -128,18 +143,22 @@ class BatchSizeRamp(RateFactor):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_begin(logs)
-        if self._has_ended:  # only now, since a checkpoint may be written after `on_train_end`
+        # Reset only now, since a checkpoint may be written after `on_train_end`.
+        if self._has_ended and not self._continues_last_fit():
+            self._knows_growth = False
             self._grown = 1.0
-            self._plateau = Plateau(self.monitor, self.patience)
-            self._has_ended = False
+            self._plateau = Plateau(self.monitor, self.patience, self._plateau.mode)
+        self._has_ended = False
         self._control = BatchControl(self.model.optimizer, self.mode, self.max_step_batch_size)
         self._first_ranks = self._asked = group_of(self.model.distribute_strategy).size
-        self._apply(fit_data().initial_epoch)
+        self._prepare_epoch(fit_data().initial_epoch)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
-        self._apply(epoch)
+        self._prepare_epoch(epoch)
         self._control.begin_epoch()
+        self._samples = self._control.samples
+        self._warn_of_lost_growth(epoch)
         growth = self._control.samples / self._control.first_samples
         wanted = math.ceil(self._first_ranks * growth)
         # Requests, once, enough ranks to keep the initial batch size per rank.
@@ -151,10 +170,11 @@ class BatchSizeRamp(RateFactor):
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_end(epoch, logs)
         logs = logs if logs is not None else {}
-        logs["batch_size"] = self._control.samples
+        logs["batch_size"] = self._samples
         self._measure(logs)
         # Keras 2 starts reading an epoch's data before `on_epoch_begin`.
-        self._apply(epoch + 1)
+        self._prepare_epoch(epoch + 1)
+        self._control.end_epoch(epoch)
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         super().on_train_end(logs)
@@ -162,11 +182,20 @@ class BatchSizeRamp(RateFactor):
         self._control = None
         self._has_ended = True
 
+    def on_fit_exit(self) -> None:
+        super().on_fit_exit()
+        if self._control is not None:
+            self._control.set(self._control.first_samples)
+            self._control = None
+
     def get_config(self) -> dict[str, object]:
         schedule: object = self.schedule
         if isinstance(schedule, RateFactor):
             schedule = {type(schedule).__name__: schedule.get_config()}
-        return {**super().get_config(), "schedule": schedule, "factor": self.growth}
+        config = {**super().get_config(), "schedule": schedule, "factor": self.growth}
+        if self._plateau.mode != "auto":
+            config["monitor_mode"] = self._plateau.mode
+        return config
 
     def get_state(self) -> dict[str, object]:
         own = {
@@ -179,12 +208,24 @@ class BatchSizeRamp(RateFactor):
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
         self._grown = state["grown"]
+        self._knows_growth = True
         self._has_ended = False
         self._first_ranks = state.get("first_ranks", self._first_ranks)  # 0.1.0 did not save it
         self._plateau.state = state["plateau"]
 
+    def _warn_of_lost_growth(self, epoch: int) -> None:
+        is_lost = epoch > 0 and self._decay is None and not self._knows_growth
+        self._knows_growth = True
+        if is_lost and group_of(self.model.distribute_strategy).rank == 0:
+            _log.warning(
+                "BatchSizeRamp(%r) starts epoch %d at the initial batch size. To resume with the "
+                "size that it had reached, use CheckpointAndResume.",
+                self.schedule,
+                epoch + 1,
+            )
+
     def _measure(self, logs: dict[str, float]) -> None:
-        if self.schedule == "plateau" and self._plateau.is_reached(logs):
+        if self.schedule == "plateau" and self._plateau.is_reached(logs, self.model):
             self._grown *= self.growth
         if self.schedule == "ranks":
             ranks = group_of(self.model.distribute_strategy).size
@@ -205,7 +246,7 @@ class BatchSizeRamp(RateFactor):
         """Returns the factor by which the schedule would multiply the learning rate."""
         return self._decay.factor(epoch) if self._decay is not None else 1 / self._grown
 
-    def _apply(self, epoch: int) -> None:
+    def _prepare_epoch(self, epoch: int) -> None:
         """Sets the batch size of an epoch that is about to start."""
         decay = self._rate_factor(epoch)
         wanted = self._control.first_samples / decay if decay > 0 else math.inf
@@ -221,6 +262,10 @@ class BatchSizeRamp(RateFactor):
 def _decay_of(schedule: Mapping[int, float] | RateFactor | str) -> RateFactor | None:
     """Returns the equivalent learning rate schedule; None if the growth is measured."""
     if isinstance(schedule, RateFactor):
+        if schedule._counts_updates:
+            raise InvalidArgumentError(
+                "The batch size changes between epochs: give its schedule in epochs.", unit="step"
+            )
         return schedule
     if isinstance(schedule, str):
         if schedule not in _MEASURED:

@@ -23,6 +23,8 @@ class CosineAnnealing(RateFactor):
         start_epoch: Where the cosine starts; before that f is 1, which leaves room for a warm-up.
             Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -44,12 +46,16 @@ class CosineAnnealing(RateFactor):
         minimum: float = 0.0,
         start_epoch: float = 0,
         momentum_correction: bool = True,
+        *,
+        unit: str = "epoch",
     ) -> None:
-        super().__init__(momentum_correction)
-        check_number("T_0", T_0, lambda t: t > 0, "a number of epochs above 0")
+        super().__init__(momentum_correction, unit=unit)
+        check_number("T_0", T_0, lambda t: t > 0, f"a number of {unit}s above 0")
         check_number("T_mult", T_mult, lambda t: t >= 1, "a number of 1 or more")
         check_number("minimum", minimum, lambda m: 0 <= m <= 1, "a factor in [0, 1]")
-        check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")
+        check_number(
+            "start_epoch", start_epoch, lambda e: e >= 0, f"a number of {unit}s, 0 or more"
+        )
         self.T_0 = T_0
         self.T_mult = T_mult
         self.minimum = minimum

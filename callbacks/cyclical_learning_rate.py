@@ -21,6 +21,8 @@ class CyclicalLearningRate(RateFactor):
         step_epochs: Half a cycle, in epochs, above 0. Defaults to 2.
         shape: "triangular" or "triangular2". Defaults to `"triangular"`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -41,10 +43,12 @@ class CyclicalLearningRate(RateFactor):
         step_epochs: float = 2,
         shape: str = "triangular",
         momentum_correction: bool = True,
+        *,
+        unit: str = "epoch",
     ) -> None:
-        super().__init__(momentum_correction)
+        super().__init__(momentum_correction, unit=unit)
         check_number("minimum", minimum, lambda m: 0 <= m < 1, "a factor in [0, 1)")
-        check_number("step_epochs", step_epochs, lambda n: n > 0, "a number of epochs above 0")
+        check_number("step_epochs", step_epochs, lambda n: n > 0, f"a number of {unit}s above 0")
         check_known("shape", shape, ("triangular", "triangular2"))
         self.minimum = minimum
         self.step_epochs = step_epochs

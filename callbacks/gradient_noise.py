@@ -42,10 +42,6 @@ class GradientNoise(ControlCallback):
     Reference:
         Neelakantan et al. 2015, arXiv 1511.06807, section 3, equation 1. Sparse gradients become
         dense: every element gets noise.
-
-    Limits:
-        If an error interrupts `fit`, the noise stays until a `fit` with this callback ends, or the
-        optimizer is replaced.
     """
 
     def __init__(self, eta: float = 0.01, gamma: float = 0.55, seed: int = 0) -> None:
@@ -73,6 +69,11 @@ class GradientNoise(ControlCallback):
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
         unhook_gradients(self.model.optimizer)
         self.model.train_function = None
+
+    def on_fit_exit(self) -> None:
+        """Removes the noise if `fit` raises."""
+        if owner_of_hook(self.model.optimizer) is not None:
+            GradientNoise.on_train_end(self)
 
     def _noise(self, index: int, gradient: tf.Tensor, step: tf.Tensor) -> tf.Tensor:
         key = tf.stack([tf.cast(self.seed * 2**20 + index, tf.int64), tf.cast(step, tf.int64)])

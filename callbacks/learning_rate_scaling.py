@@ -1,10 +1,11 @@
 """The linear and square root scaling rules."""
 
+from typing import cast
+
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist.arguments import check_known, check_number
-from tfdist.callbacks._parts.global_batch import step_batch_size
+from tfdist.callbacks._parts.step_batch import Measurements, StepBatch
 from tfdist.callbacks.rate_factor import RateFactor
-from tfdist.errors import UnsupportedError
 
 
 class LearningRateScaling(RateFactor):
@@ -15,15 +16,14 @@ class LearningRateScaling(RateFactor):
     linear    f = B / base_batch_size          sqrt    f = sqrt(B / base_batch_size)
     ```
 
-    `B` is read at the start of each epoch, so it follows `BatchSizeRamp`. It is the global batch
-    size: the one passed to `fit`, or that of its dataset, on any number of ranks. Use it with
-    `LearningRateWarmup`.
+    `B` counts the samples that a step sees on all ranks. It follows `BatchSizeRamp`, and batches
+    whose sizes vary, such as buckets; the remainder of a fixed batch size counts as a full batch.
+    Use it with `LearningRateWarmup`.
 
     Args:
         base_batch_size: The batch size that the optimizer's learning rate was tuned for.
         rule: "linear", or "sqrt", which some prefer with Adam. Defaults to `"linear"`.
-        batch_size: The global batch size, if `fit` cannot know it, as with per-rank datasets.
-            Defaults to `None`.
+        batch_size: The global batch size to assume instead. Defaults to `None`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:
@@ -37,6 +37,11 @@ class LearningRateScaling(RateFactor):
     Reference:
         Goyal et al. 2017, arXiv 1706.02677, section 2.1 (linear); Krizhevsky 2014, arXiv 1404.5997,
         section 5 (square root).
+
+    Limits:
+        Batches are measured only with Keras 3, and without `steps_per_execution`, elastic training,
+        sync policies or pipelines. Otherwise `B` is the size that the input declares, such as that
+        of its last `batch`; pass `batch_size` if a later `map` changes it.
     """
 
     needs_steps = False
@@ -61,21 +66,46 @@ class LearningRateScaling(RateFactor):
         self.rule = rule
         self.batch_size = batch_size
         self.scale = self._scale(batch_size or base_batch_size)
+        self._batch: StepBatch | None = None
+        self._accumulated_samples = 0
 
     def factor(self, epoch: float) -> float:
         return self.scale
 
+    def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
+        super().on_train_begin(logs)
+        self._batch = None if self.batch_size else StepBatch(self.model)
+
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
-        samples = self.batch_size or step_batch_size()
-        if samples is None:
-            raise UnsupportedError(
-                "The global batch size of this dataset is unknown: use "
-                "LearningRateScaling(batch_size=...).",
-                batch_size=None,
-            )
-        self.scale = self._scale(samples * batches_of_update(self.model.optimizer)[1])
+        self._prepare_epoch(epoch, may_read=True)
 
-    def _scale(self, samples: int) -> float:
+    def get_state(self) -> dict[str, object]:
+        own = {"accumulated_samples": self._accumulated_samples}
+        measured = {"measured": dict(self._batch.state)} if self._batch else {}
+        return {**super().get_state(), **own, **measured}
+
+    def set_state(self, state: dict[str, object]) -> None:
+        super().set_state(state)
+        self._accumulated_samples = cast(int, state.get("accumulated_samples", 0))
+        if self._batch and "measured" in state:
+            self._batch.state = cast(Measurements, state["measured"])
+
+    def _prepare_epoch(self, epoch: int, *, may_read: bool = False) -> None:
+        samples = self._batch.expected(may_read=may_read) if self._batch else self.batch_size
+        if samples:
+            self.scale = self._scale(samples * batches_of_update(self.model.optimizer)[1])
+
+    def _prepare_step(self) -> bool:
+        samples = self._batch.measure() if self._batch else None
+        if samples is None:
+            return False
+        accumulated, batches = batches_of_update(self.model.optimizer)
+        earlier = (self._accumulated_samples or samples * accumulated) if accumulated else 0
+        self._accumulated_samples = earlier + samples
+        self.scale = self._scale(self._accumulated_samples * batches / (accumulated + 1))
+        return True
+
+    def _scale(self, samples: float) -> float:
         ratio = samples / self.base_batch_size
         return float(ratio if self.rule == "linear" else ratio**0.5)

@@ -20,6 +20,8 @@ class LearningRateWarmup(RateFactor):
             the unscaled rate, so that the rate rises from eta to k * eta; otherwise 0.1.
         shape: "linear" or "exponential". Defaults to `"linear"`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -40,9 +42,11 @@ class LearningRateWarmup(RateFactor):
         start: float | None = None,
         shape: str = "linear",
         momentum_correction: bool = True,
+        *,
+        unit: str = "epoch",
     ) -> None:
-        super().__init__(momentum_correction)
-        check_number("epochs", epochs, lambda n: n > 0, "a number of epochs above 0")
+        super().__init__(momentum_correction, unit=unit)
+        check_number("epochs", epochs, lambda n: n > 0, f"a number of {unit}s above 0")
         if start is not None:
             check_number("start", start, lambda s: 0 < s <= 1, "a factor in (0, 1]")
         check_known("shape", shape, ("linear", "exponential"))

@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from tfdist._compat.deprecated import accepts_old_arguments
+from tfdist._compat.optimizers.learning_rate import count_updates
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_number
@@ -31,6 +32,8 @@ class OptimizerHandover(ControlCallback):
             Defaults to 5.
         interval_epochs: `(start, end)` of a linear rise, instead of the other two; equal for an
             abrupt switch. Defaults to `None`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If a number is out of range; in `fit`, with any other optimizer, or if the steps
@@ -54,8 +57,11 @@ class OptimizerHandover(ControlCallback):
         center_epoch: float = 10,
         period_epochs: float = 5,
         interval_epochs: Sequence[float] | None = None,
+        *,
+        unit: str = "epoch",
     ) -> None:
         super().__init__()
+        self._set_unit(unit)
         check_number(
             "center_epoch", center_epoch, lambda c: c >= 0, "a number of epochs, 0 or more"
         )
@@ -102,7 +108,10 @@ class OptimizerHandover(ControlCallback):
         )
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._last = self.share(self.place_of_update(batch))
+        if self._counts_updates:
+            self._last = self.share(count_updates(self.model.optimizer))
+        else:
+            self._last = self.share(self.place_of_update(batch))
         unwrap(getattr(self._optimizer, self._name)).assign(self._last)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:

@@ -4,12 +4,14 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+from tfdist._compat.calls import current_call
 from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.slots import check_resettable, reset_moments
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.plateau import Plateau
 from tfdist.errors import InvalidArgumentError
+from tfdist.integration.fit.loop import fit_callbacks
 
 _log = logging.getLogger(__name__)
 
@@ -28,12 +30,14 @@ class OptimizerRestart(ControlCallback):
     Args:
         epochs: Restart at these epochs. Pass exactly one of `epochs`, `every_epochs` and `monitor`.
         every_epochs: Restart at every n-th epoch, 1 or more, but not at epoch 0.
-        monitor: Restart when this log has not decreased for `patience` epochs.
+        monitor: Restart when this log has not improved for `patience` epochs.
         patience: The patience of `monitor` in epochs, 1 or more. Defaults to 3.
         slots: Regular expressions, such as "velocity": reset only the state whose name matches, and
             not t. Defaults to `None`: all.
         residuals: Whether to reset the residuals of `DGC` too, which hold gradients of up to a
             thousand steps. Defaults to `False`.
+        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: accuracy
+            and other scores rise, and all else falls.
 
     Raises:
         ValueError: Unless exactly one of the three is given, or if a number is out of range; in
@@ -56,6 +60,8 @@ class OptimizerRestart(ControlCallback):
         patience: int = 3,
         slots: Sequence[str] | None = None,
         residuals: bool = False,
+        *,
+        mode: str = "auto",
     ) -> None:
         super().__init__()
         triggers = [value for value in (epochs, every_epochs, monitor) if value is not None]
@@ -80,12 +86,14 @@ class OptimizerRestart(ControlCallback):
         self.residuals = residuals
         self.monitor = monitor
         self.patience = patience
-        self._plateau = Plateau(monitor or "", patience)
+        self._plateau = Plateau(monitor or "", patience, mode)
         self._is_due = False
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         if self.slots is None:
-            check_resettable(self.model.optimizer)
+            others = fit_callbacks() if current_call() else []
+            counts_updates = any(getattr(other, "_counts_updates", False) for other in others)
+            check_resettable(self.model.optimizer, counts_updates=counts_updates)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         is_periodic = self.every_epochs and epoch and epoch % self.every_epochs == 0
@@ -95,7 +103,11 @@ class OptimizerRestart(ControlCallback):
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if self._plateau.monitor:
-            self._is_due = self._plateau.is_reached(logs or {})
+            self._is_due = self._plateau.is_reached(logs or {}, self.model)
+
+    def get_config(self) -> dict[str, object]:
+        mode = self._plateau.mode
+        return super().get_config() | ({} if mode == "auto" else {"mode": mode})
 
     def get_state(self) -> dict[str, object]:
         return {"is_due": self._is_due, "plateau": self._plateau.state}
@@ -110,7 +122,9 @@ class OptimizerRestart(ControlCallback):
         reset = reset_moments(model.optimizer, model.distribute_strategy, self.slots, excluded)
         if self.slots is not None and not reset and int(model.optimizer.iterations.numpy()):
             raise InvalidArgumentError(
-                "No variable of the optimizer state matches `slots`.", slots=self.slots
+                "No variable of the optimizer state matches `slots`. Use names from "
+                "`optimizer.variables`, or omit `slots` to reset all.",
+                slots=self.slots,
             )
         if getattr(model.distribute_strategy, "is_chief", True):
             _log.info("Epoch %d: %d variables of the optimizer state are reset.", epoch, len(reset))

@@ -20,6 +20,8 @@ class PolynomialDecay(RateFactor):
         minimum: The last factor, in [0, 1]. Defaults to 0.
         start_epoch: The epoch at which it starts, which leaves room for a warm-up. Defaults to 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -40,14 +42,18 @@ class PolynomialDecay(RateFactor):
         minimum: float = 0.0,
         start_epoch: float = 0,
         momentum_correction: bool = True,
+        *,
+        unit: str = "epoch",
     ) -> None:
-        super().__init__(momentum_correction)
-        check_number("start_epoch", start_epoch, lambda e: e >= 0, "a number of epochs, 0 or more")
+        super().__init__(momentum_correction, unit=unit)
+        check_number(
+            "start_epoch", start_epoch, lambda e: e >= 0, f"a number of {unit}s, 0 or more"
+        )
         check_number(
             "epochs",
             epochs,
             lambda e: e > start_epoch,
-            f"a number of epochs above start_epoch={start_epoch}",
+            f"a number of {unit}s above start_epoch={start_epoch}",
         )
         check_number("power", power, lambda p: p > 0, "a number above 0")
         check_number("minimum", minimum, lambda f: 0 <= f <= 1, "a factor in [0, 1]")

@@ -11,7 +11,8 @@ from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_vari
 from tfdist._compat.optimizers.slots import reset_moments, variable_keys
 from tfdist._compat.variables import optimizers_of
 from tfdist.arguments import check_number
-from tfdist.callbacks.rate_factor import RateFactor, RateProduct
+from tfdist.callbacks._parts.rate_product import RateProduct
+from tfdist.callbacks.rate_factor import RateFactor
 from tfdist.errors import RollbackLimitError, UnsupportedError
 from tfdist.integration.fit.loop import data_position, rewind
 from tfdist.pipeline.draining import discard, drain, keep_read_ahead, loss_lag, restoring
@@ -147,8 +148,9 @@ class RollbackOnDivergence(RateFactor):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         discard(self.model)
-        self.rollbacks = 0
-        self._divergence = Divergence(self.threshold)
+        if not self._continues_last_fit():
+            self.rollbacks = 0
+            self._divergence = Divergence(self.threshold)
         if self.rate_factor < 1:
             super().on_train_begin(logs)
         strategy = self.model.distribute_strategy
@@ -216,7 +218,9 @@ class RollbackOnDivergence(RateFactor):
         """Returns the mean loss of the batches since the last call."""
         if "loss" not in logs:
             raise UnsupportedError(
-                "`RollbackOnDivergence` needs `loss` in the logs.", logs=sorted(logs)
+                "`RollbackOnDivergence` needs `loss` in the logs: return its running mean from "
+                "`train_step`.",
+                logs=sorted(logs),
             )
         mean = float(logs["loss"])
         seen = batch + 1 - self._first

@@ -19,6 +19,8 @@ class StepDecay(RateFactor):
     Args:
         factors: `{epoch: factor}`, with increasing epochs and factors above 0.
         momentum_correction: See `RateFactor`. Defaults to `True`.
+        unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
+            `"epoch"`.
 
     Raises:
         ValueError: If epochs do not increase, or a number is out of range.
@@ -36,8 +38,10 @@ class StepDecay(RateFactor):
 
     needs_steps = False
 
-    def __init__(self, factors: Mapping[int, float], momentum_correction: bool = True) -> None:
-        super().__init__(momentum_correction)
+    def __init__(
+        self, factors: Mapping[int, float], momentum_correction: bool = True, *, unit: str = "epoch"
+    ) -> None:
+        super().__init__(momentum_correction, unit=unit)
         self.factors = check_epoch_factors("factors", factors, lambda f: f > 0, "a number above 0")
 
     def factor(self, epoch: float) -> float:

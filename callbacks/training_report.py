@@ -16,8 +16,8 @@ from tfdist._compat.older_keras import last_step
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import current_learning_rate
 from tfdist.arguments import local_folder
-from tfdist.callbacks._parts.global_batch import step_batch_size
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
+from tfdist.callbacks._parts.step_batch import step_batch_size
 from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of

@@ -20,7 +20,7 @@ from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.accumulation import checking_updates
-from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
+from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer, KerasLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.step.features import pipeline_features
 from tfdist.step.mirrored_cond import mirrored_cond
@@ -139,7 +139,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     @classmethod
     def take_over(cls, optimizer: keras.optimizers.Optimizer) -> None:
         """Converts Keras's `LossScaleOptimizer` to this class in place, keeping its scale."""
-        optimizer.__class__ = cls
+        optimizer.__class__ = _TakenOver
         optimizer._set_limits(_DEFAULT_MIN_SCALE, 50)
 
     @property
@@ -309,6 +309,19 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         )
         with outside_xla(), tf.device("CPU:0"):
             tf.raw_ops.Assert(condition=skipped < self._max_skipped_steps, data=[message])
+
+
+class _TakenOver(LossScaleOptimizer):
+    """Saves itself as Keras's class, so that a script's files load without tfdist."""
+
+    def get_config(self) -> dict[str, object]:
+        return KerasLossScaleOptimizer.get_config(self)
+
+    from_config = KerasLossScaleOptimizer.from_config
+
+
+_TakenOver.__name__ = KerasLossScaleOptimizer.__name__
+_TakenOver.__module__ = KerasLossScaleOptimizer.__module__
 
 
 def _are_finite_on_devices(

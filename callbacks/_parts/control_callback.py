@@ -3,9 +3,12 @@
 import inspect
 from typing import Any
 
+from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import batches_of_update
+from tfdist.arguments import check_known
 from tfdist.errors import UnsupportedError
+from tfdist.integration.fit.loop import first_epoch
 from tfdist.integration.fit.model_methods import patch_model_methods
 
 
@@ -14,11 +17,20 @@ class ControlCallback(keras.callbacks.Callback):
 
     is_replicated = True  # a joining worker receives its scalar attributes
     steers = True
+    _counts_updates = False
 
     def __init__(self) -> None:
         super().__init__()
         self._epoch = 0
         patch_model_methods()
+
+    def _set_unit(self, unit: str) -> None:
+        check_known("unit", unit, ("epoch", "step"))
+        self._counts_updates = unit == "step"
+
+    def _continues_last_fit(self) -> bool:
+        """Returns whether the `fit` that begins does so where this callback's last one ended."""
+        return current_call() is not None and first_epoch() == self._epoch + 1
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch
@@ -32,6 +44,8 @@ class ControlCallback(keras.callbacks.Callback):
                 config[name] = attributes[name]
             elif f"_{name}" in attributes:
                 config[name] = attributes[f"_{name}"]
+        if self._counts_updates:  # the default is left out, as in older checkpoints
+            config["unit"] = "step"
         return config
 
     def get_state(self) -> dict[str, object]:
@@ -46,8 +60,10 @@ class ControlCallback(keras.callbacks.Callback):
         steps = self.params.get("steps")
         if not steps:
             raise UnsupportedError(
-                "This callback needs the number of steps per epoch, which is unknown: pass "
-                "`fit(steps_per_epoch=...)`.",
+                "A schedule in epochs needs the length of the data, which is unknown. Give it in "
+                'updates, as in LearningRateWarmup(500, unit="step"), or declare the number of '
+                "batches with `dataset.apply(tf.data.experimental.assert_cardinality(...))`; "
+                "with BatchSizeRamp, that of the samples, before `rampable`.",
                 steps=steps,
             )
         accumulated, _ = batches_of_update(self.model.optimizer)

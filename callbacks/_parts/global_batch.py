@@ -1,25 +1,34 @@
-"""Reading and changing the global batch size during `fit`."""
+"""Changing the global batch size during `fit`."""
 
 from __future__ import annotations
 
+import logging
 import math
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.capabilities import accumulating, batches_of_update
-from tfdist.data.datasets.chain import ramp_of, static_batch_size
+from tfdist.callbacks._parts.step_batch import of_own_datasets, step_batch_size
+from tfdist.cluster.notice import notice
+from tfdist.comm.process_group import group_of
+from tfdist.data.datasets.chain import kind_of, ramp_of, sources
 from tfdist.data.transformations import steps_of
 from tfdist.errors import UnsupportedError
-from tfdist.integration.fit.loop import fit_data, set_steps
+from tfdist.integration.fit.loop import fit_callbacks, fit_data, running_fit, set_steps
+from tfdist.integration.fit.ramped_input import repeats_a_shuffle
 
-
-def step_batch_size() -> int | None:
-    """Returns the global batch size of a step of the running `fit`; None if it is unknown."""
-    data = fit_data()
-    if isinstance(data.x, tf.data.Dataset):
-        return static_batch_size(data.x)
-    return data.batch_size
+_log = logging.getLogger(__name__)
+_FIX_THE_SIZE = (
+    "batch",
+    "cache",
+    "group_by_window",
+    "padded_batch",
+    "rampable",
+    "rebatch",
+    "snapshot",
+    "unbatch",
+)
 
 
 def split_batch(
@@ -56,24 +65,22 @@ class BatchControl:
         self._dataset = data.x
         self._ramp = ramp_of(data.x) if isinstance(data.x, tf.data.Dataset) else None
         self._accumulation = accumulating(optimizer)
-        if mode == "data" and (self._ramp is None or data.has_steps):
-            raise UnsupportedError(
-                "To increase the batch size, pass `fit` a dataset from tfdist.data.rampable and "
-                "omit `steps_per_epoch`, so that "
-                'the size changes between epochs; or use mode="accumulate".',
-                x=type(data.x).__name__,
-                has_steps_per_epoch=data.has_steps,
-            )
+        self._first_steps = data.steps_per_epoch
+        self._group = group_of(running_fit().model.distribute_strategy)
+        if mode == "data":
+            self._check_input()
         if self._accumulation is None and (mode == "accumulate" or max_step_size is not None):
             raise UnsupportedError(
                 "To vary the number of accumulated batches, use "
                 "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
                 optimizer=type(optimizer).__name__,
             )
-        first = self._ramp.first if self._ramp is not None else step_batch_size()
-        if first is None:
+        local = self._ramp.first if self._ramp is not None else step_batch_size()
+        self._local_sizes = of_own_datasets(local or 0)
+        first = sum(self._local_sizes)
+        if not all(self._local_sizes):
             raise UnsupportedError(
-                "The batch size of this dataset is unknown: use tfdist.data.rampable.",
+                "The batch size is unknown: batch a dataset with tfdist.data.rampable.",
                 batch_size=None,
             )
         if self._accumulation is not None:
@@ -82,17 +89,81 @@ class BatchControl:
             _, steps = batches_of_update(optimizer)
         self._first = first, steps
         self.first_samples = self.samples = first * steps
+        self._step_size = self._size_of_epoch = first
+        lengths = of_own_datasets(self._ramp.num_samples if self._ramp else -1)
+        self._num_samples = sum(lengths) if min(lengths) > 0 else None
+
+    def _check_input(self) -> None:
+        """Refuses input on which a new batch size would have no effect."""
+        if self._ramp is None:
+            raise UnsupportedError(
+                "To increase the batch size, pass `fit` dense arrays, or replace `batch` by "
+                'tfdist.data.rampable. For any other input use method="accumulate" and '
+                "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
+                x=type(self._dataset).__name__,
+            )
+        chain = sources(self._dataset)
+        ramped = next(source for source in chain if hasattr(source, "tfdist_ramp"))
+        upstream = set(map(id, sources(ramped)))
+        for source in chain:
+            if id(source) not in upstream and kind_of(source) in _FIX_THE_SIZE:
+                raise UnsupportedError(
+                    "This dataset would keep its batch size. Cache and combine the samples first, "
+                    "and make tfdist.data.rampable the last batching.",
+                    after_rampable=kind_of(source),
+                )
+        if self._first_steps and repeats_a_shuffle(self._dataset):
+            raise UnsupportedError(
+                "A ramp on data that is shuffled and repeated needs a pass of known length that "
+                "holds an epoch. Omit `steps_per_epoch` and `repeat`.",
+                steps_per_epoch=self._first_steps,
+            )
+        resumes = any(hasattr(callback, "save_now") for callback in fit_callbacks())
+        if self._first_steps and resumes and not KERAS_3:
+            raise UnsupportedError(
+                "With Keras 2, CheckpointAndResume cannot find its place in a ramp with "
+                "`steps_per_epoch`. Omit `steps_per_epoch` and `repeat`.",
+                steps_per_epoch=self._first_steps,
+            )
 
     def set(self, samples: int) -> None:
         """Sets the number of samples per update, rounded down to what is possible."""
         step_size, steps = split_batch(samples, self._mode, self._first, self._max_step_size)
+        if self._mode == "data" and self._ramp is not None:
+            first = self._first[0]
+            step_size = min(step_size, max(self._num_samples or step_size, first))
+            self._ramp.size.assign(max(1, self._ramp.first * step_size // first))
+            step_size = sum(max(1, local * step_size // first) for local in self._local_sizes)
+        self._step_size = step_size
         self.samples = step_size * steps
         if self._accumulation is not None:
             self._accumulation.steps.assign(steps)
-        if self._mode == "data" and self._ramp is not None:
-            self._ramp.size.assign(step_size)
 
     def begin_epoch(self) -> None:
         """Tells Keras the number of steps of the epoch that starts."""
+        self._size_of_epoch = self._step_size
         if self._mode == "data":
-            set_steps(steps_of(self._dataset))
+            known = [steps for steps in (self._steps_of_pass(), self._steps_asked()) if steps]
+            set_steps(min(known, default=None))
+
+    def end_epoch(self, epoch: int) -> None:
+        """Drops an iterator that `steps_per_epoch` keeps, if it has the old size or would end."""
+        if self._mode != "data" or not self._first_steps:
+            return
+        has_grown = self._step_size != self._size_of_epoch
+        length = self._steps_of_pass()
+        ends_pass = length and (epoch + 1) % max(1, length // self._steps_asked()) == 0
+        if has_grown or ends_pass:
+            running_fit().epochs.restart_input()
+        is_whole_pass = (self._first_steps + 1) * self._first[0] > (self._num_samples or math.inf)
+        if has_grown and not is_whole_pass and self._group.rank == 0:
+            notice(_log, "The batch size changes, so the input starts a new pass.")
+
+    def _steps_of_pass(self) -> int:
+        """Returns the length of the dataset; 0 if it is endless or unknown."""
+        lengths = of_own_datasets(steps_of(self._dataset) or 0)
+        return max(lengths) if all(lengths) else 0
+
+    def _steps_asked(self) -> int:
+        """Returns the steps that hold the samples of `steps_per_epoch`; 0 without it."""
+        return math.ceil((self._first_steps or 0) * self._first[0] / self._step_size)

@@ -173,7 +173,7 @@ class Resumption:
             # The run may have been preempted before `EarlyStopping` restored its best weights.
             self.restore_callbacks()
         for ramp in callbacks_of(BatchSizeRamp):
-            ramp._apply(self.position.epoch)  # it may have begun before the load
+            ramp._prepare_epoch(self.position.epoch)  # it may have begun before the load
         self._restore_torch_input()
         self._shuffles.restore_epoch(self._counts)
 

@@ -123,7 +123,7 @@ def test_all_modes_train_alike():
             optimizer=GradientAccumulation(sgd(), 1),
         ),
         fit(
-            BatchSizeRamp({1: 2, 3: 3}, mode="accumulate"),
+            BatchSizeRamp({1: 2, 3: 3}, method="accumulate"),
             optimizer=accumulating,
             data={"x": x, "y": y, "batch_size": 4},
         ),
@@ -256,14 +256,8 @@ def test_wrong_arguments(make, facts):
 
 def test_batches_that_cannot_grow():
     x, y = some_data()
-    with refused(UnsupportedError, x="ndarray", has_steps_per_epoch=False):
-        fit(BatchSizeRamp({1: 2}), data={"x": x, "y": y, "batch_size": 4})
-    with refused(UnsupportedError, has_steps_per_epoch=True):
-        fit(
-            BatchSizeRamp({1: 2}), data={"x": rampable(dataset_of(), 4).repeat()}, steps_per_epoch=3
-        )
     with refused(UnsupportedError, optimizer="SGD"):
-        fit(BatchSizeRamp({1: 2}, mode="accumulate"), data={"x": x, "y": y})
+        fit(BatchSizeRamp({1: 2}, method="accumulate"), data={"x": x, "y": y})
     with refused(InvalidArgumentError, max_batch_size=None):
         fit(BatchSizeRamp(PolynomialDecay(epochs=2)))
 

@@ -193,7 +193,7 @@ def draw_callbacks(rng, folder):
         return tfdist.optimizers.RMSpropToSGD(0.05), [*chosen, new(ours.OptimizerHandover, 2, 1)]
     if kind == "accumulation":
         optimizer = tfdist.optimizers.GradientAccumulation(keras.optimizers.SGD(0.05, 0.9), 1)
-        return optimizer, [*chosen, new(ours.BatchSizeRamp, {1: 2, 3: 2}, mode="accumulate")]
+        return optimizer, [*chosen, new(ours.BatchSizeRamp, {1: 2, 3: 2}, method="accumulate")]
     if KERAS_3 and rng.random() < 0.8:
         chosen.append(new(built_in.SwapEMAWeights, rng.random() < 0.7))
     return averaging_sgd(), chosen

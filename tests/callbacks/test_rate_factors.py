@@ -266,10 +266,6 @@ def test_the_batch_that_the_rate_is_scaled_by():
             **data, shuffle=False, verbose=0, callbacks=[LearningRateScaling(8), rates]
         )
     assert rates.seen == pytest.approx([0.4] * 6)
-    spec = (tf.TensorSpec((None, 2)), tf.TensorSpec((None, 1)))
-    made = tf.data.Dataset.from_generator(lambda: iter([(x, x[:, :1])]), output_signature=spec)
-    with refused(UnsupportedError, batch_size=None):
-        build().fit(made, shuffle=False, verbose=0, callbacks=[LearningRateScaling(8)])
 
 
 class Batches(keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence):
@@ -292,10 +288,7 @@ def test_ranks_compare_what_a_users_factor_keeps_under_another_name():
     assert Halving(2).get_config() == {"every": 2}
 
 
-def test_schedules_duplicates_and_unknown_steps_are_refused():
-    schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 1, 0.9)
-    with refused(UnsupportedError, learning_rate="ExponentialDecay", optimizer="SGD"):
-        fit(build(keras.optimizers.SGD(schedule)), two())
+def test_duplicates_and_unknown_steps_are_refused():
     with refused(InvalidArgumentError, duplicate="StepDecay"):
         fit(build(), [StepDecay({1: 0.1}), StepDecay({2: 0.1})])
     x = np.ones((8, 2), "float32")

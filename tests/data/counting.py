@@ -1,6 +1,7 @@
 """A model whose weights show which samples each step has seen, and which number each has drawn."""
 
 import logging
+import os
 
 import keras
 import numpy as np
@@ -110,8 +111,10 @@ def text_files(*sizes):
     names = []
     for number, end in enumerate(np.cumsum(sizes)):
         names.append(f"{'-'.join(map(str, sizes))}.{number}.txt")
-        with open(names[-1], "w") as file:
+        temporary = f"{os.getpid()}.tmp"  # another rank may be reading the file
+        with open(temporary, "w") as file:
             file.writelines(f"{sample}\n" for sample in range(end - sizes[number], end))
+        os.replace(temporary, names[-1])
     return names
 
 

@@ -107,6 +107,7 @@ def chain(seed):
 
 
 def check_chain(model, seed, folder):
+    keras.utils.set_random_seed(1)  # it decides the members of a shuffled split
     ids, _, size = chain(seed)
     members = sorted(map(int, ids))  # as one process reads them
     sizes = [len(members[start : start + size]) for start in range(0, len(members), size)]

@@ -214,7 +214,7 @@ CASES = {
     ),
     "accumulation": Case(
         optimizer=lambda tfdist: tfdist.optimizers.GradientAccumulation(adam(), 2),
-        callbacks=lambda tfdist: [tfdist.callbacks.BatchSizeRamp({1: 2}, mode="accumulate")],
+        callbacks=lambda tfdist: [tfdist.callbacks.BatchSizeRamp({1: 2}, method="accumulate")],
         reference=Reference.ONE_DEVICE,
     ),
     "blend": Case(

@@ -62,6 +62,15 @@ def current_backend_name(name: str) -> str:
     return RENAMED_BACKENDS.get(name, name)
 
 
+def current_ramp_arguments(method: str, mode: str) -> tuple[str, str]:
+    """Resolves an old value of `BatchSizeRamp(mode=)`, which named the method."""
+    if mode not in ("data", "accumulate"):
+        return method, mode
+    message = f"BatchSizeRamp(mode={mode!r}) is deprecated: use method={mode!r}."
+    warnings.warn(message, DeprecationWarning, stacklevel=3)
+    return mode, "auto"
+
+
 def _spectrain_staleness(stages: int) -> object:
     schedule = importlib.import_module("tfdist.pipeline.schedule")
     return schedule.count_staleness(schedule.one_forward_one_backward, stages)

@@ -15,7 +15,8 @@ _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDa
 def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
     """Batches samples by a size that `BatchSizeRamp` may change from epoch to epoch.
 
-    Shuffle before it; `map` and `prefetch` may follow. The last batch of an epoch may be smaller.
+    Shuffle and cache before it; `map` and `prefetch` may follow. The last batch of an epoch may be
+    smaller.
 
     Args:
         dataset: An unbatched dataset.

@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras
+from tfdist.integration.optimizers.scaled_rate import applying_rate
 from tfdist.step.runner import runner_of
 
 
@@ -33,7 +34,8 @@ def drain(model: keras.Model) -> None:
         sync = runner_of(model.distribute_strategy).sync
         sync.is_draining = sync.steps > 0  # the batches of local steps stay local
         try:
-            model._hidden.runner.finish()
+            with applying_rate(model):
+                model._hidden.runner.finish()
         finally:
             sync.is_draining = False
 

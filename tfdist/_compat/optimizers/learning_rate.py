@@ -9,21 +9,26 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import innermost, leaves
-from tfdist._compat.variables import copies, local_buffers, read_number, unwrap
+from tfdist._compat.variables import local_buffers, read_number, unwrap
 from tfdist.errors import UnsupportedError
 
 
 def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    """Returns the learning rate variable; refuses a schedule, which callbacks cannot change."""
+    """Returns the learning rate variable; refuses an optimizer without one."""
     if not has_rate_variable(optimizer):
         raise UnsupportedError(
-            "A callback can scale only a learning rate that is a number, not a schedule. Pass "
-            "the optimizer a float, and express the schedule as a callback, such as "
-            "CosineAnnealing.",
+            "This needs an optimizer with one learning rate that can be set. Pass the optimizer a "
+            "float, and express any schedule as a callback, such as CosineAnnealing.",
             learning_rate=None if _rate(optimizer) is None else type(_rate(optimizer)).__name__,
             optimizer=type(innermost(optimizer)).__name__,
         )
-    return unwrap(_rate(optimizer))
+    variable = unwrap(_rate(optimizer))
+    # A legacy optimizer may return the variable that `ScaledRate` shows to callbacks.
+    return getattr(variable, "tfdist_base", variable)
+
+
+def has_schedule(optimizer: keras.optimizers.Optimizer) -> bool:
+    return isinstance(_rate(optimizer), keras.optimizers.schedules.LearningRateSchedule)
 
 
 def has_rate_variable(optimizer: keras.optimizers.Optimizer) -> bool:
@@ -39,6 +44,11 @@ def current_learning_rate(optimizer: keras.optimizers.Optimizer) -> float:
         return read_number(rate_variable(optimizer))
     schedule = _rate(optimizer)
     return float(schedule(count_variable(optimizer))) if callable(schedule) else math.nan
+
+
+def count_updates(optimizer: keras.optimizers.Optimizer) -> int:
+    """Returns the number of updates so far; accumulated batches count as one."""
+    return int(unwrap(innermost(optimizer).iterations).numpy())
 
 
 def count_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
@@ -78,21 +88,16 @@ def _velocities(inner: keras.optimizers.Optimizer) -> list[tf.Variable]:
     return []
 
 
-def create_rate_setter(
-    rate: tf.Variable, velocities: list[tf.Variable]
-) -> Callable[[float, float], None]:
-    """Returns a compiled function that sets the rate, and multiplies velocities by a number."""
-    rates = copies(rate)
-    moved = [copy for variable in velocities for copy in local_buffers(variable)]
+def create_rescaler(velocities: list[tf.Variable]) -> Callable[[float], None]:
+    """Returns a compiled function that multiplies velocities by a number."""
+    buffers = [copy for variable in velocities for copy in local_buffers(variable)]
+    if not buffers:
+        return lambda factor: None
 
-    @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)] * 2)
-    def move(value: tf.Tensor, factor: tf.Tensor) -> None:
-        for copy in rates:
-            copy.assign(tf.cast(value, copy.dtype), read_value=False)
-        for copy in moved:
-            copy.assign(copy * tf.cast(factor, copy.dtype), read_value=False)
+    @tf.function(autograph=False, input_signature=[tf.TensorSpec([], tf.float32)])
+    def rescale(factor: tf.Tensor) -> None:
+        for buffer in buffers:
+            buffer.assign(buffer * tf.cast(factor, buffer.dtype), read_value=False)
 
-    compiled = move.get_concrete_function()
-    return lambda value, factor: compiled(
-        tf.constant(value, tf.float32), tf.constant(factor, tf.float32)
-    )
+    compiled = rescale.get_concrete_function()
+    return lambda factor: compiled(tf.constant(factor, tf.float32))

@@ -200,15 +200,17 @@ def _reset_bias_correction(inner: keras.optimizers.Optimizer) -> None:
             copy.assign(1.0)
 
 
-def check_resettable(optimizer: keras.optimizers.Optimizer) -> None:
+def check_resettable(
+    optimizer: keras.optimizers.Optimizer, *, counts_updates: bool = False
+) -> None:
     """Refuses to reset a step counter that a schedule or a weight average depends on."""
     for inner in filter(_is_bias_corrected, leaves(optimizer)):
-        has_schedule = callable(getattr(inner, "_learning_rate", None))
+        has_schedule = counts_updates or callable(getattr(inner, "_learning_rate", None))
         if has_schedule or (KERAS_3 and inner.use_ema):
             raise UnsupportedError(
                 "Resetting all moments also resets the step counter, which a "
-                "LearningRateSchedule and `use_ema` depend on: express the schedule as a "
-                "callback and omit `use_ema`, or reset only some `slots`.",
+                'LearningRateSchedule, unit="step" and `use_ema` depend on: express the schedule '
+                "as a callback in epochs and omit `use_ema`, or reset only some `slots`.",
                 optimizer=type(inner).__name__,
                 **({"has_schedule": True} if has_schedule else {"use_ema": True}),
             )

@@ -256,13 +256,13 @@ def _rebuild(
         new is old.dataset for new, old in zip(inputs, node.inputs, strict=True)
     ):
         return node.dataset
-    rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else _apply(node, inputs)
+    rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else apply_to(node, inputs)
     if rebuilt is not None:
         return rebuilt
     return node if any(map(is_cache, changing)) else node.dataset
 
 
-def _apply(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
+def apply_to(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
     """Reapplies a user's transformation to other inputs, in order; returns None if it cannot."""
     original = node.dataset
     upstream = inputs[0]

@@ -17,6 +17,7 @@ from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import with_local_shards
 from tfdist.integration.fit.loop import running_fit
+from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 
@@ -53,8 +54,11 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     _dataset: tf.data.Dataset
     # Whether the iterator that Keras creates before the first epoch exists already.
     _is_open = False
+    _restarted: object = None  # replaces the iterator that Keras keeps between epochs
 
     def __init__(self, *args: object, **kwargs: object) -> None:
+        kwargs = with_rampable_input(kwargs)
+        self.input = kwargs.get("x")
         arguments = with_local_shards(kwargs, tf.distribute.get_strategy())
         if arguments is not kwargs and not arguments["model"].built:
             # Builds the model from one of the user's batches.
@@ -94,6 +98,12 @@ class Epochs(StepHooks, data_adapter.DataHandler):
 
     def set_steps(self, steps: int | None) -> None:
         self._inferred_steps = steps
+
+    set_steps_per_epoch = set_steps
+
+    def restart_input(self) -> None:
+        if not self._adapter.should_recreate_iterator():
+            self._restarted = iter(self._dataset)
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
         """Returns the position before an epoch's first step.
@@ -147,8 +157,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         if self._is_open:
             self._dataset = _SkipOneIterator(self)
         for epoch, iterator in super().enumerate_epochs():
-            self.iterator = iterator
-            yield epoch, iterator
+            self.iterator = self._restarted or iterator
+            yield epoch, self.iterator
 
     def steps(self) -> Iterator[int]:
         return self.with_hooks(super().steps())

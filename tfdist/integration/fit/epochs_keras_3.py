@@ -22,6 +22,7 @@ from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import split_loader, SplitPyDataset, with_local_shards
 from tfdist.integration.fit.loop import running_fit
+from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
@@ -39,6 +40,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     def __init__(
         self, distribute_strategy: tf.distribute.Strategy | None = None, **kwargs: object
     ) -> None:
+        kwargs = with_rampable_input(kwargs)
+        self.input = kwargs.get("x")
         arguments = with_local_shards(kwargs, distribute_strategy)
         call = current_call()
         has_clients = False
@@ -85,6 +88,14 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     def set_steps(self, steps: int | None) -> None:
         """Sets the number of steps of the epoch that begins; None if unknown."""
         self._num_batches = steps
+
+    def set_steps_per_epoch(self, steps: int) -> None:
+        """Replaces the argument of `fit`."""
+        self.steps_per_epoch = steps
+
+    def restart_input(self) -> None:
+        """Gives the next epoch a new iterator, even with `steps_per_epoch`."""
+        self._current_iterator = None
 
     def position_between_epochs(self, epoch: int, *, has_begun: bool) -> TrainingPosition:
         """Returns the position before an epoch's first step.

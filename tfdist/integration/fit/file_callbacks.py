@@ -13,6 +13,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, hash_paths, LOGGERS, StandbySaver
+from tfdist.integration.fit.shared_files import shared_path, writing_once
 from tfdist.integration.rank_zero import is_rank_zero
 from tfdist.step.runner import runner_of
 
@@ -60,8 +61,9 @@ def _assigning_writers(call: Call) -> Iterator[None]:
                               the other ranks' numbers
     ```
 
-    Subclasses are left alone, and so is a ModelCheckpoint whose path differs by rank. Keras 2
-    itself saves on rank 0 only. For `fit` this is a collective: every rank must enter it.
+    Subclasses run on every rank: see `shared_files.py`. So does a ModelCheckpoint whose path
+    differs by rank. Keras 2 itself saves on rank 0 only. For `fit` this is a collective: every
+    rank must enter it.
     """
     strategy = call.model.distribute_strategy
     user_callbacks = call.arguments.get("callbacks")
@@ -88,8 +90,10 @@ def _assigning_writers(call: Call) -> Iterator[None]:
     backups = [callback for callback in callbacks if type(callback) is _BACKUP]
     reports = [callback for callback in callbacks if hasattr(callback, "is_on_all_ranks")]
     loggers = [callback for callback in callbacks if type(callback) in LOGGERS]
-    local_row = np.array([chief.checkpoints, len(backups), len(reports), len(loggers)])
-    path_hashes, num_backups, num_reports, num_loggers = group.all_gather_stacked(local_row).T
+    sharing = [callback for callback in callbacks if shared_path(callback)]
+    local_row = np.array([chief.checkpoints, *map(len, (backups, reports, loggers, sharing))])
+    table = group.all_gather_stacked(local_row)
+    path_hashes, num_backups, num_reports, num_loggers, num_sharing = table.T
 
     callbacks = chief.assign_loggers(callbacks, int(num_loggers.max()))
     for report in reports:
@@ -101,6 +105,11 @@ def _assigning_writers(call: Call) -> Iterator[None]:
     chief.compare_checkpoints(path_hashes.tolist())
 
     with contextlib.ExitStack() as stack:
+        if stack.enter_context(writing_once(sharing, int(num_sharing.max()), group)):
+            # Other hosts may not see the backup of a subclass.
+            listed = call.arguments["callbacks"]
+            ends = [index + 1 for index, other in enumerate(listed) if isinstance(other, _BACKUP)]
+            listed.insert(max(ends, default=0), _ResumeFromChief())
         if KERAS_3:
             for checkpoint in checkpoints:
                 if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:

@@ -10,9 +10,8 @@ from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.data.grain_batches import read_grain
 from tfdist.errors import UsageError
+from tfdist.integration.fit.ramped_input import array_batch_size
 from tfdist.state.position import TrainingPosition
-
-_DEFAULT_BATCH_SIZE = 32
 
 
 class FitData(NamedTuple):
@@ -20,7 +19,7 @@ class FitData(NamedTuple):
 
     x: Any
     batch_size: int | None  # if it was given, or is known without reading a dataset
-    has_steps: bool  # whether `steps_per_epoch` was given
+    steps_per_epoch: int | None  # if it was given
     initial_epoch: int
 
 
@@ -37,12 +36,13 @@ def running_fit() -> Call:
 
 def fit_data() -> FitData:
     """Returns the training data of the running `fit`."""
-    arguments = running_fit().arguments
-    x = arguments.get("x")
+    call = running_fit()
+    arguments = call.arguments
+    x = getattr(call.epochs, "input", arguments.get("x"))
     return FitData(
         x,
-        _batch_size(x, arguments.get("batch_size")),
-        bool(arguments.get("steps_per_epoch")),
+        _batch_size(x, arguments.get("batch_size"), arguments.get("steps_per_epoch")),
+        arguments.get("steps_per_epoch"),
         first_epoch(),
     )
 
@@ -63,7 +63,11 @@ def is_validated_each_epoch() -> bool:
 
 def set_steps(steps: int | None) -> None:
     """Sets the length of the epoch that begins, for `fit` and its callbacks; None if unknown."""
-    running_fit().epochs.set_steps(steps)
+    call = running_fit()
+    if call.arguments.get("steps_per_epoch"):
+        call.epochs.set_steps_per_epoch(steps)
+    else:
+        call.epochs.set_steps(steps)
     for callback in fit_callbacks():
         if getattr(callback, "params", None) is not None:
             callback.params["steps"] = steps
@@ -122,7 +126,7 @@ def clear_resume_epoch(model: keras.Model) -> None:
     setattr(model, "_initial_epoch" if KERAS_3 else "_training_state", None)
 
 
-def _batch_size(x: Any, requested: int | None) -> int | None:
+def _batch_size(x: Any, requested: int | None, steps: int | None) -> int | None:
     batches = read_grain(x)
     if batches is not None:
         return batches.num_rows(0)
@@ -132,4 +136,4 @@ def _batch_size(x: Any, requested: int | None) -> int | None:
         return int(tf.nest.flatten(x[0])[0].shape[0])
     if isinstance(x, tf.data.Dataset | tf.distribute.DistributedDataset) or hasattr(x, "__next__"):
         return None
-    return int(requested or _DEFAULT_BATCH_SIZE)
+    return array_batch_size(x, requested, steps)

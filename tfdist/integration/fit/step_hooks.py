@@ -12,6 +12,7 @@ from tfdist.comm.process_group import is_ours
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.split.sources import input_seeds
 from tfdist.data.torch_loaders import TorchInput
+from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.preemption.handler import current_handler
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
@@ -33,6 +34,7 @@ class StepHooks:
     """A mixin for Keras's epoch iterators, which reports the progress of `fit` to the strategy."""
 
     torch_input: TorchInput
+    input: object  # what the user has passed, or the rampable dataset of their arrays
     _steps: Iterator[object]
     _is_in_step = False
     _has_stepped = False
@@ -90,6 +92,7 @@ class StepHooks:
         self._is_in_step = False
         model = self._fitted_model()
         if model is not None:
+            release_rate(model)
             stopper = stopper_of(model)
             if stopper:
                 stopper.end_train_batches()
@@ -108,6 +111,7 @@ class StepHooks:
             with input_seeds(self.distributed_dataset, current_call()):
                 yield
         except BaseException:
+            release_rate(self._fitted_model())
             if self.torch_input.own_batches is not None:
                 self.torch_input.own_batches.close()
             raise

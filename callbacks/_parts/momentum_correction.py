@@ -1,0 +1,60 @@
+"""Keeps velocities proportional to the learning rate: Goyal et al. 2017, equation 10."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.learning_rate import create_rescaler, velocities
+from tfdist._compat.variables import local_buffers
+from tfdist.integration.optimizers.scaled_rate import TOLERANCE
+
+
+class _EndOfFit(NamedTuple):
+    rate: float
+    largest_velocity: float  # differs if other state was loaded or trained since
+
+
+# Process-wide, since the next `fit` may get new callbacks.
+_ends: weakref.WeakKeyDictionary[object, _EndOfFit] = weakref.WeakKeyDictionary()
+
+
+class MomentumCorrection:
+    """The velocities of an optimizer during one `fit`.
+
+    Attributes:
+        rate: The rate that they are proportional to; None if it is unknown.
+    """
+
+    def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._previous_fit = _ends.pop(optimizer, None)
+        self._rescale: Callable[[float], None] | None = None
+        self.rate: float | None = None
+
+    def continue_at(self, expected_rate: float) -> None:
+        """Continues the previous `fit`, or else a file, whose velocities have the expected rate."""
+        end = self._previous_fit
+        is_unchanged = end is not None and end.largest_velocity == self._largest_velocity()
+        self.rate = end.rate if end and is_unchanged else expected_rate
+
+    def rescale_to(self, rate: float, *, has_stepped: bool = True) -> None:
+        if self.rate and not math.isclose(rate, self.rate, rel_tol=TOLERANCE):
+            rescale = self._rescale or create_rescaler(velocities(self._optimizer))
+            rescale(rate / self.rate)
+            if has_stepped:  # the first step may create or shard the velocities
+                self._rescale = rescale
+        self.rate = rate
+
+    def end_fit(self) -> None:
+        if self.rate is not None:
+            _ends[self._optimizer] = _EndOfFit(self.rate, self._largest_velocity())
+
+    def _largest_velocity(self) -> float:
+        buffers = [part for whole in velocities(self._optimizer) for part in local_buffers(whole)]
+        return max((float(tf.reduce_max(tf.abs(buffer))) for buffer in buffers), default=0.0)
