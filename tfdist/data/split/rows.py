@@ -77,9 +77,15 @@ def count_rows(batch: object) -> int:
 
 def shard_of(batch: object, index: int, num_shards: int) -> object:
     """Does what `take_shard` does, without an operation for each step of its arithmetic."""
-    return tf.nest.map_structure(
-        lambda part: slice_batch(part, *shard_bounds(count_rows(part), index, num_shards)), batch
-    )
+
+    def cut(part: object) -> object:
+        start, end = shard_bounds(count_rows(part), index, num_shards)
+        if isinstance(part, tf.Tensor) and part.shape.rank:
+            # Slicing a tensor takes several eager operations.
+            return tf.constant(np.asarray(part)[start:end], part.dtype)
+        return slice_batch(part, start, end)
+
+    return tf.nest.map_structure(cut, batch)
 
 
 def serialize(batch: object) -> bytes:
