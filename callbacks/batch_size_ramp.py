@@ -53,8 +53,8 @@ class BatchSizeRamp(RateFactor):
         factor: q of "plateau", and the largest q of "noise_scale"; above 1. Defaults to 2.
         patience: The patience of "plateau" in epochs, 1 or more. Defaults to 3.
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
-        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: accuracy
-            and other scores rise, and all else falls.
+        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: "max" for
+            Keras's own scores, such as accuracy and AUC, and "min" for all else.
         ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever
             an epoch needs more than before to keep the initial batch size per rank. Defaults to
             `None`.

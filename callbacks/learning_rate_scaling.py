@@ -41,7 +41,8 @@ class LearningRateScaling(RateFactor):
     Limits:
         Batches are measured only with Keras 3, and without `steps_per_execution`, elastic training,
         sync policies or pipelines. Otherwise `B` is the size that the input declares, such as that
-        of its last `batch`; pass `batch_size` if a later `map` changes it.
+        of its last `batch`; pass `batch_size` if a later `map` changes it. A declared size that
+        holds for the first 20 steps is not checked again.
     """
 
     needs_steps = False
@@ -68,6 +69,7 @@ class LearningRateScaling(RateFactor):
         self.scale = self._scale(batch_size or base_batch_size)
         self._batch: StepBatch | None = None
         self._accumulated_samples = 0
+        self._samples = 0.0  # that `scale` was computed for
 
     def factor(self, epoch: float) -> float:
         return self.scale
@@ -78,6 +80,7 @@ class LearningRateScaling(RateFactor):
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         super().on_epoch_begin(epoch, logs)
+        self._samples = 0.0
         self._prepare_epoch(epoch, may_read=True)
 
     def get_state(self) -> dict[str, object]:
@@ -94,7 +97,7 @@ class LearningRateScaling(RateFactor):
     def _prepare_epoch(self, epoch: int, *, may_read: bool = False) -> None:
         samples = self._batch.expected(may_read=may_read) if self._batch else self.batch_size
         if samples:
-            self.scale = self._scale(samples * batches_of_update(self.model.optimizer)[1])
+            self._follow(samples * batches_of_update(self.model.optimizer)[1])
 
     def _prepare_step(self) -> bool:
         samples = self._batch.measure() if self._batch else None
@@ -103,8 +106,13 @@ class LearningRateScaling(RateFactor):
         accumulated, batches = batches_of_update(self.model.optimizer)
         earlier = (self._accumulated_samples or samples * accumulated) if accumulated else 0
         self._accumulated_samples = earlier + samples
-        self.scale = self._scale(self._accumulated_samples * batches / (accumulated + 1))
+        self._follow(self._accumulated_samples * batches / (accumulated + 1))
         return True
+
+    def _follow(self, samples: float) -> None:
+        if samples != self._samples:  # a subclass may have adjusted `scale`
+            self._samples = samples
+            self.scale = self._scale(samples)
 
     def _scale(self, samples: float) -> float:
         ratio = samples / self.base_batch_size

@@ -95,6 +95,7 @@ class OptimizerHandover(ControlCallback):
         return min(1.0, 0.5 + periods)
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
+        self._check_unit()
         for optimizer in nested(self.model.optimizer):
             for name in ("sgd_share", "second_share"):
                 if hasattr(optimizer, name):

@@ -36,8 +36,8 @@ class OptimizerRestart(ControlCallback):
             not t. Defaults to `None`: all.
         residuals: Whether to reset the residuals of `DGC` too, which hold gradients of up to a
             thousand steps. Defaults to `False`.
-        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: accuracy
-            and other scores rise, and all else falls.
+        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: "max" for
+            Keras's own scores, such as accuracy and AUC, and "min" for all else.
 
     Raises:
         ValueError: Unless exactly one of the three is given, or if a number is out of range; in

@@ -72,6 +72,7 @@ class RateFactor(ControlCallback, abc.ABC):
             self._product.set_state(state)
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
+        self._check_unit()
         product = RateProduct.of_models.get(self.model)
         if product is None or product.params is not self.params:
             RateProduct.close(self.model)  # of a `fit` that was interrupted

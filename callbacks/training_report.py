@@ -16,8 +16,9 @@ from tfdist._compat.older_keras import last_step
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import current_learning_rate
 from tfdist.arguments import local_folder
+from tfdist.callbacks._parts.rate_product import RateProduct
 from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
-from tfdist.callbacks._parts.step_batch import step_batch_size
+from tfdist.callbacks._parts.step_batch import declared_batch_size
 from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
@@ -156,7 +157,9 @@ class TrainingReport(keras.callbacks.Callback):
         numbers = {
             name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0
         }
-        rate = {"learning_rate": current_learning_rate(self.model.optimizer)}
+        product = RateProduct.of_models.get(self.model)
+        used = product.rate if product else current_learning_rate(self.model.optimizer)
+        rate = {"learning_rate": used}
         row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}
         self._rows.append({"epoch": epoch, **row})
         if self._is_chief():
@@ -252,7 +255,7 @@ class TrainingReport(keras.callbacks.Callback):
             self._counts = False
 
     def _sizes(self, numbers: dict[str, float]) -> dict[str, float]:
-        samples = step_batch_size() or math.nan
+        samples = declared_batch_size() or math.nan
         batch = numbers.get("batch_size", samples * batches_of_update(self.model.optimizer)[1])
         scale = scale_of(self.model.optimizer)
         loss_scale = {} if scale is None else {"loss_scale": float(scale.numpy())}

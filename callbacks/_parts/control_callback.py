@@ -10,6 +10,7 @@ from tfdist.arguments import check_known
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import first_epoch
 from tfdist.integration.fit.model_methods import patch_model_methods
+from tfdist.step.runner import runner_of
 
 
 class ControlCallback(keras.callbacks.Callback):
@@ -27,6 +28,14 @@ class ControlCallback(keras.callbacks.Callback):
     def _set_unit(self, unit: str) -> None:
         check_known("unit", unit, ("epoch", "step"))
         self._counts_updates = unit == "step"
+
+    def _check_unit(self) -> None:
+        if self._counts_updates and runner_of(self.model.distribute_strategy).sync.has_client_data:
+            raise UnsupportedError(
+                "Each federated client counts its updates from 0. Give the schedule in epochs, "
+                "which are rounds, with StepDecay or keras.callbacks.LearningRateScheduler.",
+                unit="step",
+            )
 
     def _continues_last_fit(self) -> bool:
         """Returns whether the `fit` that begins does so where this callback's last one ended."""

@@ -9,10 +9,12 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.capabilities import accumulating, batches_of_update
-from tfdist.callbacks._parts.step_batch import of_own_datasets, step_batch_size
+from tfdist.callbacks._parts.step_batch import declared_batch_size, gather_from_readers
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
-from tfdist.data.datasets.chain import kind_of, ramp_of, sources
+from tfdist.data.datasets.chain import kind_of, operations, ramp_of
+from tfdist.data.datasets.iteration_count import reshuffles_of
+from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.transformations import steps_of
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import fit_callbacks, fit_data, running_fit, set_steps
@@ -53,6 +55,18 @@ def split_batch(
     return samples // steps, steps
 
 
+def _fixing_the_size(dataset: tf.data.Dataset, ramp: Ramp) -> str | None:
+    """Names a transformation that keeps a dataset's batches from following a ramp."""
+    if getattr(dataset, "tfdist_ramp", None) is ramp:
+        return None
+    kind = kind_of(dataset)
+    if kind in _FIX_THE_SIZE or any("BatchDataset" in op.type for op in operations(dataset)):
+        return kind
+    # What is zipped with the batches may have a size of its own.
+    inputs = [upstream for upstream in dataset._inputs() if kind != "zip" or ramp_of(upstream)]
+    return next(filter(None, (_fixing_the_size(upstream, ramp) for upstream in inputs)), None)
+
+
 class BatchControl:
     """Changes the batch size of the running `fit` according to `split_batch`."""
 
@@ -75,8 +89,8 @@ class BatchControl:
                 "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
                 optimizer=type(optimizer).__name__,
             )
-        local = self._ramp.first if self._ramp is not None else step_batch_size()
-        self._local_sizes = of_own_datasets(local or 0)
+        local = self._ramp.first if self._ramp is not None else declared_batch_size()
+        self._local_sizes = gather_from_readers(local or 0)
         first = sum(self._local_sizes)
         if not all(self._local_sizes):
             raise UnsupportedError(
@@ -90,7 +104,7 @@ class BatchControl:
         self._first = first, steps
         self.first_samples = self.samples = first * steps
         self._step_size = self._size_of_epoch = first
-        lengths = of_own_datasets(self._ramp.num_samples if self._ramp else -1)
+        lengths = gather_from_readers(self._ramp.num_samples if self._ramp else -1)
         self._num_samples = sum(lengths) if min(lengths) > 0 else None
 
     def _check_input(self) -> None:
@@ -102,20 +116,23 @@ class BatchControl:
                 "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
                 x=type(self._dataset).__name__,
             )
-        chain = sources(self._dataset)
-        ramped = next(source for source in chain if hasattr(source, "tfdist_ramp"))
-        upstream = set(map(id, sources(ramped)))
-        for source in chain:
-            if id(source) not in upstream and kind_of(source) in _FIX_THE_SIZE:
-                raise UnsupportedError(
-                    "This dataset would keep its batch size. Cache and combine the samples first, "
-                    "and make tfdist.data.rampable the last batching.",
-                    after_rampable=kind_of(source),
-                )
+        if obstacle := _fixing_the_size(self._dataset, self._ramp):
+            raise UnsupportedError(
+                "This dataset would keep its batch size. Cache and combine the samples first, "
+                "and make tfdist.data.rampable the last batching.",
+                after_rampable=obstacle,
+            )
+        is_cut = self._first_steps and (steps_of(self._dataset) or 0) > self._first_steps + 1
+        if is_cut and not reshuffles_of(self._dataset):
+            raise UnsupportedError(
+                "A ramp restarts its input, and would never reach the end of this data. Shuffle "
+                "it, or omit `steps_per_epoch`.",
+                steps_per_epoch=self._first_steps,
+            )
         if self._first_steps and repeats_a_shuffle(self._dataset):
             raise UnsupportedError(
-                "A ramp on data that is shuffled and repeated needs a pass of known length that "
-                "holds an epoch. Omit `steps_per_epoch` and `repeat`.",
+                "Before `repeat`, the shuffled data of a ramp must have a known length of at least "
+                "`steps_per_epoch` batches. Omit `steps_per_epoch` and `repeat`.",
                 steps_per_epoch=self._first_steps,
             )
         resumes = any(hasattr(callback, "save_now") for callback in fit_callbacks())
@@ -161,7 +178,7 @@ class BatchControl:
 
     def _steps_of_pass(self) -> int:
         """Returns the length of the dataset; 0 if it is endless or unknown."""
-        lengths = of_own_datasets(steps_of(self._dataset) or 0)
+        lengths = gather_from_readers(steps_of(self._dataset) or 0)
         return max(lengths) if all(lengths) else 0
 
     def _steps_asked(self) -> int:

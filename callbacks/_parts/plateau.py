@@ -11,7 +11,10 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import is_validated_each_epoch
 
 _MIN_DELTA = 1e-4  # as in Keras
-_RISING = re.compile(r"(^|_)(acc|accuracy|auc|precision|recall|f1|f1_score|iou|io_u)(_\d+)?$")
+_KERAS_SCORES = re.compile(
+    r"(sparse_)?(top_k_)?(binary_|categorical_|mean_)?"
+    r"(acc|accuracy|auc|precision|recall|f1_score|fbeta_score|io_u)(_\d+)?"
+)
 
 
 class Plateau:
@@ -57,8 +60,10 @@ class Plateau:
 def _should_rise(monitor: str, model: keras.Model | None) -> bool:
     """Asks the metric for its direction, as Keras 3 does, or else goes by its name."""
     name = monitor.removeprefix("val_")
+    for output in getattr(model, "output_names", None) or ():
+        name = name.removeprefix(f"{output}_")
     for outer in getattr(model, "metrics", ()):
         for metric in (outer, *getattr(outer, "metrics", ())):
             if metric.name == name and hasattr(metric, "_direction"):
                 return metric._direction == "up"
-    return bool(_RISING.search(name.lower()))
+    return bool(_KERAS_SCORES.fullmatch(name.lower()))

@@ -21,8 +21,9 @@ def _product_of(callback: keras.callbacks.Callback) -> RateProduct | None:
 
 def _product_of_list(callbacks: keras.callbacks.CallbackList) -> RateProduct | None:
     product = _product_of(callbacks)
-    is_listed = product is not None and product.params is getattr(callbacks, "params", None)
-    return product if is_listed else None
+    if product is None or product.is_in_hooks:  # lists may be nested
+        return None
+    return product if product.params is getattr(callbacks, "params", None) else None
 
 
 @patch("`fit` has no hook before or after all callbacks, so their order would decide the rate.")

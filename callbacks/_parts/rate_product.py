@@ -15,6 +15,8 @@ from tfdist.callbacks._parts.momentum_correction import MomentumCorrection
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.optimizers.scaled_rate import ScaledRate
 
+_RESTART = 10  # no warm-up raises the rate by more in one step
+
 
 class Factor(Protocol):
     """What the product needs of `RateFactor`."""
@@ -55,7 +57,7 @@ class RateProduct:
         self.rate = self._scaled.value()
         self._position: tuple[int, int] | None = None
         self._factors: list[float] = []
-        self._is_in_hooks = False
+        self.is_in_hooks = False
         self._first_base: float | None = None
         self._rate_of_step = self.rate
         # The rate that the last step gave velocities, and the factor that the next epoch will.
@@ -80,12 +82,12 @@ class RateProduct:
     @contextlib.contextmanager
     def in_batch_hooks(self) -> Iterator[None]:
         """Lets callbacks read the rate of the step, and save the base."""
-        self._is_in_hooks = True
+        self.is_in_hooks = True
         try:
             with self.showing_rate(self._position is not None):
                 yield
         finally:
-            self._is_in_hooks = False
+            self.is_in_hooks = False
 
     @contextlib.contextmanager
     def showing_rate(self, is_shown: bool = True) -> Iterator[None]:
@@ -106,7 +108,7 @@ class RateProduct:
             self._prepare_epoch(epoch)
         self._position = (epoch, batch)
         self._compute_factors(epoch, batch)
-        if self._is_in_hooks:
+        if self.is_in_hooks:
             self._scaled.is_shown = True
         else:  # a custom loop calls the callbacks itself
             self.begin_step()
@@ -148,13 +150,16 @@ class RateProduct:
             return
         position = self._place(epoch - 1, None)
         self._prepare_epoch(epoch)
-        # A user's schedule may not be defined after the last epoch.
-        is_last = epoch == self.params.get("epochs")
+        # A user's schedule may have state, or not be defined yet.
         factors = [
-            last if is_last and not _is_built_in(owner) else self._factor_of(owner, position)
+            self._factor_of(owner, position) if _is_built_in(owner) else last
             for owner, last in zip(self.owners, self._factors, strict=True)
         ]
         self._next_factor = self._corrected(factors)
+        # A finished model that is fine-tuned must not start with the momentum of a warm restart.
+        current = self._corrected(self._factors)
+        if epoch == self.params.get("epochs") and self._next_factor > _RESTART * current:
+            self._next_factor = current
         self.follow_base()
 
     def follow_base(self) -> None:

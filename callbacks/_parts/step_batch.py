@@ -22,7 +22,7 @@ _KEEP_BATCHES = frozenset(
     "assert_cardinality cache filter ignore_errors options prefetch repeat shard shuffle skip "
     "take".split()
 )
-_DISSOLVE_BATCHES = ("unbatch", "group_by_window")
+_DISSOLVE_BATCHES = ("unbatch", "rebatch", "group_by_window")
 # Measuring is a collective, so a declared size that holds for this many steps is trusted.
 _CHECKED_STEPS = 20
 
@@ -41,7 +41,7 @@ def declared_size() -> Declared:
     return Declared(data.batch_size, are_arrays(data.x))
 
 
-def _declared_by(dataset: tf.data.Dataset) -> Declared:
+def _declared_by(dataset: tf.data.Dataset, *, is_part: bool = False) -> Declared:
     shapes = [getattr(spec, "shape", None) for spec in tf.nest.flatten(dataset.element_spec)]
     lengths = [shape[0] for shape in shapes if shape is not None and shape.rank]
     if lengths and lengths[0] is not None:
@@ -51,20 +51,26 @@ def _declared_by(dataset: tf.data.Dataset) -> Declared:
         if hasattr(source, "tfdist_ramp"):
             return Declared(int(source.tfdist_ramp.size.numpy()), is_certain)
         if size := batch_size_of(source):
-            length = int(source._input_dataset.cardinality()) if kind_of(source) != "rebatch" else 0
-            return Declared(min(size, length) if length > 0 else size, is_certain)
-        if kind_of(source) in (*_DISSOLVE_BATCHES, "rebatch"):
+            length = int(source._inputs()[0].cardinality()) if kind_of(source) != "rebatch" else 0
+            return Declared(min(size, length) if length > 0 and not is_part else size, is_certain)
+        if kind_of(source) in ("concatenate", "directed_interleave"):
+            inputs = getattr(source, "_data_inputs", source._inputs())
+            parts = [_declared_by(upstream, is_part=True) for upstream in inputs]
+            if len({part.size for part in parts}) > 1:
+                break
+            return Declared(parts[0].size, is_certain and all(part.is_certain for part in parts))
+        if kind_of(source) in _DISSOLVE_BATCHES:
             break
         is_certain = is_certain and kind_of(source) in _KEEP_BATCHES
     return Declared(None, False)
 
 
-def step_batch_size() -> int | None:
+def declared_batch_size() -> int | None:
     """Returns the size of a full batch of this rank's input; None if only a step can tell."""
     return declared_size().size
 
 
-def of_own_datasets(number: int) -> list[int]:
+def gather_from_readers(number: int) -> list[int]:
     """Gathers a number from the ranks whose own datasets make up a batch, if they have such.
 
     With the policy OFF this is a collective: every rank must call it.
@@ -110,12 +116,12 @@ class StepBatch:
         if self._local is None or may_read or not self._is_python:
             self._local = declared_size()
         size, is_certain = self._local
-        sizes = of_own_datasets(size or 0)
+        sizes = gather_from_readers(size or 0)
         declared = sum(sizes) if all(sizes) else 0
         if self._declared not in (0, declared):
             self.state["remainder"] = 0
         self._declared = declared
-        self._is_certain = all(of_own_datasets(int(is_certain)))
+        self._is_certain = all(gather_from_readers(int(is_certain)))
         if not declared and not self._can_measure():
             raise UnsupportedError(
                 "The batch size of this input is known only inside the step. Pass the mean global "

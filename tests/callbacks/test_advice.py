@@ -25,6 +25,13 @@ Adam = keras.optimizers.Adam
 declare = tf.data.experimental.assert_cardinality
 
 
+@pytest.fixture(autouse=True)
+def distributed():
+    """Plain Keras 2 counts an update when it finds the end of the data."""
+    with HierarchicalStrategy().scope():
+        yield
+
+
 def train(*callbacks, data=None, optimizer=None, model=None, **arguments):
     """Returns the number of updates in three epochs."""
     model = model or build(optimizer)
@@ -94,7 +101,8 @@ def test_input_that_cannot_grow():
 def test_a_ramp_without_effect():
     batches = rampable(samples(), 4)
     zipped = tf.data.Dataset.zip((batches, rampable(samples(), 4))).map(lambda _, second: second)
-    for data in (batches.cache(), batches.unbatch().batch(4), batches.rebatch(4), zipped):
+    nested = batches.flat_map(lambda *batch: tf.data.Dataset.from_tensor_slices(batch).batch(4))
+    for data in (nested, batches.cache(), batches.unbatch().batch(4), batches.rebatch(4), zipped):
         with advises("samples first"):
             train(ramp(), data=data)
     assert train(ramp(), data=rampable(samples().cache(), 4)) == 8
@@ -104,6 +112,12 @@ def test_a_ramp_on_repeated_records():
     with advises("Omit `steps_per_epoch` and `repeat`"):
         train(ramp(), data=rampable(records().shuffle(8).repeat(), 4), steps_per_epoch=4)
     assert train(ramp(), data=rampable(records().shuffle(8), 4)) == 8
+
+
+def test_a_ramp_on_a_part_of_unshuffled_data():
+    with advises("Shuffle it"):
+        train(ramp(), data=rampable(samples(), 2), steps_per_epoch=6)
+    assert train(ramp(), data=rampable(samples().shuffle(16), 2), steps_per_epoch=6) == 12
 
 
 def test_a_ramp_without_a_limit():

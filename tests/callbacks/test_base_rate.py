@@ -123,6 +123,30 @@ def test_loading_the_last_checkpoint_does_not_correct_momentum_twice(tmp_path):
     assert seen == pytest.approx([0.175, 0.1875], rel=1e-5)
 
 
+def test_a_finished_model_is_not_saved_with_the_momentum_of_a_restart():
+    model = build(SGD(1.0, 0.5))
+    seen = []
+    saver = Lambda(on_epoch_end=lambda *_: seen.append(model.optimizer.variables[-1].numpy()))
+    last = moves(model, [ours.CosineAnnealing(1), saver], samples().batch(2))[-1]
+    assert seen[0].item() == pytest.approx(last, rel=1e-4)
+
+
+def test_a_users_factor_is_not_asked_about_an_epoch_before_it_begins():
+    class Table(ours.StepDecay):
+        def factor(self, epoch):
+            assert epoch < self._epoch + 1
+            return 0.5
+
+    assert moves(build(), [Table({0: 1})], epochs=2) == [0.5] * 4
+
+
+def test_a_step_that_a_batch_hook_takes_has_the_same_rate():
+    model = build()
+    batch = next(iter(samples().batch(8)))
+    replay = Lambda(on_train_batch_end=lambda *_, **__: model.train_on_batch(*batch))
+    assert moves(model, [ours.StepDecay({0: 0.25}), replay]) == [0.5, 0.5]
+
+
 def halving():
     return keras.optimizers.schedules.ExponentialDecay(1.0, 1, 0.5)
 

@@ -32,11 +32,13 @@ def two_views(x, y):
 DECLARED = {
     "remainder": (lambda: samples().batch(6), [6, 6, 6]),
     "mapped remainder": (lambda: samples().batch(6).map(lambda x, y: (x, y)), [6, 6, 6]),
+    "two remainders": (lambda: samples(10).batch(8).concatenate(samples(3).batch(8)), [8] * 3),
     "few samples": (lambda: samples().batch(64), [16]),
     "batched again": (lambda: samples().batch(2).unbatch().batch(8), [8, 8]),
 }
 MEASURED = {
     "unbatched": (lambda: samples().batch(8).batch(2).unbatch(), [8, 8]),
+    "two sizes": (lambda: samples().batch(8).concatenate(samples(4).batch(2)), [8, 8, 2, 2]),
     "buckets": (buckets, [2, 2, 6, 6]),
     "two views": (lambda: samples().batch(8).map(two_views), [16, 16]),
 }
@@ -53,9 +55,32 @@ def test_scaling():
     assert_scaling(build())
 
 
+@keras_3_only
+def test_a_subclass_may_limit_the_scale_beside_a_nested_list():
+    class Limited(ours.LearningRateScaling):
+        def on_epoch_begin(self, epoch, logs=None):
+            super().on_epoch_begin(epoch, logs)
+            self.scale = min(self.scale, 2)
+
+    nested = keras.callbacks.CallbackList([keras.callbacks.TerminateOnNaN()])
+    data = samples().batch(4).map(lambda x, y: (x, y))
+    assert moves(build(), [Limited(1), nested], data, epochs=2) == [2] * 8
+
+
+def test_a_ramp_may_be_zipped_with_batches_of_a_fixed_size():
+    pairs = tf.data.Dataset.zip((rampable(samples(), 8), samples().batch(2).repeat()))
+    data = pairs.map(lambda batch, _: batch)
+    assert moves(summing(), [ours.BatchSizeRamp({1: 2})], data, epochs=2) == [8, 8, 16]
+
+
 def test_a_size_that_cannot_be_measured_is_refused():
     with refused(UnsupportedError, batch_size=None):
-        fit(build(steps_per_execution=2), [ours.LearningRateScaling(1)], buckets())
+        fit(
+            build(steps_per_execution=2),
+            [ours.LearningRateScaling(1)],
+            buckets(),
+            steps_per_epoch=4,
+        )
 
 
 def train_on_arrays(callbacks, sizes):
@@ -103,8 +128,8 @@ def test_ramp_with_steps_per_epoch():
     for data in (*endless, shuffled, rampable(samples(), 4)):
         seen = moves(model, [ours.BatchSizeRamp({2: 2})], data, epochs=4, steps_per_epoch=4)
         assert seen == [4] * 8 + [8] * 4
-    arguments = {"y": X, "batch_size": 2, "steps_per_epoch": 2, "epochs": 2}
-    assert moves(model, [ours.BatchSizeRamp({1: 2})], X, **arguments) == [2, 2, 4]
+    arguments = {"y": X, "batch_size": 4, "steps_per_epoch": 4, "epochs": 2}
+    assert moves(model, [ours.BatchSizeRamp({1: 2})], X, **arguments) == [4, 4, 4, 4, 8, 8]
 
 
 def test_the_rate_falls_once_the_batch_is_the_whole_dataset():
@@ -137,7 +162,7 @@ def test_a_ramp_on_shuffled_arrays_resumes_exactly(steps_per_epoch, tmp_path):
     [
         ("val_accuracy", "auto", [2, 2, 2, 2]),
         ("score", "max", [2, 2, 2, 2]),
-        ("score", "auto", [2, 2, 4, 8]),
+        ("neg_accuracy", "auto", [2, 2, 4, 8]),
         ("accuracy", "min", [2, 2, 4, 8]),
     ],
 )

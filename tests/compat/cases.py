@@ -6,6 +6,7 @@ A case that a release has stored must not change: add another.
 """
 
 import pathlib
+import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -145,6 +146,14 @@ class Counter(keras.callbacks.Callback):
         self.steps = state["steps"]
 
 
+def accumulating_ramp():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # the spelling that all releases take
+        return tfdist.callbacks.BatchSizeRamp(
+            "plateau", mode="accumulate", patience=2, monitor="flat_loss"
+        )
+
+
 def every_callback(folder):
     ours = tfdist.callbacks
     return [
@@ -156,7 +165,7 @@ def every_callback(folder):
         ours.StepDecay({1: 0.8}),
         ours.CyclicalLearningRate(0.5),
         ours.NoiseScaleMonitor(0.9),
-        ours.BatchSizeRamp("plateau", mode="accumulate", patience=2, monitor="flat_loss"),
+        accumulating_ramp(),
         ours.OptimizerRestart(monitor="flat_loss", patience=2),
         ours.OptimizerHandover(2, 2),
         ours.GradientNoise(1e-4),

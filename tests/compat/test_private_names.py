@@ -32,6 +32,8 @@ OTHERS |= {"_create_experiment_with_id", "_log_ckpt_as_artifact"}
 OTHERS |= {"_control_outputs", "_tfdist_waits_for_gpu", "_tfdist_xla_collective"}
 # Keras's name for `_flush_futures` before 3.12.
 OTHERS |= {"_clear_futures"}
+# Of `OrbaxCheckpoint`, whose module older releases of Keras lack.
+OTHERS |= {"_save_checkpoint"}
 # tfdist does without these names on earlier releases of Keras 3.
 ADDED_IN = {"_remat_mode": "3.9", "_flush_futures": "3.12", "_autoconvert_optionals": "3.12"}
 

@@ -105,11 +105,7 @@ def _assigning_writers(call: Call) -> Iterator[None]:
     chief.compare_checkpoints(path_hashes.tolist())
 
     with contextlib.ExitStack() as stack:
-        if stack.enter_context(writing_once(sharing, int(num_sharing.max()), group)):
-            # Other hosts may not see the backup of a subclass.
-            listed = call.arguments["callbacks"]
-            ends = [index + 1 for index, other in enumerate(listed) if isinstance(other, _BACKUP)]
-            listed.insert(max(ends, default=0), _ResumeFromChief())
+        stack.enter_context(writing_once(sharing, int(num_sharing.max()), group))
         if KERAS_3:
             for checkpoint in checkpoints:
                 if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:

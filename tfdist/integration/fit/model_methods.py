@@ -22,6 +22,7 @@ from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.stop_hooks import patch_stopping
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
+from tfdist.integration.optimizers.scaled_rate import applying_rate
 from tfdist.integration.trackers.mlflow_runs import autolog_suspended
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopper_of
@@ -99,6 +100,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                 try:
                     with _explaining_errors(strategy), step_function_for(call):
                         files.enter_context(file_callbacks_once(call))
+                        if name == "train_on_batch":  # a batch hook may call it
+                            files.enter_context(applying_rate(self, only_if_shown=True))
                         result = method(*bound.args, **bound.kwargs)
                         files.close()
                 except BaseException as error:

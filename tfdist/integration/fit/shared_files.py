@@ -1,6 +1,12 @@
-"""Gives one writer to the files of callbacks that must run on every rank, such as subclasses.
+"""Lets callbacks that run on every rank, such as subclasses of Keras's, share their files.
 
-A subclass may call collectives or write files of its own, so only Keras's writes are left out.
+A subclass may call collectives or use what it has written, so all its hooks run.
+
+```
+ModelCheckpoint, BackupAndRestore   every rank writes, atomically; any may create or delete a folder
+CSVLogger                           the first rank of each host writes
+OrbaxCheckpoint                     the first rank writes
+```
 """
 
 from __future__ import annotations
@@ -8,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -17,9 +23,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.fit.chief_callbacks import hash_paths
 from tfdist.integration.rank_zero import is_rank_zero
-from tfdist.integration.saving import gathered_optimizer_state
 
-_BACKUP = keras.callbacks.BackupAndRestore
 _CSV = keras.callbacks.CSVLogger
 _ORBAX = getattr(keras.callbacks, "OrbaxCheckpoint", None)
 # The paths that a lower rank writes, by callback id; process-wide, like the patched classes.
@@ -27,13 +31,9 @@ _written_elsewhere: dict[int, str | None] = {}
 
 
 def shared_path(callback: keras.callbacks.Callback) -> str | None:
-    """Returns the path that a callback of this kind writes; None for any other callback."""
-    if type(callback) in (_BACKUP, _CSV):  # these run on one rank
-        return None
-    if isinstance(callback, _CSV):
+    """Returns the path of a callback that runs on all ranks but needs one writer, or None."""
+    if isinstance(callback, _CSV) and type(callback) is not _CSV:
         return str(callback.filename)
-    if KERAS_3 and isinstance(callback, _BACKUP):  # Keras 2 chooses a writer itself
-        return str(callback.backup_dir)
     if _ORBAX and isinstance(callback, _ORBAX):
         return str(callback.directory)
     return None
@@ -42,80 +42,81 @@ def shared_path(callback: keras.callbacks.Callback) -> str | None:
 @contextlib.contextmanager
 def writing_once(
     callbacks: Sequence[keras.callbacks.Callback], max_count: int, group: ProcessGroup
-) -> Iterator[bool]:
-    """Leaves each path to the lowest rank that has it; yields whether ranks share a backup.
+) -> Iterator[None]:
+    """Chooses the writers of callbacks with a `shared_path`.
 
-    `max_count` is the largest number of such callbacks on any rank. This is a collective.
+    `max_count` is the largest number of them on any rank. This is a collective.
     """
     patch_shared_files()
-    if not max_count:
-        yield False
-        return
-    rows = [
-        (hash_paths([str(shared_path(callback))]), isinstance(callback, _BACKUP))
-        for callback in callbacks
-    ]
-    table = group.all_gather_stacked(np.array(rows + [(-1, False)] * (max_count - len(rows))))
-    hashes = table[..., 0]
-    for callback, (path, _) in zip(callbacks, rows, strict=True):
-        # No rank could take over an open log from one that is lost.
-        must_write = group.active_world.is_elastic and isinstance(callback, _CSV)
-        if not must_write and (group.is_joining or path in hashes[: group.rank]):
+    paths = [hash_paths([str(shared_path(callback))]) for callback in callbacks]
+    padded = np.array(paths + [-1] * (max_count - len(paths)))
+    table = group.all_gather_stacked(padded)[: group.rank] if max_count else ()
+    world = group.active_world
+    hosts = world.topology.hosts
+    for callback, path in zip(callbacks, paths, strict=True):
+        lower = [hosts[rank] for rank, row in enumerate(table) if path in row]
+        if isinstance(callback, _CSV):
+            # No rank could take over an open log from one that is lost.
+            is_written = not world.is_elastic and hosts[group.rank] in lower
+        else:
+            is_written = bool(lower) or group.is_joining
+        if is_written:
             _written_elsewhere[id(callback)] = shared_path(callback)
-    backups = hashes[table[..., 1] == 1].tolist()
     try:
-        yield len(set(backups)) < len(backups)
+        yield
     finally:
         for callback in callbacks:
             _written_elsewhere.pop(id(callback), None)
 
 
+def _is_writer(callback: keras.callbacks.Callback) -> bool:
+    return _written_elsewhere.get(id(callback), "") != shared_path(callback) or is_rank_zero()
+
+
 @patch("Keras's callbacks assume that no other process creates, writes or deletes their files.")
 def patch_shared_files(patch: Patch) -> None:
-    """Skips Keras's writes on all ranks but one, and lets any rank create a folder first."""
+    """Makes them follow the table above."""
     open_log = _CSV.on_train_begin
 
-    def replace(
-        owner: type, name: str, instead: Callable[[keras.callbacks.Callback], None]
-    ) -> None:
-        write = getattr(owner, name)
+    @functools.wraps(open_log)
+    def on_train_begin(self: keras.callbacks.CSVLogger, logs: object = None) -> None:
+        filename = self.filename
+        if not _is_writer(self):
+            self.filename = os.devnull
+        open_log(self, logs)
+        self.filename = filename
 
-        @functools.wraps(write)
-        def write_once(self: keras.callbacks.Callback, *args: object, **kwargs: object) -> None:
-            if _written_elsewhere.get(id(self), "") == shared_path(self) and not is_rank_zero():
-                instead(self)
-            else:
-                write(self, *args, **kwargs)
+    patch.set(_CSV, "on_train_begin", on_train_begin)
+    if KERAS_3:  # Keras 2 gives each rank a folder of its own
+        _patch_folders(patch)
+    if _ORBAX:
+        save = _ORBAX._save_checkpoint
 
-        patch.set(owner, name, write_once)
+        def save_once(self: keras.callbacks.Callback, *args: object, **kwargs: object) -> None:
+            if _is_writer(self):
+                save(self, *args, **kwargs)
 
-    def discard_log(logger: keras.callbacks.CSVLogger) -> None:
-        filename = logger.filename
-        logger.filename = os.devnull
-        open_log(logger)
-        logger.filename = filename
+        patch.set(_ORBAX, "_save_checkpoint", save_once)
 
-    replace(_CSV, "on_train_begin", discard_log)
-    if not KERAS_3:
-        return
 
+def _patch_folders(patch: Patch) -> None:
     files = keras_module("src.utils.file_utils")
-    create_folder = files.makedirs
+    create = files.makedirs
+    delete = files.rmtree
 
     def makedirs(path: str) -> None:
         try:
-            create_folder(path)
+            create(path)
         except FileExistsError:
             if not os.path.isdir(path):
                 raise
 
-    def assist_backup(backup: keras.callbacks.BackupAndRestore) -> None:
-        makedirs(backup.backup_dir)  # the subclass may add files
-        with gathered_optimizer_state(backup.model):  # the writer needs this rank's shard
-            pass
+    def rmtree(path: str) -> None:
+        try:
+            delete(path)
+        except FileNotFoundError:  # another rank has deleted it, or a file in it
+            if os.path.isdir(path):
+                rmtree(path)
 
     patch.set(files, "makedirs", makedirs)
-    replace(_BACKUP, "_save_model", assist_backup)
-    replace(_BACKUP, "on_train_end", lambda backup: None)
-    if _ORBAX:
-        replace(_ORBAX, "_save_checkpoint", lambda checkpoint: None)
+    patch.set(files, "rmtree", rmtree)

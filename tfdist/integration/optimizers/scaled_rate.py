@@ -138,11 +138,11 @@ def _in_proportion(base: float, expected: float, actual: float) -> float:
 
 
 @contextlib.contextmanager
-def applying_rate(model: keras.Model) -> Iterator[None]:
-    """Gives updates between two steps, those of a pipeline that drains, the last step's rate."""
+def applying_rate(model: keras.Model, *, only_if_shown: bool = False) -> Iterator[None]:
+    """Gives updates between two steps, as when a pipeline drains, the last step's rate."""
     rate = ScaledRate.of_models.get(model)
     with contextlib.ExitStack() as stack:
-        if rate is not None and not rate.is_applied:
+        if rate is not None and not rate.is_applied and (rate.is_shown or not only_if_shown):
             rate.apply()
             stack.callback(rate.release)
         yield
