@@ -72,7 +72,8 @@ class ControlCallback(keras.callbacks.Callback):
                 "A schedule in epochs needs the length of the data, which is unknown. Give it in "
                 'updates, as in LearningRateWarmup(500, unit="step"), or declare the number of '
                 "batches with `dataset.apply(tf.data.experimental.assert_cardinality(...))`; "
-                "with BatchSizeRamp, that of the samples, before `rampable`.",
+                "with BatchSizeRamp, that of the samples, before `rampable`. Endless data needs "
+                "`steps_per_epoch`.",
                 steps=steps,
             )
         accumulated, _ = batches_of_update(self.model.optimizer)

@@ -12,7 +12,7 @@ from tfdist._compat.optimizers.capabilities import accumulating, batches_of_upda
 from tfdist.callbacks._parts.step_batch import declared_batch_size, gather_from_readers
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
-from tfdist.data.datasets.chain import kind_of, operations, ramp_of
+from tfdist.data.datasets.chain import kind_of, operations, ramp_of, sources
 from tfdist.data.datasets.iteration_count import reshuffles_of
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.transformations import steps_of
@@ -65,6 +65,18 @@ def _fixing_the_size(dataset: tf.data.Dataset, ramp: Ramp) -> str | None:
     # What is zipped with the batches may have a size of its own.
     inputs = [upstream for upstream in dataset._inputs() if kind != "zip" or ramp_of(upstream)]
     return next(filter(None, (_fixing_the_size(upstream, ramp) for upstream in inputs)), None)
+
+
+def _samples_before_repeat(dataset: tf.data.Dataset) -> float:
+    """Returns the samples in one pass over a rampable dataset; infinity if that is unknown."""
+    ramped = next(source for source in sources(dataset) if hasattr(source, "tfdist_ramp"))
+    for source in sources(ramped)[1:]:
+        length = int(source.cardinality())
+        if length >= 0:
+            return length
+        if kind_of(source) not in ("map", "options", "prefetch", "repeat", "shuffle"):
+            break
+    return math.inf
 
 
 class BatchControl:
@@ -122,11 +134,12 @@ class BatchControl:
                 "and make tfdist.data.rampable the last batching.",
                 after_rampable=obstacle,
             )
-        is_cut = self._first_steps and (steps_of(self._dataset) or 0) > self._first_steps + 1
+        length = _samples_before_repeat(self._dataset)
+        is_cut = self._first_steps and length > (self._first_steps + 1) * self._ramp.first
         if is_cut and not reshuffles_of(self._dataset):
             raise UnsupportedError(
-                "A ramp restarts its input, and would never reach the end of this data. Shuffle "
-                "it, or omit `steps_per_epoch`.",
+                "A ramp restarts its input, and may never reach the end of this data. Shuffle it "
+                "and declare its length, or omit `steps_per_epoch` and `repeat`.",
                 steps_per_epoch=self._first_steps,
             )
         if self._first_steps and repeats_a_shuffle(self._dataset):

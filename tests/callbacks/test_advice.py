@@ -115,8 +115,11 @@ def test_a_ramp_on_repeated_records():
 
 
 def test_a_ramp_on_a_part_of_unshuffled_data():
-    with advises("Shuffle it"):
-        train(ramp(), data=rampable(samples(), 2), steps_per_epoch=6)
+    for data in (samples(), samples().repeat(), records().repeat()):
+        with advises("Shuffle it"):
+            train(ramp(), data=rampable(data, 2), steps_per_epoch=6)
+    declared = records().apply(declare(16)).shuffle(16).repeat()
+    assert train(ramp(), data=rampable(declared, 2), steps_per_epoch=6) == 12
     assert train(ramp(), data=rampable(samples().shuffle(16), 2), steps_per_epoch=6) == 12
 
 

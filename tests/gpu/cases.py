@@ -212,6 +212,14 @@ CASES = {
         large_batch_callbacks,
         reference=Reference.ONE_DEVICE,
     ),
+    "scaled_schedule": Case(
+        optimizer=lambda tfdist: keras.optimizers.SGD(
+            keras.optimizers.schedules.CosineDecay(0.05, 20), momentum=0.9
+        ),
+        callbacks=lambda tfdist: [tfdist.callbacks.LearningRateWarmup(4, unit="step")],
+        layouts=("1x2", "2x1"),
+        reference=Reference.ONE_DEVICE,
+    ),
     "accumulation": Case(
         optimizer=lambda tfdist: tfdist.optimizers.GradientAccumulation(adam(), 2),
         callbacks=lambda tfdist: [tfdist.callbacks.BatchSizeRamp({1: 2}, method="accumulate")],

@@ -74,9 +74,9 @@ FAULTS = {
         wrong="optimizer._clip_gradients(means)",
     ),
     "momentum_correction_inverted": Fault(
-        file="callbacks/rate_factor.py",
-        correct="corrected / before",
-        wrong="before / corrected",
+        file="callbacks/_parts/momentum_correction.py",
+        correct="rate / self.rate",
+        wrong="self.rate / rate",
     ),
     "input_shards_overlap": Fault(
         file="tfdist/data/datasets/sharded_map.py",
