@@ -1,7 +1,7 @@
 """Runs all benchmarks in sequence, and lists those that failed at the end.
 
     sudo make bench                                     several hours
-    sudo .venv/bin/python benchmarks/all.py input dgc   only these
+    sudo .venv/bin/python benchmarks/all.py input       only these
 
 Benchmarks between test hosts need root.
 """
@@ -20,6 +20,7 @@ KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 HUB = str(HERE.parent / ".venv-hub" / "bin" / "python")
 PYTHONS = {"gpu_cost": str(HERE.parent / ".venv-gpu" / "bin" / "python")}
 OPTIONS = {
+    "accuracy": ["--restart"],
     "allreduce": ["--torch", TORCH],
     "gpu_cost": ["--hub", HUB],
     "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],

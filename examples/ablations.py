@@ -1,8 +1,8 @@
-"""Ablations of five published methods, on character recognition and on next-character prediction.
+"""Ablations of DGC and SpecTrain, on character recognition and on next-character prediction.
 
     python examples/ablations.py
-        two tasks, five seeds: about 50 minutes on two cores
-    python examples/ablations.py --tasks text --methods LARS --seeds 1
+        two tasks, five seeds: under an hour on two cores
+    python examples/ablations.py --tasks text --methods DGC --seeds 1
 
 Each method is trained beside itself without the part that its paper adds. Prints mean and spread of
 the test accuracy, and what is lost. Writes ablations.json, which keeps the results of earlier runs,
@@ -22,24 +22,20 @@ import tensorflow as tf
 from characters import load_images, load_text
 from matplotlib.figure import Figure
 
-import tfdist
 from tfdist import callbacks
-from tfdist.optimizers import DGC, LARS
+from tfdist.optimizers import DGC
 from tfdist.pipeline import PipelineModel
 
 EPOCHS = 6
 BATCH = 256
-LARGE = 4096
 LAYERS = 8
 
 
 class Task(NamedTuple):
-    """A dataset and its learning rate."""
+    """A dataset."""
 
     train: tuple[np.ndarray, np.ndarray]
     test: tuple[np.ndarray, np.ndarray]
-    large_rate: float
-    """The learning rate for batches of 4,096, the largest that all seeds survive with a warm-up."""
 
 
 def main() -> None:
@@ -83,7 +79,7 @@ def main() -> None:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        description="Trains with five methods, and without what each of them adds."
+        description="Trains with two methods, and without what each of them adds."
     )
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=list(METHODS))
@@ -142,25 +138,6 @@ def annealed(task: Task, optimizer: Any, batch: int, *extra: Any, model: Any = N
     return model
 
 
-def ramped(task: Task, batch: int, times: dict[int, int]) -> Any:
-    """Trains with a constant learning rate, and multiplies the batch size at some epochs."""
-    model = network(task, hidden=2, width=256)
-    model.compile(
-        momentum(0.02), "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=False
-    )
-    data = tfdist.data.rampable(
-        tf.data.Dataset.from_tensor_slices(task.train).shuffle(len(task.train[0])), batch
-    ).prefetch(2)
-    model.fit(
-        data,
-        epochs=EPOCHS,
-        shuffle=False,
-        verbose=0,
-        callbacks=[callbacks.BatchSizeRamp(times)] if times else [],
-    )
-    return model
-
-
 def staged(task: Task, schedule: str, *, splits: bool = False) -> Any:
     """Trains a deeper model as a pipeline, with one stage per device."""
     stages = len(tf.config.list_logical_devices("CPU"))
@@ -185,20 +162,6 @@ def dgc(**settings: Any) -> Any:
 
 
 METHODS = {
-    "warm-up": {
-        "warm-up of 2 epochs": lambda task: annealed(
-            task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)
-        ),
-        "none": lambda task: annealed(task, momentum(task.large_rate), LARGE),
-    },
-    "LARS": {
-        "LARS": lambda task: annealed(
-            task, LARS(0.1, trust_coefficient=0.24), LARGE, callbacks.LearningRateWarmup(2)
-        ),
-        "one rate for all layers": lambda task: annealed(
-            task, momentum(task.large_rate), LARGE, callbacks.LearningRateWarmup(2)
-        ),
-    },
     "DGC": {
         "DGC, flushed momentum": lambda task: annealed(task, dgc(flush_momentum=True), BATCH),
         "DGC": lambda task: annealed(task, dgc(), BATCH),
@@ -207,10 +170,6 @@ METHODS = {
             task, dgc(momentum_correction=False), BATCH
         ),
         "momentum SGD, all is sent": lambda task: annealed(task, momentum(0.03), BATCH),
-    },
-    "batch ramp": {
-        "batch 256, 1,024, then 4,096": lambda task: ramped(task, BATCH, {2: 4, 4: 4}),
-        "4,096 from the start": lambda task: ramped(task, LARGE, {}),
     },
     "SpecTrain": {
         "predicted weights": lambda task: staged(task, "spectrain"),
@@ -221,8 +180,8 @@ METHODS = {
 }
 """Each method, followed by its ablations."""
 TASKS = {
-    "images": lambda: Task(*load_images(), large_rate=0.8),
-    "text": lambda: Task(*load_text(), large_rate=4.0),
+    "images": lambda: Task(*load_images()),
+    "text": lambda: Task(*load_text()),
 }
 
 

@@ -1,104 +1,57 @@
-"""Combines synchronous SGD, binary-blocks all-reduce, DGC, mixed precision and LARS.
+"""Trains on Fashion-MNIST with synchronous SGD, binary blocks, DGC, mixed precision and LARS.
 
-Training uses warmup and a batch size ramp.
-
+    tfdist run -np 3 examples/five_methods.py            about two minutes on two cores
     tfdist run -H a:2,b:1 examples/five_methods.py
-        3 ranks on two hosts; about a minute on two cores
-    tfdist run -H a:3,b:3 examples/five_methods.py --task text
-        6 ranks
-    tfdist run -np 3 examples/five_methods.py --dense
-        dense LARS in float32, for comparison
+    tfdist run -np 3 examples/five_methods.py --dense    LARS in float32, for comparison
 
-The survey arXiv 1810.11787 recommends this combination. Prints the test accuracy of each epoch.
+The survey arXiv 1810.11787 recommends this combination.
 """
 
 import argparse
+import math
 
+import fashion_mnist
 import keras
-import tensorflow as tf
-from characters import load_images, load_text, Split
 
 import tfdist
-from tfdist import callbacks
+from tfdist.callbacks import CosineAnnealing, LearningRateWarmup
 from tfdist.optimizers import DGC, LARS
 
-EPOCHS = 6
-FIRST_BATCH = 256
-RATE = 0.1
-SPARSITY = 0.99
-TASKS = {"images": load_images, "text": load_text}
-TRUST = {"images": 0.08, "text": 0.12}
+EPOCHS = 12
+BATCH_SIZE = 512
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Trains with five methods at once.")
-    parser.add_argument("--task", choices=list(TASKS), default="images")
     parser.add_argument("--dense", action="store_true", help="LARS without DGC")
-    parser.add_argument(
-        "--policy", default="mixed_float16", help="mixed_bfloat16 is faster on CPUs"
-    )
+    parser.add_argument("--policy", default="mixed_float16")
     options = parser.parse_args()
     tfdist.distribute(algorithm="binary_blocks")
     keras.mixed_precision.set_global_policy("float32" if options.dense else options.policy)
     keras.utils.set_random_seed(0)
-    train, test = TASKS[options.task]()
-    model = network(train)
-    model.compile(
-        (dense if options.dense else sparse)(options.task),
-        "sparse_categorical_crossentropy",
-        metrics=["accuracy"],
-    )
-    fit(model, train, test)
 
+    (x, y), test = fashion_mnist.load_data()
+    updates = EPOCHS * math.ceil(len(x) / BATCH_SIZE)
+    trust_coefficient = 5 / math.sqrt(updates)
+    if options.dense:
+        optimizer = LARS(0.1, trust_coefficient=trust_coefficient)
+    else:
+        optimizer = DGC(
+            0.1,
+            trust_coefficient=trust_coefficient,
+            sparsity=min(0.999, 1 - 10 / updates),
+            rampup_steps=updates // 12,
+            dense_below=1024,
+            flush_momentum=True,
+            values="float16",
+        )
 
-def dense(task: str) -> LARS:
-    return LARS(RATE, trust_coefficient=TRUST[task])
-
-
-def sparse(task: str, sparsity: float = SPARSITY) -> DGC:
-    return DGC(
-        RATE,
-        sparsity=sparsity,
-        rampup=(),
-        values="float16",
-        flush_momentum=True,
-        trust_coefficient=TRUST[task],
-    )
-
-
-def network(train: Split, width: int = 256) -> keras.Model:
-    hidden = [
-        keras.layers.Dense(width, activation="relu", kernel_initializer="he_normal")
-        for _ in range(2)
-    ]
-    last = keras.layers.Dense(int(train[1].max()) + 1, activation="softmax", dtype="float32")
-    return keras.Sequential([keras.Input(train[0].shape[1:]), *hidden, last])
-
-
-def fit(
-    model: keras.Model,
-    train: Split,
-    test: Split,
-    *extra: keras.callbacks.Callback,
-    batch_size: int = FIRST_BATCH,
-) -> None:
-    batches = tfdist.data.rampable(
-        tf.data.Dataset.from_tensor_slices(train).shuffle(len(train[0])), batch_size
-    ).prefetch(2)
-    tests = tf.data.Dataset.from_tensor_slices(test).batch(2500)
-    schedule = [
-        callbacks.LearningRateWarmup(1),
-        callbacks.BatchSizeRamp({2: 2, 4: 2}),
-        callbacks.CosineAnnealing(EPOCHS),
-    ]
-    model.fit(
-        batches,
-        epochs=EPOCHS,
-        validation_data=tests,
-        shuffle=False,
-        verbose=2,
-        callbacks=[*schedule, *extra],
-    )
+    model = fashion_mnist.residual_network(fashion_mnist.batch_norm_momentum(updates))
+    loss = "sparse_categorical_crossentropy"
+    model.compile(optimizer, loss, metrics=["accuracy"], jit_compile=True)
+    schedule = [LearningRateWarmup(EPOCHS / 5), CosineAnnealing(EPOCHS)]
+    model.fit(x, y, batch_size=BATCH_SIZE, epochs=EPOCHS, callbacks=schedule)
+    model.evaluate(*test, batch_size=1000)
 
 
 if __name__ == "__main__":

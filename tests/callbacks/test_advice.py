@@ -68,6 +68,7 @@ def test_unknown_length():
     assert train(warmup, ramp(), data=rampable(records().apply(declare(16)), 4)) == 8
 
 
+@pytest.mark.slow
 def test_duplicates():
     for callback in (lambda: ours.StepDecay({1: 0.1}), ours.GradientNoise):
         model = build()
@@ -76,6 +77,7 @@ def test_duplicates():
         assert train(callback(), model=model) == 6
 
 
+@pytest.mark.slow
 def test_unknown_batch_size():
     data = samples().batch(4).batch(2).unbatch().apply(declare(4))
     model = build(steps_per_execution=2)
@@ -88,6 +90,7 @@ def test_unknown_batch_size():
     assert train(growth, data=rampable(samples(), 4), optimizer=accumulating()) == 8
 
 
+@pytest.mark.slow
 def test_input_that_cannot_grow():
     with advises("arrays", "rampable", 'method="accumulate"', "GradientAccumulation"):
         train(ramp())
@@ -114,6 +117,7 @@ def test_a_ramp_on_repeated_records():
     assert train(ramp(), data=rampable(records().shuffle(8), 4)) == 8
 
 
+@pytest.mark.slow
 def test_a_ramp_on_a_part_of_unshuffled_data():
     for data in (samples(), samples().repeat(), records().repeat()):
         with advises("Shuffle it"):
@@ -130,6 +134,7 @@ def test_a_ramp_without_a_limit():
     assert train(ours.BatchSizeRamp(decay, max_batch_size=8), data=rampable(samples(), 4)) == 8
 
 
+@pytest.mark.slow
 def test_restarts():
     with advises("key of the logs", "'loss'"):
         train(ours.OptimizerRestart(monitor="val_loss"))
@@ -149,6 +154,7 @@ def test_restarts():
     assert train(ours.OptimizerRestart([2], slots=["kernel"]), optimizer=Adam(schedule())) == 6
 
 
+@pytest.mark.slow
 def test_handover():
     handover = ours.OptimizerHandover(2, 2, unit="step")
     with advises("RMSpropToSGD", "Blend"):
@@ -172,6 +178,7 @@ def own_step(optimizer, log="loss"):
     return model
 
 
+@pytest.mark.slow
 def test_a_schedule_in_a_step_that_was_traced_earlier():
     def train_twice(rate):
         model = own_step(SGD(rate))
@@ -183,6 +190,7 @@ def test_a_schedule_in_a_step_that_was_traced_earlier():
     assert train_twice(0.1) == 12
 
 
+@pytest.mark.slow
 def test_rollback():
     with advises("`train_step`"):
         train(ours.RollbackOnDivergence(), model=own_step(SGD(), "cost"))

@@ -1,12 +1,12 @@
 """Generates the tables of docs/benchmarks.md from benchmarks/results: `python -m tools.figures`.
 
 Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py,
-gpu_cost.py, input_work.py or scaling.py.
+accuracy.py, gpu_cost.py, input_work.py or scaling.py.
 """
 
 import re
 
-from tools.figures import gpu_cost, input_work, scaling, tables
+from tools.figures import accuracy, gpu_cost, input_work, scaling, tables
 
 PAGE = tables.ROOT / "docs" / "benchmarks.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
@@ -22,6 +22,8 @@ def refresh(text: str) -> str:
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))
+    for table in accuracy.TABLES:
+        rows[table.__name__] = table(tables.stored("accuracy"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
 

@@ -165,40 +165,6 @@ def sharded_steps(results: dict) -> Rows:
             labels = ["", ""]
 
 
-def dgc(results: dict) -> Rows:
-    def cell(cases: dict, name: str) -> str:
-        accuracies = [run["accuracy"][-1] for run in cases[name].values()]
-        return (
-            f"{mean(accuracies):.2f}±{pstdev(accuracies):.2f} ({len(accuracies)})"
-            if len(accuracies) > 1
-            else f"{accuracies[0]:.2f} (1)"
-        )
-
-    yield ["", "Characters", "Text"]
-    tasks = [results["runs"].get(task, {}) for task in ("images", "text")]
-    sides = {"sgd": "Dense momentum SGD", "flushed": "DGC"}
-    settings = {
-        "": "",
-        "-4": ", 4 ranks",
-        "-long": ", 18 epochs",
-        "-rate-0.1": ", rate 0.1",
-        "-rate-0.2": ", rate 0.2",
-        "-rate-0.4": ", rate 0.4",
-    }
-    for name, title in {
-        **{
-            side + suffix: method + setting
-            for suffix, setting in settings.items()
-            for side, method in sides.items()
-        },
-        "lars": "Dense LARS",
-        "recipe-3": "Five methods, 3 ranks",
-        "recipe-6": "Five methods, 6 ranks",
-    }.items():
-        if any(name in cases for cases in tasks):
-            yield [title, *(cell(cases, name) if name in cases else "" for cases in tasks)]
-
-
 def pipeline(results: dict) -> Rows:
     titles = ["One device", "spectrain", "stale", "stash", "gpipe", "1f1b"]
     yield ["", *titles]
@@ -248,7 +214,6 @@ TABLES = (
     simulated_world,
     memory,
     sharded_steps,
-    dgc,
     pipeline,
     pipeline_depth,
 )

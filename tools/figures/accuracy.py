@@ -1,0 +1,97 @@
+"""The tables and the plot of accuracy.json."""
+
+import pathlib
+from statistics import mean, stdev
+
+from tools.figures.tables import Rows
+
+TITLES = {
+    "sgd": "Momentum SGD",
+    "scaling": "Scaling and warmup",
+    "ramp": "Batch size ramp",
+    "lars": "LARS",
+    "lars_lagging": "LARS, default batch normalization",
+    "dgc": "DGC",
+    "dgc_guide": "DGC, 4 ranks",
+    "five_methods": "Five methods",
+}
+PLOTTED = ("sgd", "scaling", "ramp", "lars")
+DENSE = {"dgc": "scaling", "five_methods": "lars"}
+Settings = dict[tuple[int, str], list[dict]]
+
+
+def tested(results: dict, network: str) -> Settings:
+    """Groups the runs on the test set by batch size and method; the baseline comes first."""
+    order = list(TITLES)
+    groups: Settings = {}
+    for run in results["runs"]:
+        if (run["split"], run["network"]) == ("test", network):
+            groups.setdefault((run["batch_size"], run["method"]), []).append(run)
+    return {
+        key: groups[key] for key in sorted(groups, key=lambda key: (key[0], order.index(key[1])))
+    }
+
+
+def score(runs: list[dict]) -> tuple[float, float]:
+    accuracies = [run["accuracy"] for run in runs]
+    return mean(accuracies), stdev(accuracies)
+
+
+def _cells(runs: list[dict], baseline: list[dict]) -> list[str]:
+    accuracy, spread = score(runs)
+    difference = "" if runs is baseline else f"{accuracy - score(baseline)[0]:+.2f}"
+    return [f"{runs[0]['value']:g}", f"{accuracy:.2f}±{spread:.2f}", difference]
+
+
+def _against_baseline(settings: Settings) -> Rows:
+    yield ["Batch size", "Method", "Updates", "Value", "Accuracy", "Difference"]
+    for (size, method), runs in settings.items():
+        baseline = next(iter(settings.values()))
+        yield [f"{size:,}", TITLES[method], f"{runs[0]['updates']:,}", *_cells(runs, baseline)]
+
+
+def large_batches(results: dict) -> Rows:
+    settings = tested(results, "residual")
+    return _against_baseline({key: runs for key, runs in settings.items() if key[1] not in DENSE})
+
+
+def starting_values(results: dict) -> Rows:
+    return _against_baseline(tested(results, "plain"))
+
+
+def sparse_gradients(results: dict) -> Rows:
+    sizes = {
+        "gradient_bytes": "Gradient, kB",
+        "bytes_per_step": "Sent per step, kB",
+        "last_bytes_per_step": "In the last epoch",
+    }
+    yield ["Method", "Value", "Accuracy", "Difference from dense", *sizes.values()]
+    settings = tested(results, "residual")
+    for (size, method), runs in settings.items():
+        if method in DENSE:
+            sent = [f"{mean(run[name] for run in runs) / 1000:.1f}" for name in sizes]
+            yield [TITLES[method], *_cells(runs, settings[size, DENSE[method]]), *sent]
+
+
+TABLES = (large_batches, sparse_gradients, starting_values)
+
+
+def plot(results: dict, path: pathlib.Path) -> None:
+    from matplotlib.figure import Figure
+
+    settings = tested(results, "residual")
+    figure = Figure(figsize=(6.5, 4), layout="constrained")
+    axis = figure.subplots()
+    for method, marker in zip(PLOTTED, "os^D", strict=True):
+        points = [(size, *score(runs)) for (size, name), runs in settings.items() if name == method]
+        if points:
+            label = TITLES[method] + (", up to this size" if method == "ramp" else "")
+            axis.errorbar(*zip(*points, strict=True), marker=marker, capsize=3, label=label)
+    sizes = sorted({size for size, _ in settings})
+    axis.set_xscale("log", base=2)
+    axis.set_xticks(sizes, [f"{size:,}" for size in sizes])
+    axis.set(xlabel="Global batch size", ylabel="Test accuracy, %")
+    axis.set_title("A small residual network on Fashion-MNIST, at equal epochs")
+    axis.grid(axis="y", alpha=0.3)
+    axis.legend()
+    figure.savefig(path, dpi=120)
