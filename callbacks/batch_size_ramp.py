@@ -53,8 +53,9 @@ class BatchSizeRamp(RateFactor):
         factor: q of "plateau", and the largest q of "noise_scale"; above 1. Defaults to 2.
         patience: The patience of "plateau" in epochs, 1 or more. Defaults to 3.
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
-        mode: Whether `monitor` should fall, "min", or rise, "max". Defaults to `"auto"`: "max" for
-            Keras's own scores, such as accuracy and AUC, and "min" for all else.
+        mode: Whether `monitor` should fall, "min", or rise, "max". "auto" means "max" for
+            Keras's own scores, such as accuracy and AUC, and "min" for all else. Defaults to
+            `"data"`, which acts as "auto"; "accumulate" is the old spelling of that `method`.
         ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever
             an epoch needs more than before to keep the initial batch size per rank. Defaults to
             `None`.
@@ -92,7 +93,7 @@ class BatchSizeRamp(RateFactor):
         factor: float = 2.0,
         patience: int = 3,
         monitor: str = "loss",
-        mode: str = "auto",
+        mode: str = "data",
         ask_for: Callable[[int], object] | None = None,
         momentum_correction: bool = True,
     ) -> None:

@@ -64,7 +64,9 @@ def current_backend_name(name: str) -> str:
 
 def current_ramp_arguments(method: str, mode: str) -> tuple[str, str]:
     """Resolves an old value of `BatchSizeRamp(mode=)`, which named the method."""
-    if mode not in ("data", "accumulate"):
+    if mode == "data":  # the default of all releases
+        return method, "auto"
+    if mode != "accumulate":
         return method, mode
     message = f"BatchSizeRamp(mode={mode!r}) is deprecated: use method={mode!r}."
     warnings.warn(message, DeprecationWarning, stacklevel=3)
