@@ -47,6 +47,14 @@ def assert_close(actual, expected, path):
 def assert_resumes(release, name, strategy, folder):
     checkpoints = unpack(release, folder) / "checkpoints"
     expected = json.loads((checkpoints / f"{name}.json").read_text())
+    if name == "callbacks":
+        # Up to 1.2.0, `ReduceLROnPlateau` logged the base instead of the rate that was used. Only
+        # Keras 2 has stored both; the weights show the rates on either.
+        logs = expected["logs"]
+        if "lr" in logs:
+            logs["lr"] = logs["learning_rate"]
+        else:
+            del logs["learning_rate"]
     # A training that starts over would end with the same weights.
     assert expected["steps"] < 4 * cases.EPOCHS
     assert_close(cases.train(name, strategy, checkpoints / name), expected, f"{release}/{name}")
