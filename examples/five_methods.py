@@ -1,6 +1,6 @@
 """Trains on Fashion-MNIST with synchronous SGD, binary blocks, DGC, mixed precision and LARS.
 
-    tfdist run -np 3 examples/five_methods.py            about two minutes on two cores
+    tfdist run -np 3 examples/five_methods.py
     tfdist run -H a:2,b:1 examples/five_methods.py
     tfdist run -np 3 examples/five_methods.py --dense    LARS in float32, for comparison
 
