@@ -58,13 +58,15 @@ def supervise(socket: str, folder: pathlib.Path, module: str, function: str) -> 
 
 def work() -> None:
     """Runs the function and writes its error, which is empty if it passed."""
+    from tests.levels.step_modes import recording_modes
+
     folder, module, function = sys.argv[1:]
     error = ""
     collect_seldom()
     try:
         test = getattr(importlib.import_module(module), function)
         set_logical_cpus(int(os.environ["TFDIST_TEST_DEVICES"]))
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), recording_modes(this_rank()):
             warnings.simplefilter("error")
             for message, category in ALLOWED_WARNINGS:
                 warnings.filterwarnings("ignore", message, category)
