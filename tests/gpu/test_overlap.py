@@ -22,8 +22,8 @@ from tests.harness import Layout
 from tests.rank import this_rank
 from tests.xla.programs import recording
 from tfdist.cluster.launch import NCCL_OVERLAP, XLA_COLLECTIVES
+from tfdist.graph.traversal import needed_operations
 from tfdist.xla import rewriting
-from tfdist.xla.placement import needed_operations
 
 WIDTH = 32
 NUM_LAYERS = 3  # as many as a backward pass has segments

@@ -15,8 +15,8 @@ from tests.pipeline.test_kfac import kfac, Preconditioned
 from tests.pipeline.test_pipeline_model import assert_close
 from tests.step.test_single_thread import ancestors
 from tests.training import dense
+from tfdist.graph.traversal import called_graphs
 from tfdist.optimizers import GradientAccumulation
-from tfdist.spmd.graphs import called_graphs
 from tfdist.sync import LocalSGD
 
 

@@ -7,7 +7,8 @@ import tensorflow as tf
 from tests.spmd.comparison import assert_equal_on_shards, BATCH_SIZES, Comparison, floats
 from tests.spmd.rule_cases import DRAWS, GROUPS, LINEAR
 from tests.spmd.simulation import run_partitioned
-from tfdist.spmd.markers import mark, Seed
+from tfdist.graph.markers import mark
+from tfdist.spmd.markers import Seed
 from tfdist.spmd.placement import is_sum
 from tfdist.spmd.rules import RULES
 from tfdist.spmd.scheduling import walk

@@ -14,12 +14,12 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.training import dense, some_data
-from tfdist._compat.end_of_data import read_in_order
 from tfdist._compat.variables import copies, unwrap
 from tfdist.compression import PowerSGD
+from tfdist.graph.copying import create_like
+from tfdist.graph.read_order import read_in_order
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, KFAC, LARS, RMSpropToSGD
-from tfdist.spmd.graphs import create_like
 
 
 def sgd():

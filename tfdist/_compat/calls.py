@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import sys
 from collections.abc import Iterable, Iterator, MutableMapping
-from types import FrameType
 from typing import Any
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
-from tfdist._compat.user_code import user_classes
+from tfdist._compat.call_stack import (
+    running_frames,
+)
+from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.model_code import user_classes
 from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
+from tfdist.graph.user_code import is_keras_module
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
 _REPLICA_API = {
@@ -90,10 +92,9 @@ def _find_call() -> Call | None:
     the callback, which installs the patch. And a model may override `fit` with a custom training
     loop.
     """
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None:
+    for frame in running_frames(METHODS):
         frame_locals = frame.f_locals
-        if frame.f_code.co_name in METHODS and isinstance(frame_locals.get("self"), keras.Model):
+        if isinstance(frame_locals.get("self"), keras.Model):
             call = Call(frame.f_code.co_name, frame_locals["self"], frame_locals)
             call.epochs = frame_locals.get("epoch_iterator", frame_locals.get("data_handler"))
             if (
@@ -108,7 +109,6 @@ def _find_call() -> Call | None:
                 )
                 raise UsageError(message, keras=keras.__version__)
             return call
-        frame = frame.f_back
     return None
 
 

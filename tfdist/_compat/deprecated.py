@@ -8,19 +8,19 @@ import importlib
 import importlib.abc
 import importlib.machinery
 import inspect
-import os
 import sys
-import traceback
 import types
 import warnings
 from collections.abc import Sequence
 from typing import TypeVar
 
+from tfdist._compat.call_stack import (
+    user_stack_level,
+)
 from tfdist.errors import ArgumentTypeError
 
 _Class = TypeVar("_Class", bound=type)
 
-_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _PLANS = ("binary_blocks", "cost", "halving_doubling", "hierarchical", "hybrid", "plan", "ring")
 MOVED_MODULES = {
     "tfdist.agreement": "tfdist.errors",
@@ -42,23 +42,19 @@ RENAMED_ARGUMENTS = {
 RENAMED_BACKENDS = {"tensorflow": "tcp"}
 
 
-def _warn(old: str, instead: str) -> None:
+def warn_deprecated(old: str, instead: str) -> None:
     """Issues a `DeprecationWarning` on behalf of the nearest caller outside this package.
 
     Python shows these warnings only for the user's own code.
     """
-    level = 1
-    for depth, (frame, _) in enumerate(traceback.walk_stack(sys._getframe()), 1):
-        if not frame.f_code.co_filename.startswith(_PACKAGE_FOLDER):
-            level = depth
-            break
+    level = user_stack_level()
     warnings.warn(f"{old} is deprecated: {instead}.", DeprecationWarning, stacklevel=level)
 
 
 def current_backend_name(name: str) -> str:
     """Resolves an old value of `communicator=`."""
     if name in RENAMED_BACKENDS:
-        _warn(f"communicator={name!r}", f"use communicator={RENAMED_BACKENDS[name]!r}")
+        warn_deprecated(f"communicator={name!r}", f"use communicator={RENAMED_BACKENDS[name]!r}")
     return RENAMED_BACKENDS.get(name, name)
 
 
@@ -71,21 +67,6 @@ def current_ramp_arguments(method: str, mode: str) -> tuple[str, str]:
     message = f"BatchSizeRamp(mode={mode!r}) is deprecated: use method={mode!r}."
     warnings.warn(message, DeprecationWarning, stacklevel=3)
     return mode, "auto"
-
-
-def _spectrain_staleness(stages: int) -> object:
-    schedule = importlib.import_module("tfdist.pipeline.schedule")
-    return schedule.count_staleness(schedule.one_forward_one_backward, stages)
-
-
-def schedule_getattr(name: str) -> object:
-    """Resolves the deprecated name of `tfdist.pipeline.schedule`, as its `__getattr__`."""
-    if name != "spectrain_staleness":
-        raise AttributeError(f"module 'tfdist.pipeline.schedule' has no attribute {name!r}")
-    _warn(
-        f"tfdist.pipeline.schedule.{name}", "use count_staleness(one_forward_one_backward, stages)"
-    )
-    return _spectrain_staleness
 
 
 class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
@@ -108,7 +89,7 @@ class MovedModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
                 return importlib.import_module(f"{module.__name__}.{name}")
             if name not in public:
                 raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-            _warn(f"{module.__name__}.{name}", f"use {successor.__name__}.{name}")
+            warn_deprecated(f"{module.__name__}.{name}", f"use {successor.__name__}.{name}")
             return getattr(successor, name)
 
         vars(module).update(__getattr__=forward, __all__=public)
@@ -132,7 +113,7 @@ class _RenamedAttribute:
     def __get__(self, instance: object, owner: type) -> object:
         if instance is None:
             return self
-        _warn(f"{owner.__name__}.{self._old}", f"use {self._new}")
+        warn_deprecated(f"{owner.__name__}.{self._old}", f"use {self._new}")
         return getattr(instance, self._new)
 
 
@@ -152,7 +133,7 @@ def accepts_old_arguments(cls: _Class) -> _Class:
                 raise ArgumentTypeError(
                     f"`{old}` is the old name of `{new}`: pass only `{new}`.", **{old: kwargs[old]}
                 )
-            _warn(f"{cls.__name__}({old}=)", f"use {new}=")
+            warn_deprecated(f"{cls.__name__}({old}=)", f"use {new}=")
             kwargs[new] = kwargs.pop(old)
         init(*args, **kwargs)
 
@@ -176,4 +157,6 @@ def warn_of_fusion_bytes() -> None:
     with warnings.catch_warnings():
         # A command has no user code, so Python would hide it.
         warnings.simplefilter("always", DeprecationWarning)
-        _warn("tfdist plan --fusion-bytes", "omit it to predict for the strategy's default buckets")
+        warn_deprecated(
+            "tfdist plan --fusion-bytes", "omit it to predict for the strategy's default buckets"
+        )

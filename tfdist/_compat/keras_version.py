@@ -36,8 +36,3 @@ KERAS_3 = bool(_LazyIsKeras3()) if choice.chosen else cast(bool, _LazyIsKeras3()
 def keras_module(name: str) -> ModuleType:
     """Returns a private module of Keras, such as "src.engine.training"."""
     return importlib.import_module(f"{choice.resolve().__name__}.{name}")
-
-
-def is_keras_module(name: str) -> bool:
-    """Returns whether a module is part of Keras, and not of the user's program."""
-    return name.startswith(("keras.", "tf_keras."))

@@ -18,6 +18,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.versions import is_before
 from tfdist.errors import UnsupportedError
+from tfdist.graph.read_order import tensors_in_this_graph
 
 # The key in Keras's global state, for which it has a constant since 3.13.
 GLOBAL_SEED_GENERATOR = "global_seed_generator"
@@ -179,3 +180,14 @@ def _loss_scale_config(optimizer: keras.optimizers.Optimizer) -> dict[str, objec
     config = keras.optimizers.LossScaleOptimizer.get_config(optimizer)
     names = ("name", "inner_optimizer", "initial_scale", "dynamic_growth_steps")
     return {name: config[name] for name in names}
+
+
+def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
+    """Returns a context whose operations wait for tensors that are computed from the batch.
+
+    Optimizers need it, since they may run without tfdist's iterator.
+    """
+    may_fail = tf.inside_function() and is_before(keras.__version__, "3.16")
+    if may_fail:
+        return tf.control_dependencies(tensors_in_this_graph(values))
+    return contextlib.nullcontext()

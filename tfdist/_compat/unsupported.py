@@ -1,13 +1,14 @@
 """Refuses a Keras that is too old, on another backend, or not the package that was chosen."""
 
 import functools
-import inspect
 import sys
-import traceback
 from collections.abc import Callable
 
 import tensorflow as tf
 
+from tfdist._compat.call_stack import (
+    running_frames,
+)
 from tfdist._compat.calls import METHODS
 from tfdist._compat.keras_package import OVERRIDE, PACKAGES
 from tfdist._compat.keras_version import choice
@@ -44,9 +45,7 @@ def check_keras_package() -> None:
     if other is None:
         return
     _patch_other_optimizers()
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name not in METHODS:
-            continue
+    for frame in running_frames(METHODS):
         if frame.f_globals.get("__name__", "").startswith(f"{other}."):
             raise _wrong_package(method=frame.f_code.co_name)
 

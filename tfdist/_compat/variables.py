@@ -116,37 +116,6 @@ def optimizer_variables(optimizer: keras.optimizers.Optimizer | None) -> list[tf
     return [unwrap(variable) for variable in variables]
 
 
-def upstream_ops(value: object) -> set[tf.Operation]:
-    """Returns the operations that a value depends on, back to variables, inputs and gradients.
-
-    The result is empty for eager values.
-    """
-    frontier = {
-        part.op
-        for part in tf.nest.flatten(value, expand_composites=True)
-        if tf.is_symbolic_tensor(part)
-    }
-    visited = set()
-    while frontier:
-        visited |= frontier
-        producers: set[tf.Operation] = set()
-        for op in frontier:
-            if "gradient_tape/" not in op.name:
-                producers.update(tensor.op for tensor in op.inputs)
-        frontier = producers - visited
-    return visited
-
-
-def depends_on_samples(value: object) -> bool:
-    """Returns whether a graph value depends on samples or gradients.
-
-    Variables, constants and noise do not count.
-    """
-    ops = upstream_ops(value)
-    has_input = any(op.type == "Placeholder" and op.outputs[0].dtype != tf.resource for op in ops)
-    return has_input or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
-
-
 def variable_path(variable: tf.Variable) -> str:
     """Returns the name of a variable with those of its layers, such as "dense/kernel"."""
     path = variable.name if isinstance(variable, tf.Variable) else variable.path

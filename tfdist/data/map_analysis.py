@@ -7,27 +7,23 @@ import tensorflow as tf
 
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.random_maps import has_constant_seed, has_draws, is_draw
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.op_types import (
+    READ_ONLY,
+    SELF_SEEDING,
+)
+from tfdist.graph.traversal import called_graphs
 from tfdist.spmd.independence import why_not_independent
 
 # Ops that TensorFlow marks as stateful, but that only read or report, or call functions, which are
 # analyzed too.
-ONLY_READ = frozenset(
+ONLY_READ = READ_ONLY | frozenset(
     (
-        "Assert Case CheckNumerics CheckNumericsV2 DatasetToSingleElement DeviceIndex "
-        "FixedLengthRecordDatasetV2 GuaranteeConst HashTableV2 If LookupTableExportV2 "
-        "LookupTableFindV2 LookupTableSizeV2 Print PrintV2 RangeDataset ReadVariableOp "
-        "ReduceDataset ResourceGather ResourceGatherNd StatefulPartitionedCall "
-        "StatelessRandomGetAlg TFRecordDataset TFRecordDatasetV2 TensorDataset "
-        "TensorSliceDataset TextLineDataset VarHandleOp VarIsInitializedOp VariableShape While"
+        "Assert Case DatasetToSingleElement FixedLengthRecordDatasetV2 HashTableV2 If Print "
+        "PrintV2 RangeDataset ReduceDataset StatefulPartitionedCall TFRecordDataset "
+        "TFRecordDatasetV2 TensorDataset TensorSliceDataset TextLineDataset VarHandleOp While"
     ).split()
 )
-# Ops that TensorFlow marks as stateless, but that choose a seed if they are given none.
-SEEDLESS = frozenset(
-    (
-        "FractionalAvgPool FractionalMaxPool SamplingDataset ShuffleAndRepeatDataset ShuffleDataset"
-    ).split()
-)
+SEEDLESS = SELF_SEEDING | {"SamplingDataset", "ShuffleAndRepeatDataset", "ShuffleDataset"}
 REASONS = {
     r"PyFunc": "calls Python, which may be stateful: use numpy_function(..., stateful=False)",
     (

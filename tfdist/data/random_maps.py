@@ -14,7 +14,7 @@ from tensorflow.python.eager import context
 from tensorflow.python.framework import ops, random_seed
 
 from tfdist.comm.tensors import host_variable
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.traversal import called_graphs
 
 _SEED_STRIDE = 1_000_003
 _KERAS_STATE = "seed_generator_state"

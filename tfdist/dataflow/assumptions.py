@@ -11,7 +11,7 @@ import tensorflow as tf
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.flow import Effect, Flow
 from tfdist.dataflow.operations import Operation
-from tfdist.spmd.graphs import user_line
+from tfdist.graph.user_code import user_line
 
 DECLARED = "it is declared per-sample"
 """The one assumption that needs no warning."""

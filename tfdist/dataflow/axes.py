@@ -15,12 +15,12 @@ from tfdist.dataflow.flow import Effect, Flow, REDUCTIONS
 from tfdist.dataflow.operations import Operation
 from tfdist.dataflow.sizes import ASSUMED_RANK
 from tfdist.dataflow.symbolic import BATCH, describe, is_nonlinear_size, SELECTION
+from tfdist.graph.op_types import CONTROL_FLOW, IDENTITIES
 from tfdist.spmd import layouts, positions
 from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import Multiple, Partial, Sharded
 from tfdist.spmd.plan import place_without_collectives
 from tfdist.spmd.program import Node, Value
-from tfdist.spmd.propagation import CONTROL_FLOW, IDENTITIES
 from tfdist.spmd.rules import elementwise, RULES
 from tfdist.spmd.signature import Signature
 

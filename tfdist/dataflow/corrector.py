@@ -10,7 +10,6 @@ from typing import TypeAlias, TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.variables import upstream_ops
 from tfdist.comm.slices import Lookup, lookups_of, note_lookups, Sharing
 from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Replica, Value
@@ -19,6 +18,7 @@ from tfdist.dataflow.lookups import LookupFinder
 from tfdist.dataflow.operations import label, label_of
 from tfdist.dataflow.sources import Sources
 from tfdist.errors import UnsupportedStepError
+from tfdist.graph.traversal import upstream_ops
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 _Result = TypeVar("_Result")

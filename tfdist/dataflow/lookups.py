@@ -9,8 +9,10 @@ from tfdist.dataflow.analysis import Analysis
 from tfdist.dataflow.operations import Operation, Recorder
 from tfdist.dataflow.sizes import MEASURES
 from tfdist.dataflow.sources import Sources
+from tfdist.graph.op_types import (
+    CASTS,
+)
 
-_VIEWS = ("Cast", "Identity")
 _REPEATS = ("BroadcastTo", "Fill", "Tile")
 _NESTED = (
     "it looks up a table several times within a nested tf.function, which hides whether the "
@@ -46,7 +48,7 @@ class LookupFinder:
 
     def find(self, indices: tf.Tensor) -> list[Lookup]:
         """Returns the lookups in a gradient's indices, where TensorFlow has concatenated them."""
-        source = self._recorder.producer(self._behind(indices, _VIEWS))
+        source = self._recorder.producer(self._behind(indices, CASTS))
         if source is not None and source.type == "ConcatV2":
             return [lookup for part in source.inputs[:-1] for lookup in self.find(part)]
         sharing = self._sharing(indices)
@@ -56,7 +58,7 @@ class LookupFinder:
 
     def _is_joined_in_function(self, indices: tf.Tensor) -> bool:
         """Returns whether a nested `tf.function` has concatenated several lookups' indices."""
-        indices = self._behind(indices, _VIEWS)
+        indices = self._behind(indices, CASTS)
         if not tf.is_symbolic_tensor(indices):
             return False
         if not indices.op.type.endswith("PartitionedCall"):
@@ -65,13 +67,13 @@ class LookupFinder:
         return self._is_joined_in_function(function.graph.outputs[indices.value_index])
 
     def _sharing(self, indices: tf.Tensor) -> Sharing:
-        origin = self._behind(indices, (*_VIEWS, "Reshape"))
+        origin = self._behind(indices, (*CASTS, "Reshape"))
         source = self._recorder.producer(origin)
         if self._is_invariant(indices):
             return Sharing.PER_SAMPLE if self._is_tiled(indices) else Sharing.SHARED
         # Keras 3 wraps negative indices around.
         if source is not None and source.type == "SelectV2":
-            origin = self._behind(source.inputs[2], _VIEWS)
+            origin = self._behind(source.inputs[2], CASTS)
             source = self._recorder.producer(origin)
         if source is not None and source.type.startswith("Unique") and origin is source.outputs[0]:
             return Sharing.UNIQUE
@@ -86,7 +88,7 @@ class LookupFinder:
         is_repeated = any(
             op.type in _REPEATS and _has_rows(op.outputs[0], count) for op in operations
         )
-        flatten = self._recorder.producer(self._behind(indices, _VIEWS))
+        flatten = self._recorder.producer(self._behind(indices, CASTS))
         looked_up = (
             flatten.inputs[0] if flatten is not None and flatten.type == "Reshape" else indices
         )

@@ -6,22 +6,23 @@ Some inputs must first be converted to their single-process values.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import tensorflow as tf
 
 from tfdist.dataflow import axes, sizes
 from tfdist.dataflow.assumptions import DECLARED, warning_about
-from tfdist.dataflow.conversions import CannotConvertError, multiply, Value
+from tfdist.dataflow.conversions import CannotConvertError, Conversions, multiply, Value
 from tfdist.dataflow.dependence import Dependence, Form, OVERRIDE, REDUCED, unknown
 from tfdist.dataflow.flow import Effect, Flow
 from tfdist.dataflow.operations import Operation
+from tfdist.dataflow.sources import Sources
 from tfdist.errors import UnsupportedStepError
-from tfdist.spmd.propagation import CONTROL_FLOW
-
-if TYPE_CHECKING:
-    from tfdist.dataflow.analysis import Analysis
+from tfdist.graph.op_types import (
+    CASTS,
+    CONTROL_FLOW,
+)
 
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
 # The scopes in which TensorFlow lays out a ragged or repeated tensor.
@@ -48,10 +49,27 @@ _OF_FIRST = frozenset(
 )
 
 
+class Converter(Protocol):
+    """What the rules need of `analysis.Analysis`, which describes these members."""
+
+    sources: Sources
+    conversions: Conversions | None
+    warn: Callable[[str], None]
+    is_inlining: bool
+    keeps_statistics_local: bool
+    has_used_statistics: bool
+
+    def exact(self, value: Value) -> Value: ...
+
+    def rescale(self, value: Value, degree: float) -> Value: ...
+
+    def output(self, operation: Operation, inputs: list[Value], index: int) -> tf.Tensor: ...
+
+
 class Propagation:
     """The rule for an operation that calls no function; an `Analysis` converts its inputs."""
 
-    def __init__(self, analysis: Analysis) -> None:
+    def __init__(self, analysis: Converter) -> None:
         self._analysis = analysis
 
     def apply(self, operation: Operation, inputs: list[Value], index: int) -> Value:
@@ -67,7 +85,7 @@ class Propagation:
                 is_constant=bool(given)
                 and all(each.is_constant for each in given)
                 and not _is_random(operation),
-                is_state=operation.type in ("Cast", "Identity") and given[0].is_state,
+                is_state=operation.type in CASTS and given[0].is_state,
                 is_random=_is_random(operation) or any(each.is_random for each in given),
                 doubt=next((each.doubt for each in given if each.doubt), ""),
             ),

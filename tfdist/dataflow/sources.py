@@ -11,7 +11,7 @@ from tfdist.dataflow.assumptions import ARGUMENT
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.flow import Flow
 from tfdist.dataflow.operations import label, label_of, Operation, Recorder
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.traversal import called_graphs
 
 _BACKWARD = re.compile(r"(^|/)(gradient_tape|gradients(_\d+)?)/")
 _STATE = Dependence(is_state=True)

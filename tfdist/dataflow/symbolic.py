@@ -11,10 +11,10 @@ import tensorflow as tf
 
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import Operation
+from tfdist.graph.op_types import IDENTITIES
 from tfdist.spmd.operands import MAX_CONTENTS, Operands
 from tfdist.spmd.placement import Batch, Multiple, Sharded
 from tfdist.spmd.program import Value
-from tfdist.spmd.propagation import IDENTITIES
 from tfdist.spmd.shape_arithmetic import evaluate
 
 BATCH = Batch(0)

@@ -13,7 +13,8 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import copies, unwrap
-from tfdist.spmd.markers import mark, Seed
+from tfdist.graph.markers import mark
+from tfdist.spmd.markers import Seed
 from tfdist.spmd.op_seeds import record_seed
 from tfdist.state.random_states import is_python_unseeded
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally

@@ -13,8 +13,8 @@ from tensorflow.python.framework import random_seed
 from tensorflow.python.ops import gen_nn_ops
 from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
+from tfdist._compat.model_code import has_user_code
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import has_user_code
 from tfdist.cluster.topology import has_cores_to_spare
 from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
-from tfdist._compat.variables import depends_on_samples, upstream_ops
 from tfdist.errors import UsageError
+from tfdist.graph.traversal import depends_on_samples, upstream_ops
 from tfdist.integration.outside.primary import is_outside_step, mirror, uses_primary_only
 from tfdist.state.placement import Owned, Placement, REPLICATED
 from tfdist.step.global_batch.tracing import is_tracing_globally

@@ -8,6 +8,9 @@ import tensorflow as tf
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
+from tfdist.graph.op_types import (
+    CASTS,
+)
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.empty_microbatches import with_dummy_sample
 from tfdist.pipeline.layers.graph import attach_mask, mask_of
@@ -16,8 +19,6 @@ from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, MEAN, SA
 from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
 
-# Operations on a weight that are cheaper to repeat than to save.
-_VIEWS = ("Cast", "Identity")
 RunPass: TypeAlias = Callable[[Callable[[], list[tf.Tensor]]], list[tf.Tensor]]
 """Traces a pass into the current graph, as it is or compiled by XLA."""
 
@@ -308,7 +309,7 @@ def _disconnect_unsaved_outputs(graph: tf.Graph, saved: Sequence[tf.Tensor]) -> 
 
 
 def _is_weight(tensor: tf.Tensor, fed_names: set[str]) -> bool:
-    return tensor.op.type in _VIEWS and (
+    return tensor.op.type in CASTS and (
         tensor.op.inputs[0].name in fed_names or _is_weight(tensor.op.inputs[0], fed_names)
     )
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_user_code
+from tfdist._compat.model_code import has_user_code
 from tfdist.data.dummy_samples import is_numeric
 from tfdist.step.replicas import in_replica
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist._compat.model_code import has_custom_step, has_user_code
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context

@@ -10,7 +10,8 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_user_code, is_library_module
+from tfdist._compat.model_code import has_user_code
+from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.effects import is_random
 from tfdist.spmd.independence import batch_dependencies, for_any_batch_size
 from tfdist.spmd.rules import RULES

@@ -14,8 +14,11 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.variables import upstream_ops
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.op_types import (
+    IDENTITIES,
+    UNARY_IDENTITIES,
+)
+from tfdist.graph.traversal import called_graphs, upstream_ops
 from tfdist.spmd.independence import apply_to_shard, counts_samples, samples_like
 from tfdist.spmd.placement import Batch, is_sum, REPLICATED, Sharded
 from tfdist.spmd.program import Value
@@ -37,14 +40,7 @@ class TensorKind(enum.Enum):
 
 CONSTANT, SAMPLES, COUNT, SHAPE, SUM, MEAN, INVERSE_COUNT, REARRANGED, UNKNOWN = TensorKind
 
-_IDENTITIES = (
-    "EnsureShape",
-    "Identity",
-    "IdentityN",
-    "PreventGradient",
-    "Snapshot",
-    "StopGradient",
-)
+_IDENTITIES = IDENTITIES | UNARY_IDENTITIES
 _DIVISIONS = ("DivNoNan", "RealDiv")
 _PRODUCTS = ("Mul", "MulNoNan", "MatMul")
 _ADDITIONS = ("Add", "AddN", "AddV2", "Pack", "Sub")

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import may_merge_slices
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.user_code import may_merge_slices
 from tfdist._compat.variables import first_copy, hide_batch_size, unwrap, variable_path
 from tfdist.cluster.notice import notice
 from tfdist.compatibility import Feature

@@ -9,10 +9,11 @@ from typing import cast
 
 import tensorflow as tf
 
+from tfdist.graph.copying import create_like
+from tfdist.graph.markers import marker_of
 from tfdist.spmd import local_indexing
 from tfdist.spmd.effects import is_assertion, STATELESS_DRAWS
-from tfdist.spmd.graphs import create_like
-from tfdist.spmd.markers import Deferred, marker_of
+from tfdist.spmd.markers import Deferred
 from tfdist.spmd.op_seeds import op_seed
 from tfdist.spmd.placement import Batch, Partial, REPLICATED, Sharded, SUMMED
 from tfdist.spmd.plan import Plan

@@ -2,18 +2,15 @@
 
 import tensorflow as tf
 
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.op_types import (
+    ASSIGNMENTS,
+    READ_ONLY,
+    SELF_SEEDING,
+)
+from tfdist.graph.traversal import called_graphs
 
 # TensorFlow marks these as stateful, but they give all replicas the same result and change nothing.
-_READ_ONLY = frozenset(
-    (
-        "CheckNumerics CheckNumericsV2 CudnnRNNBackpropV3 CudnnRNNV3 DeviceIndex Empty "
-        "GuaranteeConst LookupTableExportV2 LookupTableFindV2 LookupTableSizeV2 ReadVariableOp "
-        "ResourceGather ResourceGatherNd StatelessRandomGetAlg VarIsInitializedOp VariableShape"
-    ).split()
-)
-# TensorFlow marks these as stateless, but they choose a seed if they are given none.
-_SEEDLESS = ("FractionalAvgPool", "FractionalMaxPool")
+_READ_ONLY = READ_ONLY | {"CudnnRNNBackpropV3", "CudnnRNNV3", "Empty"}
 _OF_ASSERTIONS = frozenset(("Assert", "Const", "Identity", "NoOp", "Placeholder"))
 STATELESS_DRAWS = {
     "RandomStandardNormal": tf.random.stateless_normal,
@@ -22,12 +19,11 @@ STATELESS_DRAWS = {
     "TruncatedNormal": tf.random.stateless_truncated_normal,
 }
 """The functions that draw from the same distributions as stateful operations, given a seed."""
-ASSIGNMENTS = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 def is_stateful(op: tf.Operation) -> bool:
     """Returns whether an operation changes state, or may give each caller another result."""
-    return (op._is_stateful and op.type not in _READ_ONLY) or op.type in _SEEDLESS
+    return (op._is_stateful and op.type not in _READ_ONLY) or op.type in SELF_SEEDING
 
 
 def is_random(op_type: str) -> bool:

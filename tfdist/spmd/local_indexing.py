@@ -4,7 +4,7 @@ from typing import cast
 
 import tensorflow as tf
 
-from tfdist.spmd.graphs import create_like
+from tfdist.graph.copying import create_like
 from tfdist.spmd.placement import Batch, Placement, Sharded
 from tfdist.spmd.positions import INDEX_INPUTS
 from tfdist.spmd.program import Locals, Node

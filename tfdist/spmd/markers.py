@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import tensorflow as tf
 from tensorflow.python.eager import record
 
+from tfdist.graph.markers import mark, Marker
 from tfdist.spmd.placement import Placement
 from tfdist.spmd.program import Locals, Value
 from tfdist.spmd.resharding import Resharder
@@ -31,19 +32,19 @@ class Callback(Protocol):
 
 
 @dataclasses.dataclass(frozen=True)
-class Deferred:
+class Deferred(Marker):
     """Marks the inputs of a callback, followed by stand-ins for its outputs."""
 
     callback: Callback
     num_inputs: int
 
 
-class Seed:
+class Seed(Marker):
     """Marks a seed that replicas may vary, if each draws only for its own samples."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LocalMean:
+class LocalMean(Marker):
     """Marks a mean over the batch that each replica takes over its own samples instead.
 
     The operation is its own transpose, so its gradient is marked too, and names the `forward` mark.
@@ -53,28 +54,10 @@ class LocalMean:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class SameSharding:
+class SameSharding(Marker):
     """Marks a tensor, or with `forward` its gradient, which is converted to the same sharding."""
 
     forward: SameSharding | None = None
-
-
-Marker: TypeAlias = Deferred | Seed | LocalMean | SameSharding
-
-
-def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
-    """Passes tensors through an operation that carries a marker."""
-    outputs = tf.identity_n(list(tensors))
-    op = outputs[0].op
-    if not hasattr(op.graph, "tfdist_markers"):
-        op.graph.tfdist_markers = {}
-    op.graph.tfdist_markers[op.name] = marker
-    return list(outputs)
-
-
-def marker_of(op: tf.Operation) -> Marker | None:
-    """Returns what `mark` has attached to an operation."""
-    return getattr(op.graph, "tfdist_markers", {}).get(op.name)
 
 
 def defer(

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.spmd.graphs import user_line
+from tfdist.graph.user_code import user_line
 from tfdist.spmd.placement import (
     Dim,
     is_known,

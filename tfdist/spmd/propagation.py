@@ -5,11 +5,18 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist.graph.markers import Marker, marker_of
+from tfdist.graph.op_types import (
+    BRANCHES,
+    CONTROL_FLOW,
+    IDENTITIES,
+    LOOPS,
+)
+from tfdist.graph.traversal import called_graphs, in_order
 from tfdist.spmd import effects, layouts, positions
 from tfdist.spmd.containers import place_container
-from tfdist.spmd.graphs import called_graphs, in_order
 from tfdist.spmd.joins import are_alike, join
-from tfdist.spmd.markers import Deferred, LocalMean, Marker, marker_of, SameSharding, Seed
+from tfdist.spmd.markers import Deferred, LocalMean, SameSharding, Seed
 from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import (
     Batch,
@@ -27,12 +34,7 @@ from tfdist.spmd.rules import RULES
 from tfdist.spmd.shape_arithmetic import evaluate
 from tfdist.spmd.signature import Layout, Signature
 
-IDENTITIES = frozenset(("Identity", "IdentityN", "PreventGradient", "Snapshot", "StopGradient"))
 _SHAPE_CHECKS = ("EnsureShape", "PlaceholderWithDefault")
-_CALLS = ("PartitionedCall", "StatefulPartitionedCall")
-_BRANCHES = ("Case", "If", "StatelessCase", "StatelessIf")
-_LOOPS = ("StatelessWhile", "While")
-CONTROL_FLOW = frozenset(_CALLS + _BRANCHES + _LOOPS)
 _MAY_GROW = frozenset(("ConcatV2", "Pack", "Pad", "Reshape", "StridedSliceGrad", "Sum"))
 _MAX_ROUNDS = 12
 
@@ -366,9 +368,9 @@ class Propagation:
         return outputs
 
     def _control_flow(self, op: tf.Operation, inputs: list[Value]) -> list[Value]:
-        if op.type in _LOOPS:
+        if op.type in LOOPS:
             return self._loop(op, inputs)
-        if op.type in _BRANCHES:
+        if op.type in BRANCHES:
             return self._with_blocks(op, inputs[:1], inputs[1:], Kind.BRANCH)
         if op.node_def.attr["_XlaMustCompile"].b:
             return self._with_blocks(op, [], inputs, Kind.COMPILED_CALL)

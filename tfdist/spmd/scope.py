@@ -7,7 +7,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist.spmd.graphs import create_like
+from tfdist.graph.copying import create_like
 from tfdist.spmd.operands import integers
 from tfdist.spmd.placement import (
     Batch,

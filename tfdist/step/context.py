@@ -8,11 +8,11 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.variables import depends_on_samples
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient, scale
 from tfdist.dataflow.dependence import Dependence
 from tfdist.dataflow.operations import label
+from tfdist.graph.traversal import depends_on_samples
 from tfdist.step.analysis.notices import Notices
 from tfdist.step.batch_shard import BatchShard, zero_if_empty
 from tfdist.step.step import Step

@@ -16,7 +16,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.calls import current_call, mentions
-from tfdist._compat.user_code import has_user_code
+from tfdist._compat.model_code import has_user_code
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import static_count
 from tfdist.data.datasets.per_rank import is_per_rank

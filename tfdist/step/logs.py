@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.user_code import has_custom_step
+from tfdist._compat.model_code import has_custom_step
 from tfdist._compat.variables import unwrap
 from tfdist.step.outputs import StepResults
 

@@ -7,7 +7,8 @@ import tensorflow as tf
 from tensorflow.python.framework import func_graph
 from tensorflow.python.ops.control_flow_v2_func_graphs import CondBranchFuncGraph
 
-from tfdist.spmd.graphs import create_like
+from tfdist.graph.copying import create_like
+from tfdist.graph.traversal import sources_of
 from tfdist.xla.compiler import place
 from tfdist.xla.placement import Placed, PlacedGraph, short_name
 
@@ -57,8 +58,7 @@ def _is_separable(branch: PlacedGraph) -> bool:
 
 
 def _sources(branch: PlacedGraph, placed: Placed) -> list[Placed]:
-    sources = [*(tensor.op for tensor in placed.op.inputs), *placed.op.control_inputs]
-    return [branch.operations[op] for op in sources if op in branch.operations]
+    return [branch.operations[op] for op in sources_of(placed.op) if op in branch.operations]
 
 
 def _copy(branch: PlacedGraph, device: str | None) -> None:

@@ -7,7 +7,7 @@ from typing import TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step
+from tfdist._compat.model_code import has_custom_step
 from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Copies, copies_of, Gradient, scale
 from tfdist.state.placement import placement_of

@@ -11,7 +11,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step
+from tfdist._compat.model_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis import trace, why_not_per_sample
 from tfdist.dataflow.corrector import Corrector, current_corrector

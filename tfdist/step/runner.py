@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call, mentions_replicas
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import has_custom_step, has_user_code
+from tfdist._compat.model_code import has_custom_step, has_user_code
 from tfdist._compat.variables import training_variables_of
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState

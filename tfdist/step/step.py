@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
-from tfdist._compat.user_code import may_merge_slices
+from tfdist._compat.model_code import may_merge_slices
 from tfdist.comm.in_xla.collectives import XlaCollectives
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.step.agreement.checker import StepComparison

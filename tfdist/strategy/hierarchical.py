@@ -9,10 +9,10 @@ from typing import cast, Literal, TextIO, TypeAlias, TypeVar
 
 import tensorflow as tf
 
+from tfdist._compat.call_stack import calling_module
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import choice, is_keras_module, keras
+from tfdist._compat.keras_version import choice, keras
 from tfdist._compat.unsupported import check_backend, check_installed_versions, check_keras_package
-from tfdist._compat.user_code import calling_module, is_library_module
 from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
 from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
@@ -23,6 +23,7 @@ from tfdist.data.datasets.cache_files import taking_turns
 from tfdist.data.datasets.global_input import explain_dataset, InputCheck
 from tfdist.data.split.sources import explain_split
 from tfdist.errors import UsageError
+from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.integration.extended import HierarchicalExtended
 from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt

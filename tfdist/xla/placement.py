@@ -8,14 +8,10 @@ from typing import NamedTuple
 import tensorflow as tf
 from tensorflow.python.framework import kernels
 
+from tfdist.graph.op_types import CONTROL_FLOW
+from tfdist.graph.traversal import function_names, needed_operations
 from tfdist.xla.scopes import is_compiled_collective, Outside, reason_of
 
-_FUNCTION_ATTRIBUTES: dict[str, tuple[str, ...]] = {
-    **dict.fromkeys(("PartitionedCall", "StatefulPartitionedCall"), ("f",)),
-    **dict.fromkeys(("If", "StatelessIf"), ("then_branch", "else_branch")),
-    **dict.fromkeys(("Case", "StatelessCase"), ("branches",)),
-    **dict.fromkeys(("While", "StatelessWhile"), ("cond", "body")),
-}
 # The shapes of their results depend on values.
 _DYNAMIC = frozenset(
     (
@@ -219,7 +215,7 @@ class PlacedGraph:
         ]
         followed = [source.device for source in sources if source.device in self._replicas]
         # A call's own device comes first, since it may use the variables of several devices.
-        own = [short_name(op.device)] if op.type in _FUNCTION_ATTRIBUTES else []
+        own = [short_name(op.device)] if op.type in CONTROL_FLOW else []
         for device in [*own, *variables, short_name(op.device), *followed]:
             if device:
                 return device
@@ -272,7 +268,7 @@ def has_dynamic_shape(tensor: tf.Tensor) -> bool:
 def needs_unsupported_operation(tensor: tf.Tensor) -> bool:
     """Returns whether a tensor depends on an operation of the user's that XLA lacks on GPUs."""
     for op in needed_operations(tensor.graph, [tensor.op]):
-        if op.inputs and op.type not in _FUNCTION_ATTRIBUTES and "CPU" not in op.device:
+        if op.inputs and op.type not in CONTROL_FLOW and "CPU" not in op.device:
             node = op.node_def
             if reason_of(node) is None and not _can_compile(op, node, "GPU"):
                 return True
@@ -300,42 +296,6 @@ def short_name(device: str) -> str | None:
     """Returns the type and index of a device, as "GPU:0"; None if it names none."""
     spec = tf.DeviceSpec.from_string(device)
     return spec.device_type and f"{spec.device_type}:{spec.device_index or 0}"
-
-
-def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> list[tf.Operation]:
-    """Returns the operations that `roots` need, in topological order.
-
-    The roots default to the graph's results and side effects.
-
-    The order of creation will not do: inputs can be replaced later.
-    """
-    seen = {tensor.op for tensor in graph.inputs}
-    order = []
-    roots = roots or sorted(
-        {*(tensor.op for tensor in graph.outputs), *graph.control_outputs}, key=lambda op: op._id
-    )
-    stack = [(op, False) for op in reversed(roots)]
-    while stack:
-        op, is_ready = stack.pop()
-        if is_ready:
-            order.append(op)
-        elif op not in seen:
-            seen.add(op)
-            sources = [
-                *(tensor.op for tensor in op.inputs),
-                *sorted(op.control_inputs, key=lambda control: control._id),
-            ]
-            stack += [(op, True), *((source, False) for source in reversed(sources))]
-    return order
-
-
-def _functions_of(op: tf.Operation) -> list[str]:
-    names: list[str] = []
-    for attribute in _FUNCTION_ATTRIBUTES.get(op.type, ()):
-        value = op.get_attr(attribute)
-        functions = value if isinstance(value, list) else [value]
-        names += [function.name for function in functions]
-    return names
 
 
 def _can_compile(op: tf.Operation, node: tf.compat.v1.NodeDef, device: str) -> bool:
@@ -380,3 +340,7 @@ def _register_kernels() -> None:
     """Compiles a trivial function, since TensorFlow registers XLA's kernels only then."""
     with tf.init_scope(), tf.device("CPU:0"):
         tf.function(lambda value: -value, jit_compile=True, autograph=False)(tf.zeros([]))
+
+
+def _functions_of(op: tf.Operation) -> list[str]:
+    return function_names(op) if op.type in CONTROL_FLOW else []

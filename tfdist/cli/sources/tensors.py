@@ -11,6 +11,10 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, model_variables, unwrap, variable_path
 from tfdist.cli.sources.gradients import load_model
 from tfdist.errors import InvalidArgumentError
+from tfdist.graph.op_types import (
+    RESHAPES,
+    UNARY_IDENTITIES,
+)
 from tfdist.plans.memory import Layer, Size, Weight
 from tfdist.spmd.independence import samples_like
 from tfdist.spmd.placement import (
@@ -25,7 +29,7 @@ from tfdist.spmd.placement import (
 from tfdist.spmd.program import Value
 from tfdist.spmd.propagation import Propagation
 
-_VIEWS = ("Identity", "Reshape", "ExpandDims", "Squeeze", "StopGradient", "EnsureShape")
+_VIEWS = UNARY_IDENTITIES | RESHAPES
 _SHAPES = ("Shape", "ShapeN", "Size", "Rank", "VariableShape")
 _STATIC_BATCH_SIZE = 211  # for a model whose layers need a number
 _BACKWARD = "tfdist_backward"

@@ -4,8 +4,8 @@ import math
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module
 from tfdist.data.datasets.chain import kind_of
+from tfdist.graph.user_code import is_keras_module
 
 _SMALL_ROW_BYTES = 256
 

@@ -22,7 +22,7 @@ from tfdist.data.fingerprint import fingerprint_of
 from tfdist.data.map_analysis import why_not_per_sample, why_not_pure
 from tfdist.data.random_maps import call_on_stream, has_draws, has_seeded_draws
 from tfdist.data.sharding_plan import BATCHES, Node
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.traversal import called_graphs
 
 _KINDS = {"parallel_map": "map", "parallel_batch": "batch"}
 _MAX_FACTS = 8

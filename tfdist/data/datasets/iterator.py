@@ -13,10 +13,10 @@ from tensorflow.python.distribute import distribute_utils, input_lib
 from tensorflow.python.types import distribute
 
 from tfdist._compat.calls import current_call, is_running, steps_per_execution
-from tfdist._compat.end_of_data import read_in_order
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 from tfdist.data.dummy_samples import can_copy
+from tfdist.graph.read_order import read_in_order
 
 _Element = TypeVar("_Element")
 # TensorFlow keeps these in host memory even for a GPU.

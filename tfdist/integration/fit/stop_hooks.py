@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
-import sys
 
+from tfdist._compat.call_stack import (
+    calling_function,
+)
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import last_step
 from tfdist._compat.patches import Patch, patch
@@ -59,7 +61,7 @@ def _get_flag(model: keras.Model) -> object:
     """
     stopper = stopper_of(model)
     if stopper is not None and stopper.decision is not None:
-        if sys._getframe(1).f_code.co_name == "fit":
+        if calling_function() == "fit":
             return stopper.decision
     return vars(model).get("stop_training", False)
 

@@ -8,12 +8,13 @@ import sys
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.older_keras import sums_activity_penalties
 from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.corrector import using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
+from tfdist.graph.user_code import is_keras_module
 from tfdist.step.replicas import corrector
 
 

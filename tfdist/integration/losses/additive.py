@@ -8,11 +8,13 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.variables import upstream_ops
 from tfdist.dataflow.sources import is_metric_state, Sources
+from tfdist.graph.op_types import (
+    ASSIGNMENTS,
+    CASTS,
+)
+from tfdist.graph.traversal import upstream_ops
 from tfdist.spmd.independence import for_any_batch_size, returns_sums
-
-_WRITES = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
@@ -60,7 +62,7 @@ def _has_effect(op: tf.Operation) -> bool:
 
 
 def _added_term(op: tf.Operation) -> tf.Tensor | None:
-    if op.type not in _WRITES or not _is_on_state(op):
+    if op.type not in ASSIGNMENTS or not _is_on_state(op):
         return None
     added = op.inputs[1]
     if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`
@@ -71,13 +73,13 @@ def _added_term(op: tf.Operation) -> tf.Tensor | None:
         (added,) = others
 
     # The batch size is recognized only as an integer.
-    while added.op.type in ("Cast", "Identity") and added.dtype.is_floating:
+    while added.op.type in CASTS and added.dtype.is_floating:
         added = added.op.inputs[0]
     return added
 
 
 def _origin(tensor: tf.Tensor) -> tf.Operation:
-    while tensor.op.type in ("Cast", "Identity"):
+    while tensor.op.type in CASTS:
         tensor = tensor.op.inputs[0]
     return tensor.op
 

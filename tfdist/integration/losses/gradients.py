@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterable
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.model_code import has_user_code
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import has_user_code, is_library_module
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow.corrector import Gradient, using
 from tfdist.dataflow.lookups import note_lookups_in_graph
+from tfdist.graph.user_code import is_library_module
 from tfdist.step.global_batch.optimizer_call import defer_update
 from tfdist.step.global_batch.tracing import COLLECTIVES, is_tracing_globally, record_replica_use
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context

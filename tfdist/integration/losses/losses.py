@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
+from tfdist.graph.user_code import is_keras_module
 from tfdist.integration.losses.scaling import loss_state, relative_weight
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import (

@@ -22,12 +22,13 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import user_classes
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import is_library_module, user_classes
 from tfdist._compat.variables import unwrap
 from tfdist.dataflow import sizes
 from tfdist.dataflow.corrector import Corrector, using
 from tfdist.dataflow.dependence import Form
+from tfdist.graph.user_code import is_library_module
 from tfdist.integration.losses.additive import is_additive
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.replicas import (

@@ -12,10 +12,10 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.variables import depends_on_samples
 from tfdist.comm.process_group import is_ours
 from tfdist.dataflow.dependence import Dependence, Form
 from tfdist.dataflow.operations import label
+from tfdist.graph.traversal import depends_on_samples
 from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
 from tfdist.spmd.rules.keras_layers import is_per_sample_model

@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.end_of_data import after_batch
 from tfdist._compat.keras_version import keras
-from tfdist._compat.older_keras import count_replaced_update
+from tfdist._compat.older_keras import after_batch, count_replaced_update
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist.comm.process_group import is_ours
 from tfdist.comm.tensors import Gradient

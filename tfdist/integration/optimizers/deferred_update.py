@@ -8,11 +8,13 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras
+from tfdist._compat.call_stack import calling_module
+from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import user_classes
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.user_code import calling_module, is_library_module, user_classes
 from tfdist.comm.process_group import group_of, is_ours
+from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.step.components import Pairs
 
 _METRIC_METHODS = {"compute_metrics", "get_metrics_result"}

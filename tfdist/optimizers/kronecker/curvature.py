@@ -7,7 +7,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.end_of_data import after_batch
+from tfdist._compat.older_keras import after_batch
 from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.tensors import Gradient

@@ -8,7 +8,8 @@ import functools
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.user_code import is_library_module, user_classes
+from tfdist._compat.model_code import user_classes
+from tfdist.graph.user_code import is_library_module
 
 
 @contextlib.contextmanager

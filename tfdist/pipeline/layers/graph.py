@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3, keras_module
+from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist.errors import UnsupportedError
+from tfdist.graph.user_code import is_keras_module
 
 
 @dataclasses.dataclass(eq=False)

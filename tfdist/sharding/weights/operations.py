@@ -1,13 +1,18 @@
-"""The kinds of TensorFlow's operations, their order, and how the partitioner copies one."""
+"""The operations that the weight partitioner knows, their markers and their order."""
 
+import dataclasses
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.framework.auto_control_deps_utils import get_read_write_resource_inputs
-from tensorflow.python.ops.handle_data_util import copy_handle_data
 
-from tfdist.spmd.graphs import create_like, interface_of
-from tfdist.xla.placement import needed_operations
+from tfdist.graph.markers import attach, Marker, marker_of
+from tfdist.graph.op_types import (
+    ASSIGNMENTS,
+    RESHAPES,
+    UNARY_IDENTITIES,
+)
+from tfdist.graph.traversal import interface_of, needed_operations, sources_of
 
 ELEMENTWISE = frozenset(
     (
@@ -17,12 +22,8 @@ ELEMENTWISE = frozenset(
         "SquaredDifference Sub ZerosLike"
     ).split()
 )
-IDENTITIES = frozenset(("EnsureShape", "Identity", "StopGradient"))
-RESHAPES = frozenset(("ExpandDims", "Reshape", "Squeeze"))
 PRODUCTS = frozenset(("BatchMatMulV2", "Einsum", "MatMul"))
-ELEMENTWISE_WRITES = frozenset(
-    ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
-) | {
+ELEMENTWISE_WRITES = ASSIGNMENTS | {
     f"ResourceApply{name}"
     for name in (
         "Adadelta AdagradV2 Adam AdaMax AdamWithAmsgrad CenteredRMSProp GradientDescent "
@@ -37,39 +38,42 @@ REDUCTIONS: dict[str, Callable[[tf.Tensor], tf.Tensor]] = {
     **{"All": tf.reduce_all, "Any": tf.reduce_any, "Max": tf.reduce_max, "Min": tf.reduce_min},
 }
 """How the results of the shards are combined."""
-STASH = "tfdist_stash"
-UNSTASH = "tfdist_unstash"
-_GRADIENT = "tfdist_reduce_scatter"
-_CHEAP = ELEMENTWISE | IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
+_CHEAP = ELEMENTWISE | UNARY_IDENTITIES | RESHAPES | {"Const", "ReadVariableOp"}
+
+
+@dataclasses.dataclass(frozen=True)
+class ReducedGradient(Marker):
+    """Marks the gradient of the sharded variable with this number."""
+
+    number: int
+
+
+class Stash(Marker):
+    """Marks where a tensor becomes this rank's shard."""
+
+
+class Unstash(Marker):
+    """Marks where a shard becomes the full tensor again."""
 
 
 def mark_gradient(gradient: tf.Tensor, number: int) -> tf.Tensor:
     """Stands for the sum of a gradient over all ranks, until the partitioner replaces it."""
-    return tf.raw_ops.Identity(input=gradient, name=f"{_GRADIENT}.{number}.")
-
-
-def number_of_gradient(op: tf.Operation) -> int:
-    """Returns the number that `mark_gradient` was given."""
-    return int(op.name.rpartition("/")[2].split(".")[1])
-
-
-def is_marked_gradient(op: tf.Operation) -> bool:
-    """Returns whether `mark_gradient` has created it."""
-    return op.type == "Identity" and op.name.rpartition("/")[2].startswith(_GRADIENT)
-
-
-def mark(tensor: tf.Tensor, name: str, shape: Sequence[int]) -> tf.Tensor:
-    """Marks where a tensor becomes this rank's shard (`STASH`), or full again (`UNSTASH`)."""
-    marked = tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=None, name=f"{name}.")
-    marked.set_shape(shape)
+    marked = tf.raw_ops.Identity(input=gradient)
+    attach(marked.op, ReducedGradient(number))
     return marked
 
 
-def mark_of(op: tf.Operation) -> str:
-    """Returns the name that `mark` has given an operation; empty if it is not a mark."""
-    if op.type != "PlaceholderWithDefault":
-        return ""
-    return op.name.rpartition("/")[2].partition(".")[0]
+def is_marked_gradient(op: tf.Operation) -> bool:
+    """Returns whether `mark_gradient` has created an operation."""
+    return isinstance(marker_of(op), ReducedGradient)
+
+
+def mark_with_shape(tensor: tf.Tensor, marker: Stash | Unstash, shape: Sequence[int]) -> tf.Tensor:
+    """Marks a tensor, and gives it the shape that it will have after partitioning."""
+    marked = tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=None)
+    attach(marked.op, marker)
+    marked.set_shape(shape)
+    return marked
 
 
 def is_pass(op: tf.Operation) -> bool:
@@ -78,11 +82,6 @@ def is_pass(op: tf.Operation) -> bool:
         may_inline(op)
         and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
     )
-
-
-def sources_of(op: tf.Operation) -> list[tf.Operation]:
-    """Returns the operations that it waits for."""
-    return [*(tensor.op for tensor in op.inputs), *op.control_inputs]
 
 
 def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
@@ -97,11 +96,6 @@ def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
         graph,
         sorted(ready, key=lambda op: (ready[op] if is_marked_gradient(op) else op._id, op._id)),
     )
-
-
-def body_of(op: tf.Operation, attribute: str) -> tf.Graph:
-    """Returns the graph of a function that it calls."""
-    return op.graph._get_function(op.get_attr(attribute).name).graph
 
 
 def may_inline(op: tf.Operation) -> bool:
@@ -124,7 +118,7 @@ def writes(op: tf.Operation, index: int) -> bool:
 
 def is_weight(tensor: tf.Tensor) -> bool:
     """Returns whether it is the value of a variable, in any dtype."""
-    while tensor.op.type == "Cast" or tensor.op.type in IDENTITIES:
+    while tensor.op.type == "Cast" or tensor.op.type in UNARY_IDENTITIES:
         tensor = tensor.op.inputs[0]
     return tensor.op.type == "ReadVariableOp"
 
@@ -132,16 +126,3 @@ def is_weight(tensor: tf.Tensor) -> bool:
 def static_shape(tensor: tf.Tensor) -> tuple[int, ...] | None:
     """Returns the shape of a tensor; None unless it is fully known."""
     return tuple(tensor.shape) if tensor.shape.is_fully_defined() else None
-
-
-def copy_operation(
-    op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
-) -> tf.Operation:
-    """Copies an operation into the current graph, with other inputs."""
-    with tf.compat.v1.get_default_graph().device(op.device):
-        new = create_like(op, inputs)
-    if not on_shards:
-        for traced, output in zip(op.outputs, new.outputs, strict=True):
-            output.set_shape(traced.shape)
-            copy_handle_data(traced, output)
-    return new

@@ -12,9 +12,15 @@ import tensorflow as tf
 
 from tfdist._compat.variables import fill, first_copy, read_copy
 from tfdist.comm.graph_state import graph_state
+from tfdist.graph.copying import copy_operation
+from tfdist.graph.markers import marker_of
+from tfdist.graph.op_types import (
+    UNARY_IDENTITIES,
+)
+from tfdist.graph.traversal import body_of, sources_of
 from tfdist.plans.shards import Layout
 from tfdist.sharding.weights import operations
-from tfdist.sharding.weights.operations import body_of, copy_operation, sources_of, writes
+from tfdist.sharding.weights.operations import writes
 from tfdist.sharding.weights.schedule import Lazy, Schedule
 from tfdist.sharding.weights.tensor_rules import is_lookup, Partial, TensorRules
 from tfdist.sharding.weights.variable import Sharded
@@ -121,15 +127,16 @@ class Partitioner:
 
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
         are_special = [isinstance(value, Lazy | Sharded) for value in inputs]
-        if operations.is_marked_gradient(op):
+        marker = marker_of(op)
+        if isinstance(marker, operations.ReducedGradient):
             gradient = self._schedule.whole(inputs[0])
-            number = operations.number_of_gradient(op)
+            number = marker.number
             total = self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
             return [total], after
-        if operations.mark_of(op) == operations.STASH:
+        if isinstance(marker, operations.Stash):
             layout = Layout.of(op.inputs[0].shape, self._schedule.collectives.size)
             return [self._schedule.shard(inputs[0], layout)], after
-        if operations.mark_of(op) == operations.UNSTASH:
+        if isinstance(marker, operations.Unstash):
             shape = tuple(op.outputs[0].shape)
             layout = Layout.of(shape, self._schedule.collectives.size)
             shard = self._schedule.whole(inputs[0])
@@ -142,7 +149,7 @@ class Partitioner:
         ):
             with tf.device(op.device), tf.control_dependencies(after):
                 return self._inline(body_of(op, "f"), inputs)
-        if any(are_special) and (op.type in operations.IDENTITIES or op.type == "IdentityN"):
+        if any(are_special) and (op.type in UNARY_IDENTITIES or op.type == "IdentityN"):
             return inputs, after
         if any(are_special) and op.type in ("Shape", "ShapeN", "Size", "VariableShape"):
             with tf.device(op.device):

@@ -13,7 +13,7 @@ from tfdist._compat.variables import model_variables, training_variables_of, unw
 from tfdist.plans.pipelines import pipelines_of
 from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.collectives import ShardCollectives
-from tfdist.sharding.weights.operations import mark, STASH, UNSTASH
+from tfdist.sharding.weights.operations import mark_with_shape, Stash, Unstash
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
 from tfdist.sharding.weights.variable import Sharded
@@ -100,11 +100,13 @@ class StageWeightSharding(WeightSharding, StageWeights):
     def stash(self, variable: tf.Variable, value: tf.Tensor) -> tf.Tensor:
         for sharded, size, index in self._arrangement(sharded_among([variable])):
             sharded.arrange(size, index)
-            return mark(value, STASH, sharded.shard_shape)
+            return mark_with_shape(value, Stash(), sharded.shard_shape)
         return value
 
     def unstash(self, variable: tf.Variable, stashed: tf.Tensor) -> tf.Tensor:
-        return mark(stashed, UNSTASH, variable.shape) if sharded_among([variable]) else stashed
+        if sharded_among([variable]):
+            return mark_with_shape(stashed, Unstash(), variable.shape)
+        return stashed
 
     def _arrangement(self, variables: Sequence[Sharded]) -> list[tuple[Sharded, int, int]]:
         """Returns each variable with the arguments of `Sharded.arrange` for the traced step."""

@@ -7,14 +7,16 @@ from typing import NamedTuple, TypeAlias
 
 import tensorflow as tf
 
+from tfdist.graph.copying import copy_operation
+from tfdist.graph.op_types import (
+    RESHAPES,
+)
 from tfdist.plans.shards import Layout
 from tfdist.sharding.weights.operations import (
-    copy_operation,
     ELEMENTWISE,
     is_weight,
     PRODUCTS,
     REDUCTIONS,
-    RESHAPES,
     static_shape,
 )
 from tfdist.sharding.weights.schedule import Lazy, Schedule

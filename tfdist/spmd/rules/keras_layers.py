@@ -10,8 +10,9 @@ from collections.abc import Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import is_keras_module, keras
-from tfdist._compat.user_code import has_user_code
+from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import has_user_code
+from tfdist.graph.user_code import is_keras_module
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.spmd.rules.registry import keras_rule, KERAS_RULES, Ranks
 

@@ -8,7 +8,7 @@ import inspect
 import re
 from collections.abc import Sequence
 
-from tfdist._compat.keras_version import is_keras_module
+from tfdist.graph.user_code import is_keras_module
 from tfdist.spmd.rules.registry import keras_rule, KERAS_RULES, Ranks
 
 _ACCURACY_OF_KERAS_2 = re.compile(r"(TopK)?CategoricalAccuracy\..*<lambda>")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import os
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from traceback import FrameSummary
 from typing import NamedTuple
@@ -14,7 +12,11 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.framework import op_def_registry
 
-from tfdist.spmd.graphs import called_graphs
+from tfdist.graph.op_types import (
+    CASTS,
+)
+from tfdist.graph.traversal import with_nested
+from tfdist.graph.user_code import Owner, owner_of_file
 
 _MAX_ELEMENTS = 2**14
 _NUM_PROJECTIONS = 3
@@ -24,9 +26,6 @@ _HALF_ROUNDING = 2e-2
 _SIGNIFICANT = 1e-2
 # A difference of nearly equal numbers, such as the mean of centered data, is all rounding error.
 _NOISE = 1e-6
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
-_TENSORFLOW = re.compile("/tensorflow/(python|dtensor)/")
-_STANDARD_LIBRARY = os.path.dirname(os.__file__)
 # With a sharded optimizer, each rank runs these on other variables.
 _UPDATES = {"update_step", "_resource_apply_dense", "_resource_apply_sparse"}
 
@@ -106,7 +105,7 @@ def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> 
     constants = []
     summaries: dict[bytes, Summary] = {}
     captures = functools.cache(_eager_captures)
-    for op in _with_nested(operations):
+    for op in with_nested(operations):
         for attribute in _float_attributes(op.type):
             constants.append(Constant(summarize(np.array(op.get_attr(attribute))), op.traceback))
         if op.type not in ("Const", "Placeholder"):
@@ -134,17 +133,6 @@ def _summarize_const(op: tf.Operation, summaries: dict[bytes, Summary]) -> Summa
     return summaries[key]
 
 
-def _with_nested(operations: Iterable[tf.Operation]) -> list[tf.Operation]:
-    ops = list(operations)
-    visited = set()
-    for op in ops:
-        for graph in called_graphs(op):
-            if graph is not None and graph not in visited:
-                visited.add(graph)
-                ops.extend(graph.get_operations())
-    return ops
-
-
 def _eager_captures(graph: tf.Graph) -> dict[tf.Operation, tf.Tensor]:
     return {
         inner.op: outer
@@ -162,7 +150,7 @@ def _float_attributes(op_type: str) -> list[str]:
 def _is_operand(tensor: tf.Tensor) -> bool:
     """Returns False for a value that is only returned or logged, as the time of day may be."""
     for op in tensor.consumers():
-        if op.type in ("Identity", "Cast"):
+        if op.type in CASTS:
             if _is_operand(op.outputs[0]):
                 return True
         elif op.type not in ("StringFormat", "Assert") and "Summary" not in op.type:
@@ -182,16 +170,17 @@ def origin_of(constant: Constant, *, with_layers: bool) -> FrameSummary | None:
     callee = ""
     for frame in reversed(frames):
         path = frame.filename
-        if path.startswith(_PACKAGE):
+        owner = owner_of_file(path)
+        if owner is Owner.TFDIST:
             # tfdist hooks the creation of operations, also of the user's.
             if callee == "_create_op_internal":
                 continue
             break
         callee = frame.name
-        if "keras/src/" in path:
+        if owner is Owner.KERAS:
             if with_layers or "keras/src/losses" in path:
                 in_keras = in_keras or frame
-        elif not _TENSORFLOW.search(path) and os.path.dirname(path) != _STANDARD_LIBRARY:
+        elif owner is Owner.USER:
             return frame
     return in_keras
 

@@ -12,7 +12,7 @@ import traceback
 import types
 from collections.abc import Iterable
 
-from tfdist._compat.user_code import is_library_module
+from tfdist.graph.user_code import is_library_module
 
 _RANK = re.compile(
     r"(^|_)(rank|procid|chief|is_main|(replica|task|worker|process|pipeline)_(id|index))($|_)"

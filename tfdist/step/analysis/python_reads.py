@@ -11,9 +11,9 @@ from tensorflow.python.framework import ops
 from tensorflow.python.ops import array_ops
 
 from tfdist._compat.patches import Patch
-from tfdist._compat.user_code import is_library_module
 from tfdist.dataflow.corrector import current_corrector
 from tfdist.dataflow.replica_count import as_tensor
+from tfdist.graph.user_code import is_library_module
 from tfdist.step.step import Step
 
 _READS = ("shape", "numpy", "__len__", "__float__", "__int__")

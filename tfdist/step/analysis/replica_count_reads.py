@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Literal
 
-from tfdist._compat.user_code import is_library_module
 from tfdist.dataflow.replica_count import Reading, replica_count
+from tfdist.graph.user_code import is_library_module
 
 _LIMIT = 64  # a callback may read it in every step
 

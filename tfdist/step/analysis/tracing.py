@@ -8,7 +8,7 @@ from typing import TypeVar
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.user_code import has_unbuilt_layers
+from tfdist._compat.model_code import has_unbuilt_layers
 from tfdist.comm.graph_state import graph_state
 from tfdist.dataflow.assumptions import COMPOSITE
 from tfdist.dataflow.conversions import Replica

@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, names_in_step
 from tfdist._compat.keras_version import keras
-from tfdist._compat.user_code import user_classes
+from tfdist._compat.model_code import user_classes
 from tfdist.dataflow.replica_count import is_replica_count
 
 _log = logging.getLogger(__name__)

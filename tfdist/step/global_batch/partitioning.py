@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call, mentions, mentions_replicas
+from tfdist._compat.model_code import has_unbuilt_layers
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.user_code import has_unbuilt_layers
 from tfdist._compat.variables import extra_optimizers
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.dataflow.assumptions import lacks_rule

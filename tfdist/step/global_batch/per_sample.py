@@ -12,8 +12,8 @@ from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis import why_not_pure
 from tfdist.dataflow.corrector import declaring_per_sample
 from tfdist.errors import UsageError
+from tfdist.graph.traversal import called_graphs
 from tfdist.spmd.effects import is_random, is_stateful
-from tfdist.spmd.graphs import called_graphs
 from tfdist.spmd.layouts import can_slice, merge_batches
 from tfdist.spmd.markers import defer
 from tfdist.spmd.placement import Multiple, Partial, Placement, REPLICATED, Sharded

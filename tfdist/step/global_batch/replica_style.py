@@ -9,7 +9,8 @@ import math
 import tensorflow as tf
 
 from tfdist.dataflow.operations import label_of
-from tfdist.spmd.graphs import interface_of, user_line
+from tfdist.graph.traversal import interface_of
+from tfdist.graph.user_code import user_line
 from tfdist.spmd.placement import is_sum
 from tfdist.spmd.plan import Plan
 from tfdist.spmd.program import Kind

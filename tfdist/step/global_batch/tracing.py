@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 import tensorflow as tf
 from tensorflow.python.framework import func_graph
 
-from tfdist._compat.user_code import calling_module, is_library_module
+from tfdist._compat.call_stack import calling_module
 from tfdist._compat.variables import unwrap
 from tfdist.data.batches import is_batched
+from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.op_seeds import record_merge_call
 from tfdist.step.replicas import as_one_process
 

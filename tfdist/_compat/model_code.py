@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-
-from tfdist._compat.keras_version import is_keras_module, keras, KERAS_3
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import inside
+from tfdist.graph.user_code import is_keras_module, is_library_module
 
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
 # Keras layers that run arbitrary functions.
@@ -18,19 +17,6 @@ _WRAPPERS = {
     "TFOpLambda",
     "TensorFlowOpLayer",
 }
-
-
-def is_library_module(name: str) -> bool:
-    """Returns whether a module belongs to Keras, TensorFlow or tfdist."""
-    return is_keras_module(name) or name.startswith(("tensorflow.", "tfdist."))
-
-
-def calling_module(depth: int = 1) -> str:
-    """Returns the module that has called the function `depth` frames up, through any AutoGraph."""
-    frame = sys._getframe(depth + 1)
-    while frame.f_back is not None and ".autograph." in frame.f_globals.get("__name__", ""):
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__", ""))
 
 
 def user_classes(instance: object) -> list[type]:

@@ -5,14 +5,10 @@ Keras 2, Keras before 3.16 without our strategy, and a custom loop that calls `n
 need the batch, such as counters and weight decay, would still run, and not on all devices.
 """
 
-import contextlib
 from collections.abc import Callable
 from typing import TypeVar
 
 import tensorflow as tf
-
-from tfdist._compat.keras_version import keras
-from tfdist._compat.versions import is_before
 
 _Batch = TypeVar("_Batch")
 
@@ -57,7 +53,7 @@ class _OrderedOperations:
         self._control_inputs = self._since_read
         self._since_read = []
         batch = read()
-        self._control_inputs = [tensor.op for tensor in _in_this_graph(batch)[:1]]
+        self._control_inputs = [tensor.op for tensor in tensors_in_this_graph(batch)[:1]]
         return batch
 
     def __call__(self, *args: object, **kwargs: object) -> tf.Operation:
@@ -79,18 +75,8 @@ class _OrderedOperations:
         return operation
 
 
-def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
-    """Returns a context whose operations wait for tensors that are computed from the batch.
-
-    Optimizers need it, since they may run without tfdist's iterator.
-    """
-    may_fail = tf.inside_function() and is_before(keras.__version__, "3.16")
-    if may_fail:
-        return tf.control_dependencies(_in_this_graph(values))
-    return contextlib.nullcontext()
-
-
-def _in_this_graph(values: object) -> list[tf.Tensor]:
+def tensors_in_this_graph(values: object) -> list[tf.Tensor]:
+    """Returns the tensors of a structure that belong to the graph that is being traced."""
     graph = tf.compat.v1.get_default_graph()
     tensors = tf.nest.flatten(values, expand_composites=True)
     return [tensor for tensor in tensors if tf.is_symbolic_tensor(tensor) and tensor.graph is graph]

@@ -1,0 +1,84 @@
+"""Copies the operations of a traced graph into another."""
+
+from collections.abc import Mapping, Sequence
+
+import tensorflow as tf
+from tensorflow.python.client import pywrap_tf_session
+from tensorflow.python.framework import ops
+from tensorflow.python.ops.handle_data_util import copy_handle_data
+
+from tfdist.graph.markers import attach, marker_of
+from tfdist.graph.read_order import order_after_read
+from tfdist.graph.traversal import (
+    function_names,
+    interface_of,
+)
+
+
+def create_like(
+    op: tf.Operation,
+    inputs: Sequence[tf.Tensor],
+    overrides: Mapping[str, tf.compat.v1.AttrValue] | None = None,
+) -> tf.Operation:
+    """Copies an operation into the current graph and device scope, with other inputs.
+
+    The copy keeps the original's marker, and its stack trace, so that a failure at run time names
+    the user's line.
+    """
+    graph = tf.compat.v1.get_default_graph()
+    definition = op.node_def
+    definition.name = graph.unique_name(definition.name)
+    definition.device = ""
+    for name, value in (overrides or {}).items():
+        definition.attr[name].CopyFrom(value)
+    for name in ("_class", "_output_shapes", "_gradient_op_type"):
+        if name in definition.attr:
+            del definition.attr[name]
+
+    for function in function_names(op):
+        for name in [function, *_implementations(op.graph, function)]:
+            _add_function(op.graph, name, graph)
+    if op.graph._is_function(op.type):
+        _add_function(op.graph, op.type, graph)
+
+    # This is `Graph.create_op` without its copies and checks, which would double the time.
+    captured = [graph.capture(tensor) for tensor in inputs]
+    after = graph._control_dependencies_for_inputs({tensor.op for tensor in captured})
+    with graph._mutation_lock():
+        created = ops._create_c_op(graph, definition, captured, after, extract_traceback=False)
+        stack = op.traceback
+        if stack is not None:
+            pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames())
+        copy = graph._create_op_from_tf_operation(created)
+    if marker := marker_of(op):
+        attach(copy, marker)
+    return order_after_read(copy)
+
+
+def _add_function(source: tf.Graph, name: str, target: tf.Graph) -> None:
+    function = source._get_function(name)
+    if hasattr(function, "add_to_graph"):  # a function of TensorFlow 1, as in the CTC loss
+        function.add_to_graph(target)
+    else:
+        target._add_function_recursive(function)
+
+
+def _implementations(graph: tf.Graph, function: str) -> list[str]:
+    """Returns the functions by which TensorFlow may replace a function."""
+    interface = interface_of(graph, function)
+    if not interface:
+        return []
+    return [name for name in graph._functions if interface_of(graph, name) == interface]
+
+
+def copy_operation(
+    op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
+) -> tf.Operation:
+    """Copies an operation with its device and, unless it runs `on_shards`, its shapes."""
+    with tf.compat.v1.get_default_graph().device(op.device):
+        new = create_like(op, inputs)
+    if not on_shards:
+        for traced, output in zip(op.outputs, new.outputs, strict=True):
+            output.set_shape(traced.shape)
+            copy_handle_data(traced, output)
+    return new

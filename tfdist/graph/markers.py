@@ -1,0 +1,26 @@
+"""Attaches instructions to operations, for the code that later rewrites their graph."""
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+
+class Marker:
+    """The base class of instructions."""
+
+
+def attach(op: tf.Operation, marker: Marker) -> None:
+    """Attaches a marker to an operation."""
+    vars(op.graph).setdefault("tfdist_markers", {})[op.name] = marker
+
+
+def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
+    """Passes tensors through an identity operation that carries a marker."""
+    outputs = tf.identity_n(list(tensors))
+    attach(outputs[0].op, marker)
+    return list(outputs)
+
+
+def marker_of(op: tf.Operation) -> Marker | None:
+    """Returns the marker of an operation, if it has one."""
+    return getattr(op.graph, "tfdist_markers", {}).get(op.name)

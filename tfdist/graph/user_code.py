@@ -1,0 +1,77 @@
+"""Tells the user's code from that of Keras, TensorFlow, tfdist and Python."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import os
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import tensorflow as tf
+
+
+class Owner(enum.Enum):
+    """Whose code something is. Any other library, such as KerasHub, counts as the user's."""
+
+    KERAS = enum.auto()
+    TENSORFLOW = enum.auto()
+    TFDIST = enum.auto()
+    PYTHON = enum.auto()
+    USER = enum.auto()
+
+
+_PACKAGES = {
+    "keras": Owner.KERAS,
+    "tf_keras": Owner.KERAS,
+    "tensorflow": Owner.TENSORFLOW,
+    "tfdist": Owner.TFDIST,
+}
+# A user's project may be in a folder named `keras`, so a path must match two levels.
+_FOLDERS = {
+    "/keras/src/": Owner.KERAS,
+    "/tf_keras/src/": Owner.KERAS,
+    "/tensorflow/python/": Owner.TENSORFLOW,
+    "/tensorflow/dtensor/": Owner.TENSORFLOW,
+}
+_OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+def owner_of_module(name: str) -> Owner:
+    """Returns whose module has this name; Python's own count as the user's."""
+    package, _, submodule = name.partition(".")
+    return _PACKAGES.get(package, Owner.USER) if submodule else Owner.USER
+
+
+@functools.cache
+def owner_of_file(path: str) -> Owner:
+    """Returns whose file this is, for stack traces, which have no module names."""
+    if path.startswith(_OWN_FOLDER):
+        return Owner.TFDIST
+    for folder, owner in _FOLDERS.items():
+        if folder in path:
+            return owner
+    return Owner.PYTHON if os.path.dirname(path) == os.path.dirname(os.__file__) else Owner.USER
+
+
+def is_library_module(name: str) -> bool:
+    """Returns whether a module belongs to Keras, TensorFlow or tfdist."""
+    return owner_of_module(name) is not Owner.USER
+
+
+def is_keras_module(name: str) -> bool:
+    """Returns whether a module belongs to either Keras package."""
+    return owner_of_module(name) is Owner.KERAS
+
+
+def is_installed(path: str) -> bool:
+    """Returns whether a file belongs to an installed package."""
+    return f"-packages{os.sep}" in path
+
+
+def user_line(op: tf.Operation) -> str:
+    """Returns the innermost line of the user's that created an operation."""
+    for frame in reversed(list(op.traceback or ())):
+        if owner_of_file(frame.filename) is Owner.USER:
+            return f"{frame.filename}:{frame.lineno}"
+    return "an unknown line"
