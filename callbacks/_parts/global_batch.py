@@ -128,11 +128,11 @@ class BatchControl:
                 "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
                 x=type(self._dataset).__name__,
             )
-        if obstacle := _fixing_the_size(self._dataset, self._ramp):
+        if transformation := _fixing_the_size(self._dataset, self._ramp):
             raise UnsupportedError(
                 "This dataset would keep its batch size. Cache and combine the samples first, "
                 "and make tfdist.data.rampable the last batching.",
-                after_rampable=obstacle,
+                after_rampable=transformation,
             )
         length = _samples_before_repeat(self._dataset)
         is_cut = self._first_steps and length > (self._first_steps + 1) * self._ramp.first

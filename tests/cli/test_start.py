@@ -138,7 +138,7 @@ def test_root_is_allowed_by_mpirun_only():
         ({"min_processes": 3}, {"np": 2, "min_np": 3}),
         ({"max_processes": 4}, {"min_np": 0, "max_np": 4}),
         ({"min_processes": 1, "max_processes": 1}, {"np": 2, "min_np": 1, "max_np": 1}),
-        ({"patience_s": 60}, {"drop_slow_s": 60}),
+        ({"drop_slow_s": 60}, {"drop_slow_s": 60}),
         (
             {"min_processes": 1, "host_script": "./hosts.sh"},
             {"host_discovery_script": "./hosts.sh"},

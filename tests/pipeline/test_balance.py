@@ -60,15 +60,15 @@ def test_parts_and_what_goes_between_them():
     third = L.Dense(4)(second)
     model = keras.Model(inputs, [L.Add()([third, first, inputs]), second])
     model_cut = cut(model, [0, 1, 2])
-    numbers = [(part.uses, part.makes, part.carries) for part in model_cut.parts]
+    numbers = [(part.inputs, part.outputs, part.carries) for part in model_cut.parts]
     # 0: the input; 1, 2, 3: the layers; 4: the sum
     assert numbers == [([0], [1], [0]), ([1], [2], [0, 1]), ([0, 1, 2], [4], [2])]
     assert (model_cut.inputs, model_cut.outputs) == ([0], [4, 2])
     x = np.ones((2, 4), "float32")
     tensors = {0: tf.constant(x)}
     for part in model_cut.parts:
-        stage_inputs = [tensors[i] for i in part.uses]
-        tensors[part.makes[0]] = part.model(stage_inputs)[0]
+        stage_inputs = [tensors[i] for i in part.inputs]
+        tensors[part.outputs[0]] = part.model(stage_inputs)[0]
     np.testing.assert_allclose(tensors[4], model(x)[0])
 
 

@@ -192,9 +192,9 @@ def stop():
     os.kill(os.getpid(), signal.SIGSTOP)
 actions = {1: fail, 2: stop, 3: lambda: os.kill(os.getpid(), signal.SIGKILL)}
 model, mesh = create_hooked(600, 600, 600), strategy.extended.group._backend.members.mesh
-assert mesh.patience_s == 60
+assert mesh.drop_slow_s == 60
 start = model.get_weights()
-hurry = at(3, range(5), lambda: setattr(mesh, "patience_s", 2.5))  # after tracing
+hurry = at(3, range(5), lambda: setattr(mesh, "drop_slow_s", 2.5))  # after tracing
 def train(*callbacks):
     model.set_weights(start)
     model.fit(x, x[:, :1], batch_size=12, shuffle=False, verbose=0, callbacks=list(callbacks))
@@ -204,7 +204,7 @@ try:
 except tf.errors.InvalidArgumentError:
     wait_for("finished")
 else:
-    mesh.patience_s = 60
+    mesh.drop_slow_s = 60
     if rank == 0:
         os.kill(int(pathlib.Path("stopped").read_text()), signal.SIGCONT)
     print(f"finished with {strategy.size} {np.abs(train() - found).max() < 1e-6}")

@@ -19,7 +19,7 @@ def compare(function, x, dynamic_axes=()):
     """Compares `function(x, w)` with its gradients, and returns a plan that is partitioned."""
     w = tf.Variable(constant(2, 2))
     plan = Comparison(lambda x: function(x, w), [x], [w]).check(dynamic_axes)
-    assert not plan.obstacle
+    assert not plan.fallback_reason
     return plan
 
 
@@ -173,5 +173,5 @@ def test_a_graph_that_cannot_be_partitioned_runs_on_the_whole_batch(x):
         return tf.TensorArray(x.dtype, 2).write(0, x).write(1, x * x).concat()
 
     plan = assert_equal_on_shards(concatenated, [x])
-    assert "TensorArray" in plan.obstacle
+    assert "TensorArray" in plan.fallback_reason
     assert plan.sharded_fraction == 0

@@ -106,7 +106,7 @@ def test_the_snapshot_is_written_while_the_values_change(tmp_path, monkeypatch):
 def test_rank_0_commits_without_a_collective_but_only_with_all_shards(
     is_lost, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(checkpoint_writer, "_PATIENCE_S", 0.05 if is_lost else 30)
+    monkeypatch.setattr(checkpoint_writer, "_MIN_WAIT_S", 0.05 if is_lost else 30)
 
     def write(group):
         writer = CheckpointWriter(Folder(tmp_path), group, 1)

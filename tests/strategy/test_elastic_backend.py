@@ -16,7 +16,7 @@ import tfdist
 from tests.elastic.test_fit import Death, Slow, train_long
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
-from tfdist.cluster.launch import COLLECTIVES, JOINING, PATIENCE, read_launch
+from tfdist.cluster.launch import COLLECTIVES, DROP_SLOW, JOINING, read_launch
 from tfdist.strategy import assembly
 from tfdist.strategy.elastic_backend import can_use_horovod
 
@@ -80,5 +80,5 @@ def test_the_vote(monkeypatch):
         [vote(gpus=()), vote(logical=[1, 2]), vote(nccl=0), vote(gloo=0), vote(nccl=None)]
     )
     assert not any([vote(devices=["CPU:0"]), vote(algorithm="ring"), vote(collectives="host")])
-    monkeypatch.setenv(PATIENCE, "5")
+    monkeypatch.setenv(DROP_SLOW, "5")
     assert not vote()

@@ -69,5 +69,5 @@ def test_the_switch():
 
 
 def test_devices_that_nccl_refuses_use_no_collective():
-    path = choose_path(backend(), {}, on_gpus=True, can_connect=True, obstacle="shared")
+    path = choose_path(backend(), {}, on_gpus=True, can_connect=True, fallback_reason="shared")
     assert path == GradientPath(Library.HOST, reason="shared")

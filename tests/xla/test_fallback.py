@@ -92,7 +92,9 @@ def check_three_steps(function, device="CPU:0"):
     ("function", "num_trials", "num_failures"),
     [(tf.tanh, 0, 0), (tf.math.digamma, 1, 0), (growing_loop, 1, 1), (shape_from_a_function, 1, 1)],
 )
-def test_only_a_doubtful_segment_is_tried_and_only_once(function, num_trials, num_failures, caplog):
+def test_only_a_unverified_segment_is_tried_and_only_once(
+    function, num_trials, num_failures, caplog
+):
     fallback._log_failure.cache_clear()
     run = fallback._Trial._execute
     with (

@@ -80,7 +80,7 @@ def run(
             help="With --max-np: a script that prints one host per line, such as a:2.",
         ),
     ] = "",
-    patience_s: Annotated[
+    drop_slow_s: Annotated[
         float,
         typer.Option(
             "--drop-slow-s",
@@ -166,7 +166,7 @@ def run(
             min_processes,
             max_processes,
             host_script,
-            patience_s,
+            drop_slow_s,
             grace_period,
             exports=read_exports(exports, os.environ),
         )

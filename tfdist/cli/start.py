@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from tfdist.cli.environ import forwarded_environ
 from tfdist.cli.hosts import local_names, split_host, split_user
 from tfdist.cli.signals import GRACE_PERIOD_S
-from tfdist.cluster.launch import KEY, MIN_RANKS, PATIENCE
+from tfdist.cluster.launch import DROP_SLOW, KEY, MIN_RANKS
 from tfdist.cluster.platforms import NCCL_INTERFACES
 from tfdist.errors import InvalidArgumentError
 
@@ -39,7 +39,7 @@ class Job:
     max_processes: int = 0  # workers are added while it runs, up to so many; 0: none
     host_script: str = ""  # a program that prints the hosts, one per line, as a:2; "" for `hosts`
     # How long a worker may stall the others before it is dropped; 0: forever.
-    patience_s: float = 0.0
+    drop_slow_s: float = 0.0
     grace_period_s: float = GRACE_PERIOD_S  # from SIGTERM to SIGKILL
     exports: tuple[str, ...] = ()  # the names of variables to forward besides the default ones
     # Whether these local processes join those of the other nodes of a platform's job.
@@ -59,16 +59,18 @@ class Job:
             raise InvalidArgumentError(
                 message, np=self.size, min_np=self.min_processes, max_np=self.max_processes
             )
-        if self.patience_s and not self.min_processes:
-            raise InvalidArgumentError("--drop-slow-s needs --min-np.", drop_slow_s=self.patience_s)
+        if self.drop_slow_s and not self.min_processes:
+            raise InvalidArgumentError(
+                "--drop-slow-s needs --min-np.", drop_slow_s=self.drop_slow_s
+            )
         if self.host_script and not self.max_processes:
             raise InvalidArgumentError(
                 "--host-discovery-script needs --max-np.", host_discovery_script=self.host_script
             )
-        if not 0 <= self.grace_period_s < math.inf or math.isnan(self.patience_s):
+        if not 0 <= self.grace_period_s < math.inf or math.isnan(self.drop_slow_s):
             message = "--grace-period and --drop-slow-s must be numbers of seconds."
             raise InvalidArgumentError(
-                message, grace_period=self.grace_period_s, drop_slow_s=self.patience_s
+                message, grace_period=self.grace_period_s, drop_slow_s=self.drop_slow_s
             )
         self._check_slots()
 
@@ -196,7 +198,7 @@ def command(
             "-np": job.size,
             "--min-np": job.min_processes,
             "--max-np": job.max_processes,
-            "--drop-slow-s": job.patience_s,
+            "--drop-slow-s": job.drop_slow_s,
             "--host-discovery-script": job.host_script,
             "-H": hosts,
             "-p": job.ssh_port,
@@ -223,8 +225,8 @@ def command(
         variables["OMPI_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
     if job.min_processes:
         variables[MIN_RANKS] = str(job.min_processes)
-    if job.patience_s:
-        variables[PATIENCE] = str(job.patience_s)
+    if job.drop_slow_s:
+        variables[DROP_SLOW] = str(job.drop_slow_s)
     return [program, *_mpirun_options(job, hosts, {**environ, **variables}), *script], variables
 
 

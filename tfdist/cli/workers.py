@@ -27,6 +27,7 @@ from tfdist.cli.remote import FILES_PER_HOST, RemoteHost, RemoteRank
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S
 from tfdist.cli.start import Job, raise_file_limit
 from tfdist.cluster.launch import (
+    DROP_SLOW,
     FAILED_AFTER,
     JOINING,
     KEY,
@@ -34,7 +35,6 @@ from tfdist.cluster.launch import (
     LOCAL_SLOT,
     MIN_RANKS,
     NOBODY_LEFT,
-    PATIENCE,
     PREEMPTED,
     secret,
     STATE_REFUSED,
@@ -68,7 +68,7 @@ def main() -> int:
     parser.add_argument("--min-np", dest="min_processes", type=int, default=0)
     parser.add_argument("--max-np", dest="max_processes", type=int, default=0)
     parser.add_argument("--host-discovery-script", dest="host_script", default="")
-    parser.add_argument("--drop-slow-s", dest="patience_s", type=float, default=0.0)
+    parser.add_argument("--drop-slow-s", dest="drop_slow_s", type=float, default=0.0)
     parser.add_argument("--grace-period", dest="grace_period_s", type=float, default=GRACE_PERIOD_S)
     parser.add_argument("--node", dest="is_node", action="store_true")
     parser.add_argument("argv", nargs=argparse.REMAINDER)
@@ -156,7 +156,7 @@ class Workers:
         os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
-            os.environ[PATIENCE] = str(self._job.patience_s or "")
+            os.environ[DROP_SLOW] = str(self._job.drop_slow_s or "")
 
         self._reserve_files()
         for rank in range(self._job.size):
@@ -236,12 +236,12 @@ class Workers:
     def _end(self) -> None:
         """Ends the remaining ranks, after time to report or checkpoint, or the grace period."""
         processes = list(self._running)
-        patience_s = _GRACE_S
+        wait_s = _GRACE_S
         if self._job.min_processes:
-            patience_s = _SAVING_S
+            wait_s = _SAVING_S
         elif self._is_interrupted:
-            patience_s = self._job.grace_period_s
-        _wait(processes, patience_s, lambda: bool(self._stop_signals))
+            wait_s = self._job.grace_period_s
+        _wait(processes, wait_s, lambda: bool(self._stop_signals))
         if self._stop_signals[:1] != [signal.SIGTERM]:
             end_processes(processes, _GRACE_S if self._stop_signals else 0)
             return
@@ -391,9 +391,9 @@ def _wait(
         time.sleep(_PAUSE_S)
 
 
-def end_processes(processes: Sequence[_Process], patience_s: float) -> None:
+def end_processes(processes: Sequence[_Process], wait_s: float) -> None:
     """Gives processes time to report a failure or checkpoint, then terminates, then kills them."""
-    _wait(processes, patience_s)
+    _wait(processes, wait_s)
     for process in processes:
         process.terminate()
     _wait(processes, _GRACE_S)

@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 # Environment variables.
 MIN_RANKS = "TFDIST_MIN_NP"  # training continues after the loss of ranks while this many remain
 JOINING = "TFDIST_JOIN"  # this process joins a running job
-PATIENCE = "TFDIST_DROP_SLOW_S"  # how long a straggler may keep the others waiting
+DROP_SLOW = "TFDIST_DROP_SLOW_S"  # how long a straggler may keep the others waiting
 JOINED = "TFDIST_JOINED"  # a file that a process creates once it has joined
 SAVES = "TFDIST_SAVES"  # a file in which a rank of an elastic job keeps its `Outcome`
 STALL_TIMEOUT = "TFDIST_STALL_TIMEOUT_S"  # how long a job may make no progress

@@ -48,7 +48,7 @@ class DummySamples:
 
         return tf.ensure_shape(tf.numpy_function(check, [], tf.bool), [])
 
-    def offer(
+    def broadcast(
         self,
         shard: object,
         device: str,
@@ -105,13 +105,13 @@ class DummySamples:
         shard: _Batch,
         device: str,
         is_empty: tf.Tensor,
-        offered: tf.Tensor,
+        received: tf.Tensor,
         *,
         may_invent: bool,
     ) -> _Batch:
         """Returns the shard, or the dummy if it is empty.
 
-        If no sample of its shape was offered, it gets one of ones with `may_invent`, which needs a
+        If no sample of its shape was received, it gets one of ones with `may_invent`, which needs a
         shard for which `is_numeric` holds. Otherwise it stays empty.
         """
         components = _batched(shard)
@@ -127,7 +127,7 @@ class DummySamples:
                 ]
             with tf.device("CPU:0"):
                 static_size = 1 if is_static and may_invent else None
-                dummy = functools.partial(self._dummy, on_host, offered, static_size, may_invent)
+                dummy = functools.partial(self._dummy, on_host, received, static_size, may_invent)
                 chosen = dummy() if is_static else tf.cond(is_empty, dummy, lambda: on_host)
             with tf.device(device):
                 triples = zip(components, chosen, appends, strict=True)
@@ -139,14 +139,14 @@ class DummySamples:
         )
 
     def _dummy(
-        self, empty: list[Samples], offered: tf.Tensor, static_size: int | None, may_invent: bool
+        self, empty: list[Samples], received: tf.Tensor, static_size: int | None, may_invent: bool
     ) -> list[Samples]:
         tensors = tf.nest.flatten(empty, expand_composites=True)
         load = functools.partial(self._load, may_invent)
         # Not stateful, or a replica that has samples would wait for the step's barrier.
         loaded = tf.nest.flatten(
             tf.numpy_function(
-                load, [offered, *tensors], [tensor.dtype for tensor in tensors], stateful=False
+                load, [received, *tensors], [tensor.dtype for tensor in tensors], stateful=False
             )
         )
         for new, old in zip(loaded, tensors, strict=True):
@@ -155,7 +155,7 @@ class DummySamples:
         remaining = iter(loaded)
         return [_rebuild(component, remaining) for component in empty]
 
-    def _load(self, may_invent: bool, offered: np.ndarray, *empty: np.ndarray) -> list[np.ndarray]:
+    def _load(self, may_invent: bool, received: np.ndarray, *empty: np.ndarray) -> list[np.ndarray]:
         if len(self._sample) == len(empty) and all(map(_fits, self._sample, empty)):
             return [array.copy() for array in self._sample]
         if may_invent:  # zeros would mean padding, or a length of 0

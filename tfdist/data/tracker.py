@@ -10,7 +10,7 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.chain import facts_of, static_batch_size
 from tfdist.data.diagnosis import NUMBER_BITS, reason_of
 from tfdist.data.input_wait import InputWait
-from tfdist.data.split.share import Layout
+from tfdist.data.split.share import InputLayout
 
 
 class InputTracker:
@@ -32,7 +32,7 @@ class InputTracker:
         self.first_stages: list[int] = []
         self.is_sharded = False
         self.wait: InputWait | None = None
-        self.python_layout: Layout | str | None = None
+        self.python_layout: InputLayout | str | None = None
         self.iterator_names = itertools.count()
         self.notices: set[str] = set()
 

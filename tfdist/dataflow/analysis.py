@@ -121,7 +121,7 @@ class Analysis:
             value = Value(value.tensor, dependence := sizes.as_number(dependence))
         if dependence.form is Form.SAMPLES or dependence.is_invariant:
             return self.rescale(value, 0) if value.tensor.dtype.is_floating else value
-        if dependence.doubt:
+        if dependence.warning:
             return value
         if self.conversions is None:
             raise CannotConvertError
@@ -316,7 +316,7 @@ class Analysis:
                 dependent[0].but(
                     form=Form.PARTIAL,
                     degree=0,
-                    doubt="each replica chooses a branch by its own samples",
+                    warning="each replica chooses a branch by its own samples",
                 ),
             )
         return Value(tensor, dependent[0].but(is_constant=False, is_zero=False))

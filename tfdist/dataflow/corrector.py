@@ -73,8 +73,8 @@ class Corrector:
             for _ in range(2):
                 try:
                     value = analysis.resolve(tensor)
-                    if value.dependence.doubt:
-                        self.replica.warn(value.dependence.doubt)
+                    if value.dependence.warning:
+                        self.replica.warn(value.dependence.warning)
                     return conversion(value)
                 except CannotConvertError:
                     if self.replica.has_branched:
@@ -130,7 +130,7 @@ class Corrector:
                 and found.axis == 0
                 and found.is_regular
                 and not found.assumption
-                and not found.doubt
+                and not found.warning
             )
         return False
 

@@ -60,7 +60,7 @@ class Dependence:
         constants: The Python numbers that multiply each of its terms, or None if some term has
             none. Such a number may hide the number of replicas, or the local batch size.
         summed: How many elements were added up, if that is known.
-        doubt: Why the form is an assumption; empty if it is not.
+        warning: Why the form is an assumption; empty if it is not.
     """
 
     form: Form = Form.SHARED
@@ -77,7 +77,7 @@ class Dependence:
     is_random: bool = False
     constants: frozenset[float] | None = None
     summed: int | None = None
-    doubt: str = ""
+    warning: str = ""
 
     def but(self, **changes: object) -> Dependence:
         """A copy with some attributes changed."""
@@ -118,4 +118,4 @@ class Dependence:
 
 def unknown(reason: str) -> Dependence:
     """A value that cannot be followed, and is assumed to be a mean over the samples."""
-    return Dependence(Form.PARTIAL, doubt=reason)
+    return Dependence(Form.PARTIAL, warning=reason)

@@ -87,7 +87,7 @@ class Propagation:
                 and not _is_random(operation),
                 is_state=operation.type in CASTS and given[0].is_state,
                 is_random=_is_random(operation) or any(each.is_random for each in given),
-                doubt=next((each.doubt for each in given if each.doubt), ""),
+                warning=next((each.warning for each in given if each.warning), ""),
             ),
         )
         if any(each.form in (Form.SAMPLES, Form.SIZE) for each in given):
@@ -148,10 +148,10 @@ class Propagation:
         ):
             return value
         is_float = original.dtype.is_floating
-        if dependence.doubt or self._analysis.keeps_statistics_local:
+        if dependence.warning or self._analysis.keeps_statistics_local:
             return Value(
                 value.tensor if self._analysis.is_inlining else original,
-                Dependence(doubt=dependence.doubt if is_float else ""),
+                Dependence(warning=dependence.warning if is_float else ""),
             )
         if not is_float and not is_numeric:
             # Shapes and indices must fit the replica's own samples.
@@ -189,7 +189,7 @@ class Propagation:
                 for arg, each in enumerate(inputs)
             ]
             product = _product(operation, [each.dependence for each in inputs])
-            return inputs, product.but(degree=0) if _has_doubt(inputs) else product
+            return inputs, product.but(degree=0) if _has_warning(inputs) else product
         args = _terms_of(operation)
         inputs = [each if arg in args else self._argument(each) for arg, each in enumerate(inputs)]
         terms = [arg for arg in args if not inputs[arg].dependence.is_zero]
@@ -203,7 +203,7 @@ class Propagation:
             )
             common = (
                 self._analysis.conversions.step_degree
-                if self._analysis.conversions is not None and is_local and not _has_doubt(inputs)
+                if self._analysis.conversions is not None and is_local and not _has_warning(inputs)
                 else 0
             )
             for arg in terms:
@@ -235,7 +235,7 @@ class Propagation:
         """
         if value.dependence.form is Form.SIZE:
             return value
-        if value.dependence.is_invariant or value.dependence.doubt:
+        if value.dependence.is_invariant or value.dependence.warning:
             return Value(value.tensor, value.dependence.but(degree=0, factor=1, constants=None))
         return self._analysis.exact(value)
 
@@ -281,8 +281,10 @@ class Propagation:
             form=Form.PARTIAL, is_random=False, summed=operation.inputs[0].shape.num_elements()
         )
         if flow.effect is Effect.SUMMED:
-            return Value(value.tensor, result.but(degree=0 if result.doubt else result.degree + 1))
-        if is_regular or result.doubt or not value.tensor.dtype.is_floating:
+            return Value(
+                value.tensor, result.but(degree=0 if result.warning else result.degree + 1)
+            )
+        if is_regular or result.warning or not value.tensor.dtype.is_floating:
             return Value(value.tensor, result)
         if self._analysis.conversions is None:
             raise CannotConvertError
@@ -409,9 +411,9 @@ def _reduces_ragged_rows(operation: Operation) -> bool:
     return "RaggedSplitsToSegmentIds" in operation.inputs[1].op.name
 
 
-def _has_doubt(inputs: list[Value]) -> bool:
+def _has_warning(inputs: list[Value]) -> bool:
     """What cannot be decided is taken for a mean, whatever else it is multiplied by."""
-    return any(each.dependence.doubt for each in inputs)
+    return any(each.dependence.warning for each in inputs)
 
 
 def _is_part_of_sum(term: Dependence) -> bool:

@@ -17,23 +17,22 @@ Number = int | float
 
 
 @dataclasses.dataclass(eq=False)
-class Reading:
-    """One reading of `num_replicas_in_sync` by the user's code.
+class CountRead:
+    """One read of `num_replicas_in_sync` by the user's code.
 
     Python computes `1.0 / count` and `float(count)` without asking the count, so the result cannot
-    be recognized. A reading that was seen to be used otherwise is explained; one that is not may
-    hide in any constant.
+    be recognized. So a read without any tracked use may hide in any constant.
     """
 
     replicas: int
     on_product: Callable[[], None]
-    is_explained: bool = False
+    has_tracked_use: bool = False
 
 
 class _Tracked:
     """A number that is `factor` times what it would be in one process."""
 
-    reading: Reading
+    read: CountRead
     factor: float
     dtype: type  # Keras's operations ask for it, and do not know subclasses of Python's numbers
 
@@ -43,8 +42,8 @@ class _Tracked:
     def __reduce__(self) -> tuple[type, tuple[Number]]:
         return self.dtype, (self.plain(),)
 
-    def _explained(self) -> Number:
-        self.reading.is_explained = True
+    def _tracked_use(self) -> Number:
+        self.read.has_tracked_use = True
         return self.plain()
 
     def _combine(
@@ -57,15 +56,17 @@ class _Tracked:
     ) -> Number:
         if not isinstance(other, int | float):
             return NotImplemented
-        self.reading.on_product()
-        plain = other._explained() if isinstance(other, _Tracked) else other
+        self.read.on_product()
+        plain = other._tracked_use() if isinstance(other, _Tracked) else other
         result = (
-            function(self._explained(), plain) if is_left else function(plain, self._explained())
+            function(self._tracked_use(), plain)
+            if is_left
+            else function(plain, self._tracked_use())
         )
         if power == 1 and isinstance(result, int):
             # Such as a global batch size, which is a constant of the training like any other.
             return result
-        return _track(result, self.reading, self.factor**power)
+        return _track(result, self.read, self.factor**power)
 
     def __mul__(self, other: Number) -> Number:
         return self._combine(operator.mul, other, 1, is_left=True)
@@ -82,19 +83,19 @@ class _Tracked:
         return self._combine(operator.floordiv, other, -1, is_left=False)
 
     def __gt__(self, other: Number) -> bool:
-        return self._explained() > other
+        return self._tracked_use() > other
 
     def __eq__(self, other: object) -> bool:
-        return self._explained() == other
+        return self._tracked_use() == other
 
     def __hash__(self) -> int:
         return hash(self.plain())
 
     def __format__(self, spec: str) -> str:
-        return format(self._explained(), spec)
+        return format(self._tracked_use(), spec)
 
     def __repr__(self) -> str:
-        return repr(self._explained())
+        return repr(self._tracked_use())
 
 
 class _TrackedInt(_Tracked, int):  # type: ignore[misc]
@@ -105,9 +106,9 @@ class _TrackedFloat(_Tracked, float):
     dtype = float
 
 
-def _track(value: Number, reading: Reading, factor: float) -> Number:
+def _track(value: Number, read: CountRead, factor: float) -> Number:
     tracked = _TrackedInt(value) if isinstance(value, int) else _TrackedFloat(value)
-    tracked.reading, tracked.factor = reading, factor
+    tracked.read, tracked.factor = read, factor
     return tracked
 
 
@@ -123,10 +124,10 @@ def is_replica_count(value: object, replicas: int) -> bool:
     return isinstance(value, _TrackedInt) and value.plain() == replicas
 
 
-def replica_count(reading: Reading) -> int:
+def replica_count(read: CountRead) -> int:
     """The number of replicas, which behaves as any other `int`."""
     _label_constants()
-    return _track(reading.replicas, reading, reading.replicas)  # type: ignore[return-value]
+    return _track(read.replicas, read, read.replicas)  # type: ignore[return-value]
 
 
 @patch("`__tf_tensor__` is not told which dtype is preferred.")
@@ -142,7 +143,7 @@ def _label_constants(patch: Patch) -> None:
         is_followed = not tf.executing_eagerly() or (
             tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context()
         )
-        tensor = original(value._explained() if is_followed else value.plain(), *args, **kwargs)
+        tensor = original(value._tracked_use() if is_followed else value.plain(), *args, **kwargs)
         label(tensor, Dependence(factor=value.factor))
         return tensor
 

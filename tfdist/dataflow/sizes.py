@@ -77,7 +77,7 @@ def as_number(size: Dependence) -> Dependence:
     degree = max(size.degrees) if len(set(size.degrees)) == 1 else math.nan
     if math.isnan(degree) or (not size.is_regular and degree != 1):
         return Dependence(
-            Form.PARTIAL, doubt="it uses a number that is derived from the local batch size"
+            Form.PARTIAL, warning="it uses a number that is derived from the local batch size"
         )
     # The length of a filtered batch is known to its replica alone, but the replicas' lengths add
     # up.

@@ -78,9 +78,9 @@ class Departures:
         Call it at the first step of a `fit`. Before that, a rank may be working alone.
         """
         self._mesh.failed_ranks = self._failed_ranks
-        if self._mesh.patience_s == math.inf:
+        if self._mesh.drop_slow_s == math.inf:
             self._limits_stalls = True
-            self._mesh.patience_s = self._coordinator.monitor.timeout_s
+            self._mesh.drop_slow_s = self._coordinator.monitor.timeout_s
             self._coordinator.monitor.heartbeat = self._mesh.send_heartbeat
 
     def end_fit(self, *, completed: bool) -> None:
@@ -92,7 +92,7 @@ class Departures:
         self._mesh.failed_ranks = lambda age_s: []
         if self._limits_stalls:
             self._limits_stalls = False
-            self._mesh.patience_s = math.inf
+            self._mesh.drop_slow_s = math.inf
             self._coordinator.monitor.heartbeat = None
         if completed:
             self.record()

@@ -32,7 +32,7 @@ class MeshVoteChannel:
             self._mesh.check_peers(ranks)
         except ConnectionError:
             return True
-        return waited_s > self._mesh.patience_s
+        return waited_s > self._mesh.drop_slow_s
 
     def _receive(self, rank: int, message: Message) -> None:
         # The strategies of a process share its mesh.

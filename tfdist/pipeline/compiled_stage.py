@@ -67,10 +67,10 @@ class CompiledStage:
         self._model = model
         self._wants_input_gradients = stage > 0
         self._recompute = recompute
-        self._input_specs = [cut.specs[i] for i in self._part.takes]
-        self._output_specs = [cut.specs[i] for i in self._part.gives]
+        self._input_specs = [cut.specs[i] for i in self._part.inputs_and_masks]
+        self._output_specs = [cut.specs[i] for i in self._part.outputs_and_masks]
         # Masks have no entry.
-        self._input_kinds = [cut.kinds.get(i, SAMPLES) for i in self._part.takes]
+        self._input_kinds = [cut.kinds.get(i, SAMPLES) for i in self._part.inputs_and_masks]
         self._has_summed_loss = False
         self.inexact_layers: set[str] = set()
         self._trace()
@@ -201,11 +201,11 @@ class CompiledStage:
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
         """Returns the layers' outputs and losses; masks enter and leave as separate tensors."""
         part = self._part
-        tensors = dict(zip(self._part.takes, inputs, strict=True))
+        tensors = dict(zip(self._part.inputs_and_masks, inputs, strict=True))
         for tensor, mask in part.masks_used.items():
             attach_mask(tensors[tensor], tensors[mask])
-        outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.uses], weights)
-        tensors.update(zip(part.makes, outputs, strict=True))
+        outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.inputs], weights)
+        tensors.update(zip(part.outputs, outputs, strict=True))
         masks = [mask_of(tensors[i]) for i in part.masks_made.values()]
         return [*outputs, *masks], self._scale_losses(losses, inputs, outputs, fraction)
 

@@ -26,21 +26,21 @@ class Part(NamedTuple):
     """
 
     model: LayerGroup
-    uses: list[int]  # the inputs of `model`
-    makes: list[int]  # its outputs, for later stages or the loss
+    inputs: list[int]  # the inputs of `model`
+    outputs: list[int]  # its outputs, for later stages or the loss
     carries: list[int]  # passed through from earlier stages to later ones
     masks_used: dict[int, int]  # tensor -> the mask to attach to it before the stage
     masks_made: dict[int, int]  # mask -> the tensor that it is attached to after the stage
 
     @property
-    def takes(self) -> list[int]:
+    def inputs_and_masks(self) -> list[int]:
         """Its inputs, followed by their masks."""
-        return [*self.uses, *dict.fromkeys(self.masks_used.values())]
+        return [*self.inputs, *dict.fromkeys(self.masks_used.values())]
 
     @property
-    def gives(self) -> list[int]:
+    def outputs_and_masks(self) -> list[int]:
         """Its outputs, followed by the masks that it creates."""
-        return [*self.makes, *self.masks_made]
+        return [*self.outputs, *self.masks_made]
 
 
 class Cut(NamedTuple):
@@ -55,7 +55,7 @@ class Cut(NamedTuple):
 
     def crossing(self, stage: int) -> list[int]:
         """Returns the tensors that a stage passes to the next."""
-        return [*self.parts[stage].carries, *self.parts[stage].gives]
+        return [*self.parts[stage].carries, *self.parts[stage].outputs_and_masks]
 
 
 def cut(
@@ -129,20 +129,22 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
         tensors.update(zip(model_cut.inputs, inputs, strict=True))
         losses = []
         for part in model_cut.parts:
-            part.masks_used.update(masks_of(part.uses))
+            part.masks_used.update(masks_of(part.inputs))
             weights = [
                 first_copy(unwrap(variable)).read_value()
                 for variable in part.model.trainable_variables
             ]
-            outputs, added = call_with_weights(part.model, [tensors[i] for i in part.uses], weights)
+            outputs, added = call_with_weights(
+                part.model, [tensors[i] for i in part.inputs], weights
+            )
             losses.extend(added)
-            for i, output in zip(part.makes, outputs, strict=True):
+            for i, output in zip(part.outputs, outputs, strict=True):
                 declared = spec_of(edges[i].symbolic).shape
                 if isinstance(output, tf.Tensor) and output.shape.is_compatible_with(declared):
                     output.set_shape(declared)
                 tensors[i] = output
                 model_cut.specs[i] = _dense_spec(output)
-            for i in (*part.makes, *part.uses):  # a layer may attach one to its input
+            for i in (*part.outputs, *part.inputs):  # a layer may attach one to its input
                 mask = mask_of(tensors[i])
                 if mask is not None:
                     origins.setdefault(id(mask), (part, i, mask))

@@ -35,7 +35,7 @@ class Profile(NamedTuple):
         return self._replace(fixed_s=factor * self.fixed_s, sample_s=factor * self.sample_s)
 
 
-class Layout(NamedTuple):
+class PipelineLayout(NamedTuple):
     """A division of the ranks into data-parallel pipelines, with its predicted costs."""
 
     pipelines: int
@@ -54,7 +54,7 @@ def predict_layouts(
     microbatches: Sequence[int] = (),
     *,
     share_cores: bool = True,
-) -> list[Layout]:
+) -> list[PipelineLayout]:
     """Returns every division of the ranks into pipelines, with its fastest micro-batch count.
 
     It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for
@@ -84,7 +84,7 @@ def _predict(
     host_of: Sequence[int],
     network: Network,
     share_cores: bool,
-) -> Layout:
+) -> PipelineLayout:
     parts = list(itertools.pairwise([*partition(profile.layer_s, stages), len(profile.layer_s)]))
     model_s = profile.fixed_s + profile.sample_s * samples / microbatches
     costs = []
@@ -112,7 +112,7 @@ def _predict(
         step_s += all_reduce_s
     else:
         step_s = mean_step_s(len(host_of), step_s, 0.0, all_reduce_s)
-    return Layout(len(pipelines), stages, microbatches, step_s, weight_bytes)
+    return PipelineLayout(len(pipelines), stages, microbatches, step_s, weight_bytes)
 
 
 def _all_reduce_s(

@@ -261,8 +261,8 @@ class PipelineModel(keras.Model):
         tensors = dict(zip(self._hidden.cut.inputs, inputs, strict=True))
         for part, device in zip(self._hidden.cut.parts, self._hidden.devices, strict=True):
             with tf.device(device), as_stage():
-                outputs = part.model([tensors[i] for i in part.uses], training=training)
-            tensors.update(zip(part.makes, outputs, strict=True))
+                outputs = part.model([tensors[i] for i in part.inputs], training=training)
+            tensors.update(zip(part.outputs, outputs, strict=True))
         return [tensors[i] for i in self._hidden.cut.outputs]
 
     @property

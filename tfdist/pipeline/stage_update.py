@@ -52,7 +52,7 @@ def update_stage(
     with contextlib.ExitStack() as stack:
         if KERAS_3 and stage is not None:
             for inner in leaves(optimizer):
-                stack.enter_context(_having(inner, _narrowed(inner, variables)))
+                stack.enter_context(_override(inner, _narrowed(inner, variables)))
                 if not pairs:
                     inner._update_model_variables_moving_average(variables)
         if owners is not None:
@@ -61,7 +61,7 @@ def update_stage(
             if step is not None and stage is not None:
                 # Compression finds its residuals by this number, and a pipeline that fills or
                 # drains updates only some stages.
-                stack.enter_context(step.having(num_reductions=_MAX_REDUCTIONS * (stage + 1)))
+                stack.enter_context(step.override(num_reductions=_MAX_REDUCTIONS * (stage + 1)))
             optimizer.apply_gradients(pairs)
 
 
@@ -83,10 +83,10 @@ def _update_over_ranks(
     if owners.is_sharded:
         hook_updates(optimizer, reduces_to_owners=False)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_having(runner, {"stage": exchange}))
+        stack.enter_context(_override(runner, {"stage": exchange}))
         for inner in leaves(optimizer):
             if getattr(inner, "global_clipnorm", None):
-                stack.enter_context(_having(inner, _clipping(inner, exchange)))
+                stack.enter_context(_override(inner, _clipping(inner, exchange)))
         # Zero if this pipeline's data has ended.
         gradients = [
             runner.context.weighted(gradient, may_branch=False)[0] for gradient, _ in pairs
@@ -97,7 +97,7 @@ def _update_over_ranks(
                 _spread_overflow(optimizer, gradients, owners) if in_local_step else gradients
             )
             # Of the noise that a callback may add.
-            with runner.context.having_share(tf.constant(1 / exchange.size)):
+            with runner.context.override_share(tf.constant(1 / exchange.size)):
                 optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return
         if in_local_step and KERAS_3:  # the sync policy may delay the gradients or add to them
@@ -172,7 +172,7 @@ def _clipping(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange) -> d
 
 
 @contextlib.contextmanager
-def _having(target: object, attributes: Mapping[str, object]) -> Iterator[None]:
+def _override(target: object, attributes: Mapping[str, object]) -> Iterator[None]:
     """Overrides attributes temporarily, without Keras's tracking."""
     before = {name: value for name, value in vars(target).items() if name in attributes}
     vars(target).update(attributes)

@@ -229,7 +229,7 @@ class Stages:
             for variable in self._compiled[k].statistics
             if k in self._masked
         ]
-        inputs = [tensors[i] for i in part.takes]
+        inputs = [tensors[i] for i in part.inputs_and_masks]
         fraction = minibatch["share"] * minibatch["part"]
         outputs, loss, saved = self._compiled[k].forward(inputs, weights, fraction)
         for variable, value in before:
@@ -237,7 +237,9 @@ class Stages:
                 tf.where(fraction > 0, variable.read_value(), value),
                 read_value=False,
             )
-        later = {i: tensors[i] for i in part.carries} | dict(zip(part.gives, outputs, strict=True))
+        later = {i: tensors[i] for i in part.carries} | dict(
+            zip(part.outputs_and_masks, outputs, strict=True)
+        )
         return {**minibatch, "tensors": later, "loss": minibatch["loss"] + loss}, saved
 
     def loss_gradients(self, minibatch: Minibatch) -> Backward:
@@ -249,7 +251,7 @@ class Stages:
         floats = {i: value for i, value in tensors.items() if value.dtype.is_floating}
         y, sample_weight = minibatch["targets"]
         scale = loss_scale(self._model.optimizer)
-        with self._runner.context.having_share(minibatch["share"]):
+        with self._runner.context.override_share(minibatch["share"]):
             with tf.GradientTape() as tape:
                 tape.watch(floats)
                 loss = loss_of(self._model, outputs, y, sample_weight, minibatch["loss"])
@@ -328,12 +330,12 @@ class Stages:
         """Returns the previous stage's gradients, stage k's weight gradients and K-FAC's calls."""
         part = self._cut.parts[k]
         incoming = back["tensors"]
-        output_gradients = [incoming[i] for i in part.gives if i in incoming]
+        output_gradients = [incoming[i] for i in part.outputs_and_masks if i in incoming]
         inputs, gradients, calls = self._compiled[k].backward(
             output_gradients, saved, weights, back["share"]
         )
         earlier = {i: incoming[i] for i in part.carries if i in incoming}  # an input may need none
-        for i, gradient in zip(part.takes, inputs, strict=True):
+        for i, gradient in zip(part.inputs_and_masks, inputs, strict=True):
             if gradient is not None:
                 earlier[i] = earlier[i] + gradient if i in earlier else gradient
         with self.device(k):
@@ -465,7 +467,7 @@ class Stages:
             yield
             return
         before = [variable.read_value() for variable in variables]
-        with self._runner.context.having_share(share):
+        with self._runner.context.override_share(share):
             yield
         for variable, value in zip(variables, before, strict=True):
             variable.assign(tf.where(share > 0, variable.read_value(), value), read_value=False)

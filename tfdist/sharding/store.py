@@ -22,7 +22,7 @@ from tfdist.errors import StateLostError, UsageError
 from tfdist.plans.assignment import assign_holders, assign_within_hosts
 from tfdist.plans.shards import backup_ranks
 from tfdist.sharding.held_slots import is_filled, Redundant, role_of, set_holders, Slots
-from tfdist.sharding.weights.variable import Sharded
+from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.state.chunks import chunk_indices, read_chunk, view_of
 from tfdist.state.offload import offload
 from tfdist.state.placement import set_placement
@@ -55,7 +55,7 @@ class ShardStore:
     Every rank has one store. Steps work on the shards directly, with collectives on the devices.
     The store runs outside of their graphs, and sends through host memory. It has two clients:
 
-    - Weight sharding stores *split variables* (`Sharded`), of which each rank holds some rows.
+    - Weight sharding stores *split variables* (`ShardedPlacement`), of which each rank holds some rows.
       With redundancy, a second rank receives a backup of those rows after each step.
     - Redundant optimizer sharding stores *slots*: the optimizer state of one weight, unsplit.
       Two ranks hold and update them, so a step needs no backup.
@@ -140,11 +140,11 @@ class ShardStore:
         self.is_needed_at_exit = False
         self.fit_thread: threading.Thread | None = None
 
-        self._registered: dict[int, Sharded] = {}
+        self._registered: dict[int, ShardedPlacement] = {}
         # During a replayable step: how to restore each variable that the step has registered.
-        self._undo_log: dict[Sharded, Callable[[], None]] | None = None
+        self._undo_log: dict[ShardedPlacement, Callable[[], None]] | None = None
         # During a request of this rank: what to call with the value of each variable.
-        self._readers: Mapping[Sharded, Callable[[np.ndarray], None]] = {}
+        self._readers: Mapping[ShardedPlacement, Callable[[np.ndarray], None]] = {}
         self._read_lock = threading.Lock()
         self._slots_assigned_for: World | None = None
         coordinator.serve = self._serve
@@ -159,13 +159,13 @@ class ShardStore:
         return self._group.is_joining
 
     @property
-    def variables(self) -> list[Sharded]:
+    def variables(self) -> list[ShardedPlacement]:
         """The registered split variables, in the same order on all ranks."""
         return [sharded for sharded in self._registered.values() if not sharded.is_released]
 
     # Registering split variables.
 
-    def register(self, variables: Sequence[Sharded]) -> None:
+    def register(self, variables: Sequence[ShardedPlacement]) -> None:
         """Gives new variables the numbers by which requests name them.
 
         This is a collective: every rank must call it with the same variables.
@@ -200,14 +200,14 @@ class ShardStore:
             if not is_needed:
                 del self._registered[number]
 
-    def _unregister(self, sharded: Sharded) -> None:
+    def _unregister(self, sharded: ShardedPlacement) -> None:
         del self._registered[cast(int, sharded.number)]
         sharded.number = None
 
     # Bringing their shards up to date.
 
-    def synchronize(self, variables: Sequence[Sharded]) -> None:
-        """Gives each rank the current values of the rows that `Sharded.arrange` has assigned it.
+    def synchronize(self, variables: Sequence[ShardedPlacement]) -> None:
+        """Gives each rank the current values of the rows that `ShardedPlacement.arrange` has assigned it.
 
         This is a collective: every rank must call it with the same variables.
         """
@@ -229,7 +229,7 @@ class ShardStore:
                 if sharded.is_changed:  # Only the values of rank 0 count.
                     sharded.drop_whole()
 
-    def scatter(self, variables: Sequence[Sharded], *, keeps_full: bool = False) -> None:
+    def scatter(self, variables: Sequence[ShardedPlacement], *, keeps_full: bool = False) -> None:
         """Replaces the shards by what rank 0 has assigned; sends nothing if it has not.
 
         The other ranks receive their shards in the barrier that must follow. Full values are
@@ -254,7 +254,11 @@ class ShardStore:
                 sharded.drop_whole()
 
     def prepare_step(
-        self, used: Sequence[Sharded], written: Collection[Sharded], *, keeps_full: bool
+        self,
+        used: Sequence[ShardedPlacement],
+        written: Collection[ShardedPlacement],
+        *,
+        keeps_full: bool,
     ) -> None:
         """Makes the shards of a step current, and invalidates the copies of those that it writes.
 
@@ -273,12 +277,12 @@ class ShardStore:
                 sharded.drop_whole()
                 sharded.backup_span = range(0)
 
-    def _move_and_back_up(self, variables: Sequence[Sharded]) -> None:
+    def _move_and_back_up(self, variables: Sequence[ShardedPlacement]) -> None:
         self.register(variables)  # Ranks may have changed since the previous attempt.
         self._move(variables)
         self.back_up(variables)
 
-    def _move(self, variables: Sequence[Sharded], *, keeps_full: bool = False) -> None:
+    def _move(self, variables: Sequence[ShardedPlacement], *, keeps_full: bool = False) -> None:
         """Moves shards one variable at a time, which bounds the memory that it takes."""
         for sharded, holdings in self._locate(variables).items():
             if holdings[0].is_changed:
@@ -287,7 +291,7 @@ class ShardStore:
                 sharded.hold(self._fetch(sharded, holdings, sharded.target_span))
 
     def _move_assigned(
-        self, sharded: Sharded, holdings: Sequence[_Holding], *, keeps_full: bool
+        self, sharded: ShardedPlacement, holdings: Sequence[_Holding], *, keeps_full: bool
     ) -> None:
         if self.fit_thread is None:
             self.is_needed_at_exit = True
@@ -310,7 +314,7 @@ class ShardStore:
 
     # Reading their full values.
 
-    def gather(self, sharded: Sharded) -> np.ndarray:
+    def gather(self, sharded: ShardedPlacement) -> np.ndarray:
         """Returns the full value of a variable. Any ranks may ask, for any variables."""
         if self.fit_thread not in (None, threading.current_thread()) and not in_replica():
             raise UsageError(
@@ -333,12 +337,14 @@ class ShardStore:
         """
         self._keep([sharded for sharded in self.variables if sharded.variable() is not None])
 
-    def _keep(self, variables: Sequence[Sharded]) -> None:
+    def _keep(self, variables: Sequence[ShardedPlacement]) -> None:
         missing = [sharded for sharded in variables if not sharded.is_whole]
         if missing:
             self._request_values({sharded: sharded.keep for sharded in missing})
 
-    def _request_values(self, readers: Mapping[Sharded, Callable[[np.ndarray], None]]) -> None:
+    def _request_values(
+        self, readers: Mapping[ShardedPlacement, Callable[[np.ndarray], None]]
+    ) -> None:
         self._readers = readers
         try:
             self._coordinator.request(json.dumps({"read": [sharded.number for sharded in readers]}))
@@ -361,7 +367,7 @@ class ShardStore:
                 variables = [self._registered[number] for number in requests[0]["write"]]
                 self._move(variables, keeps_full=requests[0]["keep"])
 
-    def _serve_reads(self, variables: Sequence[Sharded]) -> None:
+    def _serve_reads(self, variables: Sequence[ShardedPlacement]) -> None:
         for sharded, holdings in self._locate(variables).items():
             before_assignment = [holding._replace(is_changed=False) for holding in holdings]
             reader = self._readers.get(sharded)
@@ -382,7 +388,7 @@ class ShardStore:
         """
         return self._group.split("redundant shards", all_ranks)
 
-    def back_up(self, variables: Sequence[Sharded]) -> None:
+    def back_up(self, variables: Sequence[ShardedPlacement]) -> None:
         """Copies changed shards to the host memory of a second rank, if there is redundancy.
 
         This is a collective: every rank must call it.
@@ -394,7 +400,7 @@ class ShardStore:
         targets = backup_ranks(self._world.topology.hosts)
         source = targets.index(rank)
 
-        def span_to_back_up(sharded: Sharded) -> range:
+        def span_to_back_up(sharded: ShardedPlacement) -> range:
             if source == rank:  # It is the only rank.
                 return range(0)
             return sharded.layout.span_of(sharded.layout.rows_of(source))
@@ -419,7 +425,7 @@ class ShardStore:
         self._group.barrier(lambda: "finish backing up shards")
 
     def replayable(
-        self, step: Callable[[], object], trained: Callable[[], Collection[Sharded]] | None
+        self, step: Callable[[], object], trained: Callable[[], Collection[ShardedPlacement]] | None
     ) -> Callable[[], object]:
         """Wraps a step, so that each attempt first moves the shards and finally backs them up.
 
@@ -437,7 +443,7 @@ class ShardStore:
             if trained is not None and self._coordinator.has_join_requests:
                 self._unshard_all_but(set(trained()))
         self.is_idle = False
-        undo_log: dict[Sharded, Callable[[], None]] = {}
+        undo_log: dict[ShardedPlacement, Callable[[], None]] = {}
 
         def attempt() -> object:
             # A failed attempt may have traced the step and created variables on some ranks only.
@@ -459,7 +465,7 @@ class ShardStore:
 
         return attempt
 
-    def _unshard_all_but(self, trained: Collection[Sharded]) -> None:
+    def _unshard_all_but(self, trained: Collection[ShardedPlacement]) -> None:
         """Unshards, until their next use, the variables that a joining worker may not know."""
         others = [sharded for sharded in self.variables if sharded not in trained]
         self._keep(others)
@@ -468,7 +474,7 @@ class ShardStore:
             sharded.is_changed = True
             self._unregister(sharded)
 
-    def admit(self, trained: Sequence[Sharded]) -> None:
+    def admit(self, trained: Sequence[ShardedPlacement]) -> None:
         """Renumbers the variables, and sends joining workers full values for their callbacks.
 
         This is a collective: every rank must call it, the joining workers too.
@@ -611,7 +617,9 @@ class ShardStore:
         table = self._all_gather_flags([not is_leaving], "find the ranks that leave")
         return np.flatnonzero(table).tolist() or list(range(len(table)))
 
-    def _locate(self, variables: Sequence[Sharded]) -> dict[Sharded, list[_Holding]]:
+    def _locate(
+        self, variables: Sequence[ShardedPlacement]
+    ) -> dict[ShardedPlacement, list[_Holding]]:
         """Returns what each rank has of each variable.
 
         It has no barrier, since requests are served within one.
@@ -623,7 +631,9 @@ class ShardStore:
             holdings[sharded] = [_Holding(*report[index]) for report in reports]
         return holdings
 
-    def _fetch(self, sharded: Sharded, holdings: Sequence[_Holding], wanted: range) -> np.ndarray:
+    def _fetch(
+        self, sharded: ShardedPlacement, holdings: Sequence[_Holding], wanted: range
+    ) -> np.ndarray:
         """Returns the elements of a variable that this rank wants.
 
         They come from what rank 0 has assigned, else from shards and backups, else from a full
@@ -676,11 +686,11 @@ class ShardStore:
         return result
 
 
-def _all_elements(variable: Sharded | tf.Variable) -> range:
+def _all_elements(variable: ShardedPlacement | tf.Variable) -> range:
     return range(math.prod(variable.shape))
 
 
-def _holding_of(sharded: Sharded) -> _Holding:
+def _holding_of(sharded: ShardedPlacement) -> _Holding:
     # A deleted variable has taken its full value along, and no longer needs it.
     if sharded.variable() is None and sharded.is_on_device and not sharded.store.is_fixed:
         sharded.assign(tf.zeros(sharded.shape, sharded.dtype))
@@ -694,7 +704,7 @@ def _holding_of(sharded: Sharded) -> _Holding:
     )
 
 
-def _shard_sources(sharded: Sharded, holdings: Sequence[_Holding]) -> list[_Source]:
+def _shard_sources(sharded: ShardedPlacement, holdings: Sequence[_Holding]) -> list[_Source]:
     """Returns a source for each shard that is left: its first holder, or else its backup."""
     sources: dict[range, _Source] = {}
     for rank, holding in enumerate(holdings):

@@ -37,7 +37,7 @@ def build(plan: Plan, inputs: Sequence[Locals], resharder: Resharder) -> list[Lo
     with tf.device(resharder.mesh.devices[0]):
         for actual, value, tensors in zip(plan.inputs, plan.block.inputs, inputs, strict=True):
             if value.needed:
-                if isinstance(actual.placement, Sharded) and plan.obstacle:
+                if isinstance(actual.placement, Sharded) and plan.fallback_reason:
                     tensors = resharder.gather(tensors, actual.placement)
                 builder.scope.define(value, value.placement, tensors)
         builder.run(plan.block)

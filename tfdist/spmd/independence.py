@@ -81,7 +81,7 @@ def batch_dependencies(graph: tf.Graph) -> list[tf.Operation]:
 def returns_sums(graph: tf.Graph) -> bool:
     """Returns whether a function's results for the shards add up to its results for the batch."""
     analysis = _Analysis(graph)
-    if analysis.plan.obstacle or analysis.causes:
+    if analysis.plan.fallback_reason or analysis.causes:
         return False
     for value in analysis.plan.block.outputs:
         is_count = value.shape == () and counts_samples(value)
@@ -176,8 +176,8 @@ class _Analysis:
             self.causes += self._causes.get(value, [])
 
     def why_not_independent(self) -> str:
-        if self.plan.obstacle:
-            return f"may depend on whole batches ({self.plan.obstacle})"
+        if self.plan.fallback_reason:
+            return f"may depend on whole batches ({self.plan.fallback_reason})"
         if self._batch_checks:
             return f"checks whole batches ({self._batch_checks[0].name})"
         if self.causes:

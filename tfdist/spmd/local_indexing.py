@@ -116,10 +116,10 @@ def _with_selected_dummy(resharder: Resharder, rows: Locals, selection: Batch) -
     Their own rows were masked out for a reason, such as a label of -100.
     """
 
-    def offered(replica: int, own: tf.Tensor) -> tf.Tensor:
+    def candidate(replica: int, own: tf.Tensor) -> tf.Tensor:
         return empty_unless(tf.equal(resharder.start(selection, replica), 0), own[:1])
 
-    dummy = with_dummy(resharder.mesh.all_gather(resharder.map(offered, rows)))
+    dummy = with_dummy(resharder.mesh.all_gather(resharder.map(candidate, rows)))
     return resharder.map(lambda _, own: _or_else(own, dummy), rows)
 
 

@@ -77,7 +77,7 @@ class Plan:
         gathers: The tensors that are gathered, in program order.
         rules: The operation types whose rules it relies on.
         graphs: The graph and all that it calls.
-        obstacle: Why every replica runs the whole graph on the whole batch; empty if none does.
+        fallback_reason: Why every replica runs the whole graph on the whole batch; empty if none does.
     """
 
     inputs: list[Value]
@@ -86,12 +86,12 @@ class Plan:
     gathers: list[Gather]
     rules: set[str]
     graphs: list[tf.Graph]
-    obstacle: str
+    fallback_reason: str
 
     @property
     def sharded_fraction(self) -> float:
         """The part of the products, convolutions and lookups on samples that runs on shards."""
-        if self.obstacle:
+        if self.fallback_reason:
             return 0.0
         are_sharded = []
         for node in walk(self.block):
@@ -133,7 +133,7 @@ def plan_graph(
     has_own_seeds: bool = False,
     shards_selections: bool = False,
     has_gathered_inputs: bool = False,
-    obstacle: str = "",
+    fallback_reason: str = "",
 ) -> Plan:
     """Plans a function graph that was traced on the global batch.
 
@@ -145,24 +145,24 @@ def plan_graph(
         has_own_seeds: Whether the graph's seeds differ between replicas as they are.
         shards_selections: Whether the rows that a mask selects may stay on their replicas.
         has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
-        obstacle: A reason to run on the whole batch, if the caller knows one.
+        fallback_reason: A reason to run on the whole batch, if the caller knows one.
     """
     batches = [value.placement.batch for value in inputs if isinstance(value.placement, Sharded)]
 
-    def attempt(obstacle: str) -> Plan:
+    def attempt(fallback_reason: str) -> Plan:
         if shards_selections:
             with contextlib.suppress(SelectionError):
-                return propagate(obstacle, shards_selections=True)
-        return propagate(obstacle, shards_selections=False)
+                return propagate(fallback_reason, shards_selections=True)
+        return propagate(fallback_reason, shards_selections=False)
 
-    def propagate(obstacle: str, *, shards_selections: bool) -> Plan:
+    def propagate(fallback_reason: str, *, shards_selections: bool) -> Plan:
         values = [value.copy() for value in inputs]
-        if obstacle:
+        if fallback_reason:
             for value in values:
                 value.placement = REPLICATED
         propagation = Propagation(
             batches,
-            uses_rules=not obstacle,
+            uses_rules=not fallback_reason,
             shards_selections=shards_selections,
             has_gathered_inputs=has_gathered_inputs,
         )
@@ -175,14 +175,16 @@ def plan_graph(
         scheduler.schedule(block)
         gathers = _gathers(scheduler.uses[::-1])
         graphs = list(propagation.graphs)
-        return Plan(list(inputs), block, results, gathers, propagation.rules, graphs, obstacle)
+        return Plan(
+            list(inputs), block, results, gathers, propagation.rules, graphs, fallback_reason
+        )
 
     try:
         num_batches = len(set(batches))
-        plan = attempt(obstacle)
+        plan = attempt(fallback_reason)
         # A gather may have been for want of knowing that two batches have one size.
         if plan.gathers and len(set(batches)) < num_batches:
-            plan = attempt(obstacle)
+            plan = attempt(fallback_reason)
     except NotPartitionableError as error:
         return attempt(str(error))
     return plan

@@ -39,7 +39,7 @@ _Plain = TypeVar("_Plain")
 _WRITTEN = "written"
 _NOT_FINITE = "not finite"
 _ABORTED = "aborted"
-_PATIENCE_S = 3.0
+_MIN_WAIT_S = 3.0
 # A failed probe is repeated after this multiple of its duration, since it may wait for time-outs.
 _REPROBE_FACTOR = 100
 _ARENA_BYTES = 2**26
@@ -483,11 +483,11 @@ class _Write(threading.Thread):
         written_at_s = time.monotonic()
         delay_s = 0.005
         # After an error, other ranks may be slow or dead.
-        patience_s = _PATIENCE_S + 2 * (written_at_s - self._begun_at_s)
+        wait_s = _MIN_WAIT_S + 2 * (written_at_s - self._begun_at_s)
         while self._missing:
             is_last = (
                 self._is_concluded.wait(delay_s)
-                or time.monotonic() > max(self.closed_at_s, written_at_s) + patience_s
+                or time.monotonic() > max(self.closed_at_s, written_at_s) + wait_s
             )
             self._missing -= self._reported
             if self._missing:

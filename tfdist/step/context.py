@@ -189,7 +189,7 @@ class StepContext:
         """Returns a context in which sums of `for_accumulation` results are not weighted again."""
         if self.step is None:
             return contextlib.nullcontext()
-        return self.step.having(is_accumulated=True)
+        return self.step.override(is_accumulated=True)
 
     def sum_on_devices(self, gradients: list[Gradient]) -> list[tf.Tensor]:
         """Returns the dense sum of each weighted gradient over this rank's replicas."""
@@ -207,13 +207,15 @@ class StepContext:
         """
         if self.step is None:
             return contextlib.nullcontext()
-        return self.step.having(shards=None, written={}, is_in_stage=True)
+        return self.step.override(shards=None, written={}, is_in_stage=True)
 
-    def having_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
+    def override_share(self, share: tf.Tensor) -> contextlib.AbstractContextManager[None]:
         """Overrides the share of this rank's only replica, for a step that shards its own batch."""
         if self.step is None:
             return contextlib.nullcontext()
-        return self.step.having(shards=[BatchShard.of_share(self.group.world.num_replicas, share)])
+        return self.step.override(
+            shards=[BatchShard.of_share(self.group.world.num_replicas, share)]
+        )
 
 
 def _on_own_devices(

@@ -73,7 +73,7 @@ def fill_empty_shards(
             is_needed |= dummies.lacks_sample(step.model, shards[0])
         elif group.active_world.has_peers:
             is_short = tf.less(step.samples, group.local_shards()[1])
-        offered = dummies.offer(shards[0], devices[0], to_ranks=is_short, to_devices=is_needed)
+        received = dummies.broadcast(shards[0], devices[0], to_ranks=is_short, to_devices=is_needed)
     for replica, shard in enumerate(step.shards or ()):
         if shard.has_samples is not True:
             # A local step may well have no sample to copy, and an invented one may be invalid.
@@ -83,7 +83,7 @@ def fill_empty_shards(
                 shards[replica],
                 devices[replica],
                 are_empty[replica],
-                offered,
+                received,
                 may_invent=may_invent,
             )
     return distribute_utils.regroup(tuple(shards))

@@ -61,7 +61,7 @@ def as_stage() -> contextlib.AbstractContextManager[None]:
     step = step_context().step if in_replica() else None
     if step is None or not step.is_keras_step or step.is_analyzed or has_custom_step(step.model):
         return contextlib.nullcontext()
-    return step.having(is_in_stage=True)
+    return step.override(is_in_stage=True)
 
 
 def corrector() -> Corrector | None:

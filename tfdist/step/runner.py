@@ -376,7 +376,7 @@ class StepRunner:
         if self.partitioning.runs_on_whole_batch(step):
             restore = None if self.partitioning.has_run(step) else snapshot_state(step.model)
             try:
-                with step.having(is_whole_batch=True):
+                with step.override(is_whole_batch=True):
                     return phases(fn, shards)
             except Exception as error:
                 # A constant for the per-replica batch size fails in the first forward pass.

@@ -99,7 +99,7 @@ class Step:
         self.graph = tf.compat.v1.get_default_graph()
 
     @contextlib.contextmanager
-    def having(self, **attributes: object) -> Iterator[None]:
+    def override(self, **attributes: object) -> Iterator[None]:
         """Overrides attributes temporarily."""
         before = {name: getattr(self, name) for name in attributes}
         vars(self).update(attributes)

@@ -41,7 +41,7 @@ from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
 from tfdist.strategy.preflight import versions
-from tfdist.strategy.xla_collectives import find_xla_obstacle
+from tfdist.strategy.xla_collectives import find_xla_fallback_reason
 from tfdist.sync.base import create_deferred, eager_arguments, Sync
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.registry import policy_for
@@ -206,7 +206,7 @@ def assemble(options: Options) -> Assembly:
         }
     )
     sync = _sync_in_effect(options, topology.size, backend)
-    xla_obstacle = find_xla_obstacle(
+    xla_fallback_reason = find_xla_fallback_reason(
         devices,
         coordinator,
         options.algorithm,
@@ -222,7 +222,7 @@ def assemble(options: Options) -> Assembly:
         options.compression,
         options.fusion_bytes,
         [] if options.shard_weights else groups,
-        is_in_xla=xla_obstacle is None,
+        is_in_xla=xla_fallback_reason is None,
     )
     executor = create_executor(communicator, coordinator, devices, reduction)
     if sync is not None:
@@ -285,7 +285,7 @@ def assemble(options: Options) -> Assembly:
         coordinator,
         devices,
         settings,
-        _report_path(devices, backend, options, control.rank, xla_obstacle),
+        _report_path(devices, backend, options, control.rank, xla_fallback_reason),
     )
 
 
@@ -380,7 +380,7 @@ def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
 
 
 def _report_path(
-    devices: Devices, backend: Backend, options: Options, rank: int, xla_obstacle: str | None
+    devices: Devices, backend: Backend, options: Options, rank: int, xla_fallback_reason: str | None
 ) -> str:
     """Returns how gradients travel. Rank 0 logs it, unless it is the usual way between CPUs."""
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
@@ -402,10 +402,10 @@ def _report_path(
     ):
         on_host.append("the first of the two compressed messages of a bucket")
     is_slow, line = describe_path(devices, backend.name, options.algorithm, on_host)
-    if xla_obstacle is None:
+    if xla_fallback_reason is None:
         line += " Compiled steps all-reduce inside XLA."
-    elif xla_obstacle:
-        line += f" Compiled steps run in segments, because of {xla_obstacle}."
+    elif xla_fallback_reason:
+        line += f" Compiled steps run in segments, because of {xla_fallback_reason}."
     if rank == 0 and is_slow:
         _log.warning("%s", line)
     elif rank == 0 and devices.path != GradientPath(Library.HOST):

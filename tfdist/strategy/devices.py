@@ -32,7 +32,7 @@ from tfdist.strategy.gradient_path import choose_path, GradientPath
 from tfdist.strategy.tensorflow_cluster import connect_cluster, is_cluster_connected
 
 _log = logging.getLogger(__name__)
-_OBSTACLES = (
+_FALLBACK_REASONS = (
     "",
     "`devices` mixes CPUs and GPUs",
     "NCCL does not support logical GPUs of one card",
@@ -101,10 +101,14 @@ def agree_on_devices(
     is_connected = is_cluster_connected()
     is_ready = is_connected or not has_started()
     can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_ready)))
-    local_obstacle = _obstacle(names, is_shared=is_shared) if on_gpus else 0
-    obstacle = max(coordinator.gather("check the devices for NCCL", local_obstacle))
+    local_fallback_reason = _nccl_fallback_reason(names, is_shared=is_shared) if on_gpus else 0
+    fallback_reason = max(coordinator.gather("check the devices for NCCL", local_fallback_reason))
     path = choose_path(
-        backend, os.environ, on_gpus=on_gpus, can_connect=can_connect, obstacle=_OBSTACLES[obstacle]
+        backend,
+        os.environ,
+        on_gpus=on_gpus,
+        can_connect=can_connect,
+        fallback_reason=_FALLBACK_REASONS[fallback_reason],
     )
     coordinator.compare(
         "HierarchicalStrategy",
@@ -142,8 +146,8 @@ def names_same_gpu(control: ControlPlane, hosts: Sequence[str], devices: list[st
     return len(set(everyone)) < len(everyone)
 
 
-def _obstacle(names: Sequence[str], *, is_shared: bool) -> int:
-    """Returns the index in `_OBSTACLES` of why NCCL would refuse some devices."""
+def _nccl_fallback_reason(names: Sequence[str], *, is_shared: bool) -> int:
+    """Returns the index in `_FALLBACK_REASONS` of why NCCL would refuse some devices."""
     is_split = any(
         len(tf.config.get_logical_device_configuration(gpu) or ()) > 1
         for gpu in tf.config.get_visible_devices("GPU")

@@ -9,7 +9,7 @@ import os
 
 import tensorflow as tf
 
-from tfdist.cluster.launch import COLLECTIVES, PATIENCE
+from tfdist.cluster.launch import COLLECTIVES, DROP_SLOW
 from tfdist.comm.backends.communicator import BACKEND_QUESTION
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.coordinator import Coordinator
@@ -25,7 +25,7 @@ def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
     if devices is not None or algorithm != "auto" or os.environ.get(COLLECTIVES) == "host":
         return False
     # Horovod does not notice a rank that stalls within a step, so it would not be dropped.
-    if os.environ.get(PATIENCE):
+    if os.environ.get(DROP_SLOW):
         return False
     gpus = tf.config.get_visible_devices("GPU")
     if not gpus or any(

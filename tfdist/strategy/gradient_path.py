@@ -43,21 +43,21 @@ def choose_path(
     *,
     on_gpus: bool,
     can_connect: bool,
-    obstacle: str = "",
+    fallback_reason: str = "",
 ) -> GradientPath:
     """Chooses how gradients travel between devices and ranks.
 
     They stay on the devices where possible: on GPUs, or on CPUs with TFDIST_COLLECTIVES=device.
-    `obstacle` is the reason why NCCL would refuse the devices, if any.
+    `fallback_reason` is the reason why NCCL would refuse the devices, if any.
     """
     wanted = environ.get(COLLECTIVES) or "auto"
     check_known(COLLECTIVES, wanted, ("auto", "device", "host"))
     if not on_gpus and wanted != "device":
         return GradientPath(Library.HOST)
-    if wanted == "host" or obstacle:
+    if wanted == "host" or fallback_reason:
         if backend.has_gpu_kernels:
             return GradientPath(Library.HOROVOD)
-        return GradientPath(Library.HOST, reason=obstacle or f"{COLLECTIVES} is 'host'")
+        return GradientPath(Library.HOST, reason=fallback_reason or f"{COLLECTIVES} is 'host'")
     # After a failed collective TensorFlow refuses all later ones, so a job that survives failures
     # cannot use them.
     is_local = not backend.is_elastic

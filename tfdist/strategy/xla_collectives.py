@@ -24,7 +24,7 @@ _TESTED_TENSORFLOW = "2.22."
 """The XLA of 2.19 crashes on a step with several buckets, and other versions have not run one."""
 
 
-def find_xla_obstacle(
+def find_xla_fallback_reason(
     devices: Devices, coordinator: Coordinator, algorithm: str, features: Mapping[str, bool]
 ) -> str | None:
     """Returns what keeps all-reduces out of XLA, or None if nothing does.
@@ -50,7 +50,7 @@ def find_xla_obstacle(
     has_one_level = topology.num_hosts in (1, topology.num_replicas)
     is_flat = algorithm in ("auto", "engine") or (algorithm == "hierarchical" and has_one_level)
     is_tested = tf.__version__.startswith(_TESTED_TENSORFLOW)
-    obstacles = {
+    fallback_reasons = {
         f"{XLA_COLLECTIVES}=0": wanted == "0",
         **features,
         # Their programs wait for each other on the host: see docs/xla_collectives.md.
@@ -59,9 +59,9 @@ def find_xla_obstacle(
         f"algorithm={algorithm!r}": not is_flat,
         "this version or build of TensorFlow": not (is_tested and can_set_ids()),
     }
-    own = [*obstacles.values(), True].index(True)
+    own = [*fallback_reasons.values(), True].index(True)
     first = min(coordinator.gather("decide on collectives inside XLA", own))
-    return [*obstacles, None][first]
+    return [*fallback_reasons, None][first]
 
 
 def check_xla_reduction(group: ProcessGroup) -> None:

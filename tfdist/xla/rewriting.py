@@ -11,7 +11,7 @@ from tfdist.xla.control_edges import relay_control_edges
 from tfdist.xla.fallback import can_guard, guard, merged_result, MUST_COMPILE
 from tfdist.xla.overlap import start_all_reduces_early
 from tfdist.xla.placement import Placed, PlacedGraph
-from tfdist.xla.screening import doubtful_operation
+from tfdist.xla.screening import unverified_operation
 from tfdist.xla.segments import (
     controls_of,
     find_segments,
@@ -70,7 +70,7 @@ def rewrite(
             needs_guard = (
                 kind in guarded_kinds
                 and any(not placed.is_collective for placed in own)
-                and doubtful_operation(repeated + own) is not None
+                and unverified_operation(repeated + own) is not None
             )
             planned.append(_Call(own, repeated + own, kind, needs_guard))
         return planned, late

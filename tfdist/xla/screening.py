@@ -47,13 +47,13 @@ _CALLS = ("PartitionedCall", "StatefulPartitionedCall")
 _BRANCHES = ("Case", "If", "StatelessCase", "StatelessIf")
 
 
-def doubtful_operation(segment: Iterable[Placed]) -> tf.Operation | None:
+def unverified_operation(segment: Iterable[Placed]) -> tf.Operation | None:
     """Returns the first operation on which the compiler may fail, or None."""
     return _scan(segment, set())
 
 
 def _scan(operations: Iterable[Placed], computed: set[str]) -> tf.Operation | None:
-    """Returns the first doubtful operation, and adds to `computed` what depends on floats."""
+    """Returns the first unverified operation, and adds to `computed` what depends on floats."""
     for placed in operations:
         op = placed.op
         if op.type in READS_SHAPE_ONLY:
@@ -62,9 +62,9 @@ def _scan(operations: Iterable[Placed], computed: set[str]) -> tf.Operation | No
             return op
 
         for body in placed.bodies.values():
-            doubtful = _scan_body(op, body, computed)
-            if doubtful is not None:
-                return doubtful
+            unverified = _scan_body(op, body, computed)
+            if unverified is not None:
+                return unverified
         for index, output in enumerate(op.outputs):
             sources = _sources_of(op, index)
             if any(tensor.dtype.is_floating or tensor.name in computed for tensor in sources):
@@ -90,12 +90,12 @@ def _scan_body(op: tf.Operation, body: PlacedGraph, computed: set[str]) -> tf.Op
         if argument.name in computed:
             computed_inside.add(parameter.name)
 
-    doubtful = _scan(body.operations.values(), computed_inside)
+    unverified = _scan(body.operations.values(), computed_inside)
     # A gradient may have added results to the function after this call was created.
     for output, result in zip(op.outputs, body.graph.outputs, strict=False):
         if result.name in computed_inside:
             computed.add(output.name)
-    return doubtful
+    return unverified
 
 
 def _is_routine(op: tf.Operation, computed: set[str]) -> bool:

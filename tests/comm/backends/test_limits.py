@@ -123,7 +123,7 @@ def test_mpi():
     check_all_reduce(backend, control.rank)
 
     peer = 1 - control.rank
-    mesh = mock.Mock(rank=control.rank, size=2, patience_s=60, reserve_channel=lambda: 1)
+    mesh = mock.Mock(rank=control.rank, size=2, drop_slow_s=60, reserve_channel=lambda: 1)
     for transport in (backend.transport, ElasticMpiTransport(MPI, mesh)):
         own = VALUES + control.rank
         received = np.zeros_like(own)

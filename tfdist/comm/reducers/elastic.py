@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.p2p.backend import PlannedSubgroup
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.reducers.base import BucketReducer, Steps, sum_copies
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
@@ -36,7 +36,7 @@ class ElasticReducer(BucketReducer):
             self.start_step = compression.start_step
             self.is_low_rank = True
 
-    def connect(self, mesh: Mesh, ranks: Sequence[int], topology: Topology) -> None:
+    def connect(self, mesh: SocketMesh, ranks: Sequence[int], topology: Topology) -> None:
         """Connects these mesh ranks, all of which must call it and then retrace their graphs."""
         self.is_connected = True
         if self.is_low_rank:

@@ -196,7 +196,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             with tf.device("CPU:0"):
                 have_some_ended = (ranks_with_data > 0) & (ranks_with_data < group.size)
             if not tf.executing_eagerly() or have_some_ended:
-                runner.dummies.offer(batches[0], "CPU:0", to_ranks=have_some_ended)
+                runner.dummies.broadcast(batches[0], "CPU:0", to_ranks=have_some_ended)
         return ranks_with_data > 0, batches
 
     def _distribute(self, element: Any) -> object:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from tfdist.cluster.world import World
 from tfdist.data.split.generators import reproducible_checksum, seeded
-from tfdist.data.split.share import CannotSplitError, Layout, sizes_by_rank
+from tfdist.data.split.share import CannotSplitError, InputLayout, sizes_by_rank
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
@@ -60,9 +60,9 @@ class OwnLoader:
         self._iterator: Iterator[object] = iter(())
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> InputLayout:
         batch_size = (lambda: self._original.batch_size) if self._makes_shards else None
-        return Layout(batch_size, checksum=lambda: self._checksum)
+        return InputLayout(batch_size, checksum=lambda: self._checksum)
 
     def __iter__(self) -> Iterator[object]:
         batches = [list(indices) for indices in self._original.batch_sampler]

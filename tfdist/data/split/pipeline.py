@@ -37,7 +37,7 @@ from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.map_analysis import reasons_not_pure
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.data.split import transformations
-from tfdist.data.split.share import CannotSplitError, Layout, Share, sizes_by_rank
+from tfdist.data.split.share import CannotSplitError, InputLayout, Share, sizes_by_rank
 from tfdist.plans.samples import count_file_groups, own_indices
 
 _ONE_TO_ONE = ("assert_cardinality", "cache", "map", "options", "prefetch")
@@ -124,7 +124,7 @@ class _Splitter:
         checksum = zlib.crc32(json.dumps(facts).encode())
 
         is_regrouped = self._batching is not None or transformations.makes_buckets(self._batch)
-        layout = Layout(
+        layout = InputLayout(
             repeats=part.repeats,
             keeps_length=self._makes_shards or part.is_exact or not is_regrouped,
             checksum=lambda: checksum,

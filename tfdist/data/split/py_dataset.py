@@ -13,7 +13,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import slice_batch
 from tfdist.data.split.generators import common_seed, reproducible_checksum, seeded, summarize
-from tfdist.data.split.share import CannotSplitError, Layout
+from tfdist.data.split.share import CannotSplitError, InputLayout
 
 _NUM_INSPECTED = 2  # batches, from which Keras infers shapes
 _NUM_COMPARED = 64  # items of each list or array
@@ -53,8 +53,8 @@ class OwnBatches:
         self._checksum = zlib.crc32(f"{length} {checksum}".encode())
 
     @property
-    def layout(self) -> Layout:
-        return Layout(checksum=lambda: self._checksum)
+    def layout(self) -> InputLayout:
+        return InputLayout(checksum=lambda: self._checksum)
 
     def __getitem__(self, index: int) -> object:
         if index % self._world.size == self._world.rank:

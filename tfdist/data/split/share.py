@@ -15,7 +15,7 @@ class CannotSplitError(Exception):
 
 
 @dataclasses.dataclass(frozen=True)
-class Layout:
+class InputLayout:
     """How the elements that ranks read become global batches.
 
     Attributes:
@@ -41,7 +41,7 @@ class Share:
     """One pass over a rank's own elements."""
 
     dataset: tf.data.Dataset
-    layout: Layout
+    layout: InputLayout
 
 
 def sizes_by_rank(batch_size: int, world: World) -> list[int]:

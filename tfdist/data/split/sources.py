@@ -27,7 +27,7 @@ from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.split.dataset import SplitDataset, SplitInput
 from tfdist.data.split.generators import common_seed, seeded, seeded_by_rank
 from tfdist.data.split.pipeline import split_pipeline
-from tfdist.data.split.share import CannotSplitError, Layout, Share
+from tfdist.data.split.share import CannotSplitError, InputLayout, Share
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.spmd.rules.keras_losses import is_per_sample_function, is_per_sample_loss
 
@@ -100,7 +100,7 @@ def _has_default_policy(dataset: tf.data.Dataset) -> bool:
 
 
 def _share_of(
-    dataset: tf.data.Dataset, python_layout: Layout | str | None, call: Call, world: World
+    dataset: tf.data.Dataset, python_layout: InputLayout | str | None, call: Call, world: World
 ) -> Share:
     if isinstance(python_layout, str):
         raise CannotSplitError(python_layout)

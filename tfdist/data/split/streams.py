@@ -16,7 +16,7 @@ import tensorflow as tf
 from tfdist.cluster.world import World
 from tfdist.data.batches import is_batched, shard_bounds, slice_batch
 from tfdist.data.split.rows import count_rows, deserialize, RowQueue, serialize, shard_of
-from tfdist.data.split.share import Layout, sizes_by_rank
+from tfdist.data.split.share import InputLayout, sizes_by_rank
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.samples import plan_transfers, Transfer
 
@@ -82,7 +82,13 @@ class Stream:
     """
 
     def __init__(
-        self, passes: Passes, spec: object, layout: Layout, world: World, peers: Peers, name: int
+        self,
+        passes: Passes,
+        spec: object,
+        layout: InputLayout,
+        world: World,
+        peers: Peers,
+        name: int,
     ) -> None:
         self._passes = passes
         self._spec = spec

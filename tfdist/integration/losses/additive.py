@@ -18,7 +18,7 @@ from tfdist.spmd.independence import for_any_batch_size, returns_sums
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
-    """Returns whether `update(*samples)` only adds sums; False if there is any doubt.
+    """Returns whether `update(*samples)` only adds sums; False unless that is proven.
 
     It traces the update for batches of any size, without running it.
     """

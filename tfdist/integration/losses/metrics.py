@@ -329,7 +329,10 @@ def _adds_sums(metric: keras.metrics.Metric, update: Update, arguments: _Argumen
     ):
         return False
     if metric not in _is_additive:
-        with as_one_process(), current_step().having(shards=None, written={}, assigned_weights={}):
+        with (
+            as_one_process(),
+            current_step().override(shards=None, written={}, assigned_weights={}),
+        ):
             _is_additive[metric] = is_additive(
                 lambda *tensors: arguments.call(update, list(tensors)), samples
             )

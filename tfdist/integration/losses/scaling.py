@@ -207,7 +207,7 @@ def patch_average_loss(patch: Patch) -> None:
             result = original(per_example_loss, sample_weight, global_batch_size)
             dependence = current.peek(tf.convert_to_tensor(per_example_loss))
             # This holds, for example, for a generator's samples, which each replica has drawn.
-            if dependence.is_invariant or dependence.doubt:
+            if dependence.is_invariant or dependence.warning:
                 label(result, Dependence(Form.PARTIAL, degree=1))
             return result
         if global_batch_size is not None or not in_replica():

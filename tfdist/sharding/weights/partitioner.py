@@ -18,16 +18,16 @@ from tfdist.graph.op_types import (
     UNARY_IDENTITIES,
 )
 from tfdist.graph.traversal import body_of, sources_of
-from tfdist.plans.shards import Layout
+from tfdist.plans.shards import ShardLayout
 from tfdist.sharding.weights import operations
 from tfdist.sharding.weights.operations import writes
 from tfdist.sharding.weights.schedule import Lazy, Schedule
-from tfdist.sharding.weights.tensor_rules import is_lookup, Partial, TensorRules
-from tfdist.sharding.weights.variable import Sharded
+from tfdist.sharding.weights.tensor_rules import is_lookup, PartialReduction, TensorRules
+from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.xla.scopes import Outside, outside_xla
 
-Value: TypeAlias = tf.Tensor | Lazy | Partial | Sharded
-"""What stands for a tensor of the traced graph; a `Sharded` for a variable's handle."""
+Value: TypeAlias = tf.Tensor | Lazy | PartialReduction | ShardedPlacement
+"""What stands for a tensor of the traced graph; a `ShardedPlacement` for a variable's handle."""
 Results: TypeAlias = tuple[Sequence[Value], list[tf.Operation]]
 """The outputs of an operation, and the new operations that stand for its side effects."""
 
@@ -64,14 +64,14 @@ class Partitioner:
         self,
         schedule: Schedule,
         shapes: Collection[tuple[int, ...]],
-        unsharded: Sequence[Sharded] = (),
+        unsharded: Sequence[ShardedPlacement] = (),
     ) -> None:
         self._schedule = schedule
         self._shapes = shapes
         self._rules = TensorRules(schedule, shapes)
         self._unsharded = unsharded
-        self._reads: dict[Sharded, Lazy] = {}
-        self.written: set[Sharded] = set()
+        self._reads: dict[ShardedPlacement, Lazy] = {}
+        self.written: set[ShardedPlacement] = set()
         self._barrier: list[tf.Operation] = []
         self._at_end = contextlib.ExitStack()
 
@@ -81,7 +81,7 @@ class Partitioner:
         """Returns the function's outputs."""
         with self._at_end:
             outputs, _ = self._inline(graph, inputs, compiles_only_passes)
-            return [self._schedule.whole(output) for output in outputs]
+            return [self._schedule.materialize(output) for output in outputs]
 
     def _inline(
         self, graph: tf.Graph, inputs: Sequence[Value], compiles_only_passes: bool = False
@@ -95,7 +95,7 @@ class Partitioner:
             waiting: dict[tf.Operation, None] = {}
             for op in remaining:
                 operands = [values.get(tensor.name) for tensor in op.inputs]
-                needs_partial = any(isinstance(value, Partial) for value in operands)
+                needs_partial = any(isinstance(value, PartialReduction) for value in operands)
                 if needs_partial or (waiting and not waiting.keys().isdisjoint(sources_of(op))):
                     waiting[op] = None
                     continue
@@ -117,7 +117,9 @@ class Partitioner:
 
     def _finish_partials(self, values: dict[str, Value]) -> None:
         """Replaces all partial reductions by their results, with one all-gather."""
-        partials = {name: value for name, value in values.items() if isinstance(value, Partial)}
+        partials = {
+            name: value for name, value in values.items() if isinstance(value, PartialReduction)
+        }
         if not partials:
             return
         local = [partial.local for partial in partials.values()]
@@ -126,20 +128,20 @@ class Partitioner:
             values[name] = partials[name].finish(of_shards)
 
     def _copy(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        are_special = [isinstance(value, Lazy | Sharded) for value in inputs]
+        are_special = [isinstance(value, Lazy | ShardedPlacement) for value in inputs]
         marker = marker_of(op)
         if isinstance(marker, operations.ReducedGradient):
-            gradient = self._schedule.whole(inputs[0])
+            gradient = self._schedule.materialize(inputs[0])
             number = marker.number
             total = self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
             return [total], after
         if isinstance(marker, operations.Stash):
-            layout = Layout.of(op.inputs[0].shape, self._schedule.collectives.size)
+            layout = ShardLayout.of(op.inputs[0].shape, self._schedule.collectives.size)
             return [self._schedule.shard(inputs[0], layout)], after
         if isinstance(marker, operations.Unstash):
             shape = tuple(op.outputs[0].shape)
-            layout = Layout.of(shape, self._schedule.collectives.size)
-            shard = self._schedule.whole(inputs[0])
+            layout = ShardLayout.of(shape, self._schedule.collectives.size)
+            shard = self._schedule.materialize(inputs[0])
             shard.set_shape(
                 [len(layout.rows_of(self._schedule.collectives.group_rank)), layout.width]
             )
@@ -154,7 +156,7 @@ class Partitioner:
         if any(are_special) and op.type in ("Shape", "ShapeN", "Size", "VariableShape"):
             with tf.device(op.device):
                 return [_size_or_shape(op, value) for value in inputs], after
-        if any(isinstance(value, Sharded) for value in inputs):
+        if any(isinstance(value, ShardedPlacement) for value in inputs):
             return self._on_variables(op, inputs, [*after, *self._barrier])
         with tf.device(op.device) if any(are_special) else contextlib.nullcontext():
             result = self._rules.apply(op, inputs)
@@ -185,12 +187,12 @@ class Partitioner:
     def _on_variables(
         self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
     ) -> Results:
-        variables = [value for value in inputs if isinstance(value, Sharded)]
+        variables = [value for value in inputs if isinstance(value, ShardedPlacement)]
         first = variables[0]
         written = [
             value
             for index, value in enumerate(inputs)
-            if isinstance(value, Sharded) and writes(op, index)
+            if isinstance(value, ShardedPlacement) and writes(op, index)
         ]
         if op.type == "ReadVariableOp":
             return [self._read(first)], []
@@ -199,7 +201,7 @@ class Partitioner:
             and self._schedule.collectives.is_global
             and is_lookup(op, first.shape, first.layout)
         ):
-            indices = self._schedule.whole(inputs[1])
+            indices = self._schedule.materialize(inputs[1])
             with tf.device(first.device):
                 collectives = self._schedule.collectives
                 return [collectives.look_up(first.shard.sparse_read, first.layout, indices)], []
@@ -208,7 +210,7 @@ class Partitioner:
         if op.type in operations.ELEMENTWISE_WRITES and len(variables) == num_resources:
             shards = []
             for value in inputs:
-                if isinstance(value, Sharded):
+                if isinstance(value, ShardedPlacement):
                     shards.append(value.shard.handle)
                 else:
                     shards.append(self._rules.operand(value, first.shape, first.layout))
@@ -225,12 +227,12 @@ class Partitioner:
         else:
             # For example the loop of a recurrent layer, whose length may differ between ranks.
             with self._materialized(variables, written):
-                handles = [x.handle if isinstance(x, Sharded) else x for x in inputs]
+                handles = [x.handle if isinstance(x, ShardedPlacement) else x for x in inputs]
                 outputs, effects = self._on_full_tensors(op, handles, after)
             passed_on = {
                 index: x
                 for index, x in enumerate(inputs)
-                if isinstance(x, Sharded) and op.type.endswith("While")
+                if isinstance(x, ShardedPlacement) and op.type.endswith("While")
             }
             results = (
                 [passed_on.get(index, output) for index, output in enumerate(outputs)],
@@ -241,7 +243,7 @@ class Partitioner:
             self._reads.pop(variable, None)
         return results
 
-    def _read(self, variable: Sharded) -> Lazy:
+    def _read(self, variable: ShardedPlacement) -> Lazy:
         if variable not in self._reads:
             # XLA would copy a shard that it reads only to hand it to an all-gather.
             is_gathered = self._barrier and not variable.is_slot and variable not in self.written
@@ -255,7 +257,11 @@ class Partitioner:
         return self._reads[variable]
 
     def _scatter(
-        self, op: tf.Operation, variable: Sharded, inputs: list[Value], after: list[tf.Operation]
+        self,
+        op: tf.Operation,
+        variable: ShardedPlacement,
+        inputs: list[Value],
+        after: list[tf.Operation],
     ) -> Results:
         indices, values = map(self._schedule.whole, inputs)
         rows = variable.rows
@@ -282,9 +288,9 @@ class Partitioner:
             if not isinstance(value, Lazy):
                 operands.append(value)
             elif value.is_replicated:
-                operands.append(dataclasses.replace(value, compute_whole=None))
+                operands.append(dataclasses.replace(value, compute_full=None))
             else:
-                operands.append(self._schedule.whole(value))
+                operands.append(self._schedule.materialize(value))
         predicate = operands.pop(0)
 
         def branch(name: str) -> list[tf.Tensor]:
@@ -303,12 +309,12 @@ class Partitioner:
 
     @contextlib.contextmanager
     def _materialized(
-        self, variables: Sequence[Sharded], written: Collection[Sharded]
+        self, variables: Sequence[ShardedPlacement], written: Collection[ShardedPlacement]
     ) -> Iterator[None]:
         """Returns a context in which the variables themselves hold their full values."""
         copies = {sharded: first_copy(sharded.variable()) for sharded in variables}
         for sharded, copy in copies.items():
-            full = self._schedule.whole(self._read(sharded))
+            full = self._schedule.materialize(self._read(sharded))
             with tf.device(sharded.device), outside_xla():
                 fill(copy, full)
         yield
@@ -321,7 +327,7 @@ class Partitioner:
 
 
 def _size_or_shape(op: tf.Operation, value: Value) -> tf.Tensor:
-    if not isinstance(value, Lazy | Sharded):
+    if not isinstance(value, Lazy | ShardedPlacement):
         return tf.shape(value, op.outputs[0].dtype)
     return tf.constant(
         math.prod(value.shape) if op.type == "Size" else value.shape, op.outputs[0].dtype

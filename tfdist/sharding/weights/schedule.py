@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist.plans.shards import Layout
+from tfdist.plans.shards import ShardLayout
 from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.xla.scopes import end_segment, is_compiled
 
@@ -18,7 +18,7 @@ class Lazy:
 
     Attributes:
         compute_shard: None if the shard must be cut out of the whole.
-        compute_whole: None if the shards are gathered.
+        compute_full: None if the shards are gathered.
         is_replicated: Whether it is known to be equal on all ranks, so that their shards make up
             the whole.
         is_update: Whether it comes from a reduced gradient or optimizer state, which are only
@@ -26,9 +26,9 @@ class Lazy:
     """
 
     shape: tuple[int, ...]
-    layout: Layout
+    layout: ShardLayout
     compute_shard: Callable[[], tf.Tensor] | None
-    compute_whole: Callable[[], tf.Tensor] | None = None
+    compute_full: Callable[[], tf.Tensor] | None = None
     is_replicated: bool = True
     is_update: bool = False
     shard: tf.Tensor | None = None
@@ -39,7 +39,7 @@ class _Block:
     """Consecutive operations, with the weights that they need and the gradients they produce."""
 
     gathered_bytes: int = 0
-    wholes: dict[Lazy, tf.Tensor] = dataclasses.field(default_factory=dict)
+    materialized: dict[Lazy, tf.Tensor] = dataclasses.field(default_factory=dict)
     gradients: list[Lazy] = dataclasses.field(default_factory=list)
     operations: list[tf.Operation] = dataclasses.field(default_factory=list)
     end: list[tf.Operation] = dataclasses.field(default_factory=list)
@@ -64,31 +64,31 @@ class Schedule:
         self._current = _Block()
         self._prefetch_after: list[tf.Operation] = []
 
-    def whole(self, value: Lazy | tf.Tensor) -> tf.Tensor:
+    def materialize(self, value: Lazy | tf.Tensor) -> tf.Tensor:
         """Returns the full tensor, and gathers it unless one of the last two blocks has."""
         if not isinstance(value, Lazy):
             return value
         for block in (self._current, self._previous):
-            if value in block.wholes:
-                return block.wholes[value]
-        full = value.compute_whole() if value.compute_whole else self._gather(value)
-        self._current.wholes[value] = full
+            if value in block.materialized:
+                return block.materialized[value]
+        full = value.compute_full() if value.compute_full else self._gather(value)
+        self._current.materialized[value] = full
         return full
 
-    def shard(self, value: Lazy | tf.Tensor, layout: Layout) -> tf.Tensor:
+    def shard(self, value: Lazy | tf.Tensor, layout: ShardLayout) -> tf.Tensor:
         """Returns this rank's shard of a tensor."""
         if isinstance(value, Lazy) and value.layout == layout and value.compute_shard:
             if value.shard is None:
                 value.shard = value.compute_shard()
             return value.shard
-        full = self.whole(value)
+        full = self.materialize(value)
         rows = layout.rows_of(self.collectives.group_rank)
         with tf.device(full.device):  # a slice may be a view, which would keep the whole alive
             return tf.gather(tf.reshape(full, layout[:2]), tf.range(rows.start, rows.stop))
 
     def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...], number: int) -> Lazy:
         """Returns the sum over all ranks, sent with the next block's gathers at the latest."""
-        layout = Layout.of(shape, self.collectives.size)
+        layout = ShardLayout.of(shape, self.collectives.size)
         gradient.set_shape(shape)
         total = Lazy(
             shape,

@@ -16,7 +16,7 @@ from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_with_shape, Stash, Unstash
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.variable import Sharded
+from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.sharding.weights.weight_sharding import sharded_among, WeightSharding
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.step.runner import StepRunner
@@ -64,7 +64,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
                 sharded.keep(sharded.read().numpy(), is_changed=sharded.is_changed)
         for variable in map(unwrap, model_variables(copied)):
             placement = placement_of(variable)
-            if isinstance(placement, Sharded):
+            if isinstance(placement, ShardedPlacement):
                 placement.stage, *others = variable.tfdist_stage_ranks
                 if others:  # tied: the stages that share it all-reduce its whole gradient
                     set_placement([variable, placement.variable()], REPLICATED)
@@ -108,8 +108,10 @@ class StageWeightSharding(WeightSharding, StageWeights):
             return mark_with_shape(stashed, Unstash(), variable.shape)
         return stashed
 
-    def _arrangement(self, variables: Sequence[Sharded]) -> list[tuple[Sharded, int, int]]:
-        """Returns each variable with the arguments of `Sharded.arrange` for the traced step."""
+    def _arrangement(
+        self, variables: Sequence[ShardedPlacement]
+    ) -> list[tuple[ShardedPlacement, int, int]]:
+        """Returns each variable with the arguments of `ShardedPlacement.arrange` for the traced step."""
         size = self._collectives.size
         arrangement = []
         for sharded in variables:
@@ -122,9 +124,9 @@ class StageWeightSharding(WeightSharding, StageWeights):
         self,
         graph: tf.Graph,
         inputs: Sequence[Value],
-        used: Sequence[Sharded],
-        unsharded: Sequence[Sharded],
-    ) -> tuple[list[tf.Tensor], set[Sharded]]:
+        used: Sequence[ShardedPlacement],
+        unsharded: Sequence[ShardedPlacement],
+    ) -> tuple[list[tf.Tensor], set[ShardedPlacement]]:
         for sharded, size, index in self._arrangement(used):
             sharded.arrange(size, index)
         if not self._jit:
@@ -138,7 +140,9 @@ class StageWeightSharding(WeightSharding, StageWeights):
 
         def copy() -> list[tf.Tensor]:
             capture = tf.compat.v1.get_default_graph().capture
-            captured = [value if isinstance(value, Sharded) else capture(value) for value in inputs]
+            captured = [
+                value if isinstance(value, ShardedPlacement) else capture(value) for value in inputs
+            ]
             return partitioner.run(graph, captured, compiles_only_passes=True)
 
         devices = tf.distribute.get_strategy().extended.worker_devices
@@ -147,7 +151,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
         return outputs, partitioner.written
 
     def _preparation(
-        self, used: Sequence[Sharded], written: Collection[Sharded]
+        self, used: Sequence[ShardedPlacement], written: Collection[ShardedPlacement]
     ) -> Callable[[], None]:
         variables = used
         if self._pipeline is not None:
@@ -162,8 +166,8 @@ class StageWeightSharding(WeightSharding, StageWeights):
         return prepare
 
 
-def _stage_of(sharded: Sharded) -> int:
+def _stage_of(sharded: ShardedPlacement) -> int:
     if not sharded.is_slot:
         return sharded.stage
     weight = cast(tf.Variable, sharded.variable()).tfdist_slot_of
-    return cast(Sharded, placement_of(weight)).stage
+    return cast(ShardedPlacement, placement_of(weight)).stage

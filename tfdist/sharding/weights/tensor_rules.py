@@ -11,7 +11,7 @@ from tfdist.graph.copying import copy_operation
 from tfdist.graph.op_types import (
     RESHAPES,
 )
-from tfdist.plans.shards import Layout
+from tfdist.plans.shards import ShardLayout
 from tfdist.sharding.weights.operations import (
     ELEMENTWISE,
     is_weight,
@@ -24,7 +24,7 @@ from tfdist.sharding.weights.schedule import Lazy, Schedule
 Operand: TypeAlias = Lazy | tf.Tensor
 
 
-class Partial(NamedTuple):
+class PartialReduction(NamedTuple):
     """A reduction of this rank's shard, such as a squared norm. `finish` combines all ranks'."""
 
     local: tf.Tensor
@@ -44,7 +44,9 @@ class TensorRules:
         self._collectives = schedule.collectives
         self._shapes = shapes
 
-    def apply(self, op: tf.Operation, inputs: Sequence[Operand]) -> Operand | Partial | None:
+    def apply(
+        self, op: tf.Operation, inputs: Sequence[Operand]
+    ) -> Operand | PartialReduction | None:
         """Returns an operation's only result; None if it must run on full tensors now."""
         if not inputs or len(op.outputs) != 1:
             return None
@@ -66,7 +68,7 @@ class TensorRules:
                 first,
                 shape=shape,
                 compute_shard=lambda: self._schedule.shard(first, first.layout),
-                compute_whole=self._again(op, inputs),
+                compute_full=self._again(op, inputs),
             )
         if op.type == "Transpose" and shape is not None:
             return self._deferred(op, inputs, shape)
@@ -87,16 +89,18 @@ class TensorRules:
         ):
             shard = self._schedule.shard(first, first.layout)
             return self._collectives.look_up(
-                lambda rows: tf.gather(shard, rows), first.layout, self._schedule.whole(inputs[1])
+                lambda rows: tf.gather(shard, rows),
+                first.layout,
+                self._schedule.materialize(inputs[1]),
             )
         return None
 
-    def operand(self, value: Operand, shape: tuple[int, ...], layout: Layout) -> tf.Tensor:
+    def operand(self, value: Operand, shape: tuple[int, ...], layout: ShardLayout) -> tf.Tensor:
         """Returns what an elementwise operation on shards takes in place of an input."""
         value_shape = value.shape if isinstance(value, Lazy) else static_shape(value)
         if value_shape == shape:
             return self._schedule.shard(value, layout)
-        full = self._schedule.whole(value)
+        full = self._schedule.materialize(value)
         with tf.device(full.device):
             if value_shape is not None and math.prod(value_shape) == 1:
                 return tf.reshape(full, []) if value_shape else full
@@ -160,7 +164,7 @@ class TensorRules:
     ) -> Lazy:
         return Lazy(
             shape,
-            Layout.of(shape, self._collectives.size),
+            ShardLayout.of(shape, self._collectives.size),
             None,
             self._again(op, inputs),
             is_replicated=False,
@@ -174,7 +178,7 @@ class TensorRules:
 
         return compute
 
-    def _reduction(self, op: tf.Operation, value: Lazy) -> Partial:
+    def _reduction(self, op: tf.Operation, value: Lazy) -> PartialReduction:
         shard = self._schedule.shard(value, value.layout)
         combine = REDUCTIONS[op.type]
         (traced,) = op.outputs
@@ -188,10 +192,12 @@ class TensorRules:
 
         if shard.dtype.size == 2:
             shard = tf.cast(shard, tf.float32)
-        return Partial(tf.nn.l2_loss(shard) if op.type == "L2Loss" else combine(shard), finish)
+        return PartialReduction(
+            tf.nn.l2_loss(shard) if op.type == "L2Loss" else combine(shard), finish
+        )
 
 
-def is_lookup(op: tf.Operation, shape: tuple[int, ...], layout: Layout) -> bool:
+def is_lookup(op: tf.Operation, shape: tuple[int, ...], layout: ShardLayout) -> bool:
     """Returns whether a gather takes rows of floats from a matrix that is sharded by rows."""
     is_by_rows = not op.get_attr("batch_dims") and (
         op.type == "ResourceGather" or tf.get_static_value(op.inputs[2]) == 0

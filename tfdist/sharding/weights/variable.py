@@ -17,7 +17,7 @@ from tensorflow.python.saved_model.save_context import in_save_context
 from tfdist._compat.variables import fill, first_copy, read_copy
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
-from tfdist.plans.shards import Layout
+from tfdist.plans.shards import ShardLayout
 from tfdist.state.placement import Placement, set_placement
 from tfdist.xla.scopes import is_compiled
 
@@ -31,13 +31,13 @@ class Store(Protocol):
     is_idle: bool
     is_in_step: bool
 
-    def back_up(self, variables: Sequence[Sharded]) -> None: ...
-    def gather(self, sharded: Sharded) -> np.ndarray: ...
-    def register(self, variables: Sequence[Sharded]) -> None: ...
-    def synchronize(self, variables: Sequence[Sharded]) -> None: ...
+    def back_up(self, variables: Sequence[ShardedPlacement]) -> None: ...
+    def gather(self, sharded: ShardedPlacement) -> np.ndarray: ...
+    def register(self, variables: Sequence[ShardedPlacement]) -> None: ...
+    def synchronize(self, variables: Sequence[ShardedPlacement]) -> None: ...
 
 
-class Sharded(Placement):
+class ShardedPlacement(Placement):
     """Takes over the values of a variable, and leaves it empty. They are in one of three places.
 
     - In host memory, after it was created or assigned.
@@ -103,7 +103,7 @@ class Sharded(Placement):
 
     def arrange(self, num_shards: int, index: int) -> None:
         """Sets which shard this rank is to hold; none if `index` is `num_shards`."""
-        self.layout = Layout.of(self.shape, num_shards)
+        self.layout = ShardLayout.of(self.shape, num_shards)
         self.rows = self.layout.rows_of(index)
         self.shard_shape = len(self.rows), self.layout.width
 
@@ -331,7 +331,7 @@ class _Intercepted(ResourceVariable):
 
     @property
     def handle(self) -> tf.Tensor:
-        sharded: Sharded = self._handle.tfdist_sharded
+        sharded: ShardedPlacement = self._handle.tfdist_sharded
         if tf.executing_eagerly():
             sharded.materialize()
         elif tf.inside_function() and not sharded.store.is_in_step and not in_save_context():
@@ -383,7 +383,7 @@ class _Intercepted(ResourceVariable):
         return super().assign_sub(delta, *args, **kwargs)
 
 
-def _materialize_in_each_call(sharded: Sharded) -> None:
+def _materialize_in_each_call(sharded: ShardedPlacement) -> None:
     """Makes each call of the function that is being traced materialize a variable.
 
     Tracing is too early: Keras traces layers only to learn their shapes, and steps may run between

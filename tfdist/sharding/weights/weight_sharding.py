@@ -35,7 +35,7 @@ from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_gradient
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.variable import Sharded
+from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.state.store import Recoverable
 from tfdist.step.features import optimizer_features
@@ -69,7 +69,7 @@ class WeightSharding(Weights, Recoverable):
         self._group = runner.group
         self._store = store
         self._fusion_bytes = fusion_bytes
-        self._sharded = weakref.WeakSet[Sharded]()
+        self._sharded = weakref.WeakSet[ShardedPlacement]()
         self._is_chief = runner.group.rank == 0
         runner.state.register_recoverable(self)
 
@@ -111,7 +111,7 @@ class WeightSharding(Weights, Recoverable):
             with tf.init_scope():
                 # Else the first run of a traced step initializes it.
                 if first_copy(variable).is_initialized():
-                    self._sharded.add(Sharded(variable, self._store))
+                    self._sharded.add(ShardedPlacement(variable, self._store))
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         in_use = optimizer_features(getattr(call.model, "optimizer", None) if trains else None)
@@ -126,7 +126,7 @@ class WeightSharding(Weights, Recoverable):
                 mib = sum(size_bytes(sharded.variable()) for sharded in weights) / 2**20
                 notice(
                     _log,
-                    "Sharded %d variables (%.1f MiB) over %d ranks.",
+                    "ShardedPlacement %d variables (%.1f MiB) over %d ranks.",
                     len(weights),
                     mib,
                     self._store.num_shards,
@@ -254,7 +254,7 @@ class WeightSharding(Weights, Recoverable):
         self._unwatch(used)
         return structured_like(graph, outputs)
 
-    def _unwatch(self, variables: Sequence[Sharded]) -> None:
+    def _unwatch(self, variables: Sequence[ShardedPlacement]) -> None:
         """Keeps calls of the functions being traced from asking for the variables' handles."""
         graph = tf.compat.v1.get_default_graph()
         while graph.building_function:
@@ -266,9 +266,9 @@ class WeightSharding(Weights, Recoverable):
         self,
         graph: tf.Graph,
         inputs: Sequence[Value],
-        used: Sequence[Sharded],
-        unsharded: Sequence[Sharded],
-    ) -> tuple[list[tf.Tensor], set[Sharded]]:
+        used: Sequence[ShardedPlacement],
+        unsharded: Sequence[ShardedPlacement],
+    ) -> tuple[list[tf.Tensor], set[ShardedPlacement]]:
         """Returns the outputs of the partitioned graph, and the variables that it writes."""
         partitioner = Partitioner(
             Schedule(self._collectives, self._fusion_bytes),
@@ -278,7 +278,7 @@ class WeightSharding(Weights, Recoverable):
         return partitioner.run(graph, inputs), partitioner.written
 
     def _preparation(
-        self, used: Sequence[Sharded], written: Collection[Sharded]
+        self, used: Sequence[ShardedPlacement], written: Collection[ShardedPlacement]
     ) -> Callable[[], None]:
         """Returns a function that makes the shards current before each run of the traced step."""
         world = self._group.global_world
@@ -296,7 +296,7 @@ class WeightSharding(Weights, Recoverable):
 
         return prepare
 
-    def _register(self, captured: Sequence[tf.Tensor]) -> list[Sharded]:
+    def _register(self, captured: Sequence[tf.Tensor]) -> list[ShardedPlacement]:
         handles = [tensor for tensor in captured if hasattr(tensor, "tfdist_sharded")]
         candidates = [handle.tfdist_sharded for handle in handles]
         candidates.sort(key=lambda sharded: sharded.order)
@@ -365,8 +365,8 @@ class TableSharding(WeightSharding):
                 sharded.gather_to_host()
 
 
-def sharded_among(variables: Iterable[tf.Variable]) -> list[Sharded]:
+def sharded_among(variables: Iterable[tf.Variable]) -> list[ShardedPlacement]:
     """Returns the placements of the sharded variables, without duplicates."""
     placements = (placement_of(unwrap(variable)) for variable in variables)
-    sharded = [placement for placement in placements if isinstance(placement, Sharded)]
+    sharded = [placement for placement in placements if isinstance(placement, ShardedPlacement)]
     return list(dict.fromkeys(sharded))

@@ -72,7 +72,7 @@ class StepReplica:
 
     @property
     def hidden_replica_count(self) -> Literal["", "program", "model"]:
-        return self._reads.unexplained(self._step.model)
+        return self._reads.untracked(self._step.model)
 
     def mask_dummy(self, tensor: tf.Tensor, neutral: float = 0) -> tf.Tensor:
         return self._context.mask_dummy(tensor, neutral)

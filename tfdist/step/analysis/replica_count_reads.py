@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Literal
 
-from tfdist.dataflow.replica_count import Reading, replica_count
+from tfdist.dataflow.replica_count import CountRead, replica_count
 from tfdist.graph.user_code import is_library_module
 
 _LIMIT = 64  # a callback may read it in every step
@@ -30,7 +30,7 @@ class Use(enum.IntFlag):
 
     READ = 1
     MULTIPLIED = 2
-    UNEXPLAINED = 4
+    UNTRACKED = 4
 
 
 class ReplicaCountReads:
@@ -44,8 +44,8 @@ class ReplicaCountReads:
         self._has_any = False
         self._agreed: Use | None = None
         self.num_products = 0
-        self._of_program: list[Reading] = []
-        self._of_models: weakref.WeakKeyDictionary[object, list[Reading]] = (
+        self._of_program: list[CountRead] = []
+        self._of_models: weakref.WeakKeyDictionary[object, list[CountRead]] = (
             weakref.WeakKeyDictionary()
         )
 
@@ -56,14 +56,14 @@ class ReplicaCountReads:
         """
         owner = frame.f_locals.get("self") if model is None else model
         if hasattr(type(owner), "train_step"):
-            readings = self._of_models.setdefault(owner, [])
+            reads = self._of_models.setdefault(owner, [])
         else:
-            readings = self._of_program
+            reads = self._of_program
 
-        unexplained = [reading for reading in readings if not reading.is_explained]
-        readings[:] = [*unexplained[:_LIMIT], Reading(replicas, self._count_product)]
+        untracked = [read for read in reads if not read.has_tracked_use]
+        reads[:] = [*untracked[:_LIMIT], CountRead(replicas, self._count_product)]
         self._has_any = True
-        return replica_count(readings[-1])
+        return replica_count(reads[-1])
 
     def agree(self, gather: Callable[[int], Sequence[int]]) -> None:
         """Fixes `uses` for a Keras method, as the union over ranks: often only one prints.
@@ -82,16 +82,16 @@ class ReplicaCountReads:
         uses = Use.READ if self._has_any else Use(0)
         if self.num_products:
             uses |= Use.MULTIPLIED
-        if self.unexplained(None):
-            uses |= Use.UNEXPLAINED
+        if self.untracked(None):
+            uses |= Use.UNTRACKED
         return uses
 
     def _count_product(self) -> None:
         self.num_products += 1
 
-    def unexplained(self, model: object) -> Literal["", "program", "model"]:
+    def untracked(self, model: object) -> Literal["", "program", "model"]:
         """Returns who has read the count without a visible use of it, or "" if nobody has."""
         of_model = [] if model is None else self._of_models.get(model, [])
-        if not all(reading.is_explained for reading in of_model):
+        if not all(read.has_tracked_use for read in of_model):
             return "model"
-        return "" if all(reading.is_explained for reading in self._of_program) else "program"
+        return "" if all(read.has_tracked_use for read in self._of_program) else "program"

@@ -38,20 +38,20 @@ class SizesNeededError(Exception):
 
 
 @dataclasses.dataclass
-class SizeOffer:
+class StaticSizes:
     """What `BySize` tells the step that it calls.
 
     Attributes:
         sizes: The global size of each batched argument; None until the step has asked for them.
-        is_declined: Set by a step that turns out to have no use for them.
+        are_unused: Set by a step that turns out to have no use for them.
     """
 
     sizes: tuple[int, ...] | None = None
-    is_declined: bool = False
+    are_unused: bool = False
 
 
-current_offer: contextvars.ContextVar[SizeOffer | None] = contextvars.ContextVar(
-    "tfdist_size_offer", default=None
+current_sizes: contextvars.ContextVar[StaticSizes | None] = contextvars.ContextVar(
+    "tfdist_static_sizes", default=None
 )
 
 
@@ -78,7 +78,7 @@ class BySize:
         # Only the first call is certain to trace on all ranks, so only it may ask.
         if not self._has_run and self._can_exchange():
             try:
-                result = _call_with(SizeOffer(), self._step, batch)
+                result = _call_with(StaticSizes(), self._step, batch)
             except SizesNeededError as request:
                 self._by_size = {}
                 self._is_optional = request.is_optional
@@ -95,9 +95,9 @@ class BySize:
             if self._is_optional and len(self._by_size) == _MAX_OPTIONAL_TRACES:
                 return self._step(batch)
             self._by_size[sizes] = self._retraced()
-        offer = SizeOffer(sizes)
-        result = _call_with(offer, self._by_size[sizes], batch)
-        if offer.is_declined:
+        static = StaticSizes(sizes)
+        result = _call_with(static, self._by_size[sizes], batch)
+        if static.are_unused:
             self._step = self._by_size[sizes]
             self._by_size = None
         return result
@@ -119,12 +119,12 @@ class BySize:
         return getattr(object.__getattribute__(self, "_step"), name)
 
 
-def _call_with(offer: SizeOffer, step: StepFunction, batch: object) -> object:
-    token = current_offer.set(offer)
+def _call_with(static: StaticSizes, step: StepFunction, batch: object) -> object:
+    token = current_sizes.set(static)
     try:
         return step(batch)
     finally:
-        current_offer.reset(token)
+        current_sizes.reset(token)
 
 
 def static_sizes(batch: object) -> tuple[int, ...] | None:

@@ -31,7 +31,7 @@ class PartitionedStep:
         trace: The step.
         arguments: The arguments of each local replica.
         has_one_size: Whether all batched arguments are known to have one batch size.
-        obstacle: A reason to run on the whole batch, if the caller knows one.
+        fallback_reason: A reason to run on the whole batch, if the caller knows one.
 
     Attributes:
         trace: The step.
@@ -47,7 +47,7 @@ class PartitionedStep:
         all_reduce: AllReduce,
         *,
         has_one_size: bool,
-        obstacle: str,
+        fallback_reason: str,
     ) -> None:
         self.trace = trace
         self._step = step
@@ -58,7 +58,7 @@ class PartitionedStep:
         self._arguments = [list(copies) for copies in columns if is_data(copies[0])]
         self._batches = self._find_batches(has_one_size)
         if trace.sizes and max(trace.sizes) == 1:
-            obstacle = ONE_SAMPLE
+            fallback_reason = ONE_SAMPLE
         self.plan = plan_graph(
             trace.graph,
             self._input_values(),
@@ -67,7 +67,7 @@ class PartitionedStep:
             # XLA would compile the rest of the step again for each number of selected rows.
             shards_selections=not is_compiled(),
             has_gathered_inputs=bool(self.gathered_inputs),
-            obstacle=obstacle,
+            fallback_reason=fallback_reason,
         )
 
     def _find_batches(self, has_one_size: bool) -> dict[int, Batch]:
@@ -184,14 +184,14 @@ class PartitionedStep:
             is_short = tf.less(total, mesh.size)
             are_empty = [tf.equal(count, 0) for count in counts]
             to_ranks = is_short if group.active_world.has_peers else False
-            offered = dummies.offer(
+            received = dummies.broadcast(
                 shards[0], mesh.devices[0], to_ranks=to_ranks, to_devices=is_short
             )
         for replica, shard in enumerate(shards):
             if not shard[0].shape[0]:
                 device = mesh.devices[replica]
                 shards[replica] = dummies.fill(
-                    shard, device, are_empty[replica], offered, may_invent=is_numeric(shard)
+                    shard, device, are_empty[replica], received, may_invent=is_numeric(shard)
                 )
         return [list(tensors) for tensors in zip(*shards, strict=True)]
 

@@ -34,7 +34,7 @@ class GroupMesh:
 
     def all_reduce(self, values: list[Locals]) -> list[Locals]:
         # Compression residuals are found by this count, which must not depend on the plan.
-        with tf.device(None), self._step.having(num_reductions=self._step.num_reductions):
+        with tf.device(None), self._step.override(num_reductions=self._step.num_reductions):
             totals = self._all_reduce([[_as_real(term) for term in terms] for terms in values])
             if len(self.devices) == 1:
                 copies = [[total] for total in totals]

@@ -116,7 +116,7 @@ class _OptimizerCall:
             shards = [copy.copy(shard) for shard in shards]
             for shard in shards:
                 shard.has_samples = True
-        with step.having(shards=shards), tf.device(None):
+        with step.override(shards=shards), tf.device(None):
             tf.distribute.get_strategy().extended._call_for_each_replica(
                 self._on_replica, (gradients,), {}
             )

@@ -100,16 +100,16 @@ class Partitioning:
             return None
 
         call = current_call()
-        offer = batch_sizes.current_offer.get()
+        static = batch_sizes.current_sizes.get()
         if call is not None and has_unbuilt_layers(step.model):
             attempt = self._building_layers(step, fn, arguments, call, sizes)
         else:
-            attempt = self._attempt(step, fn, arguments, offer.sizes if offer else None)
+            attempt = self._attempt(step, fn, arguments, static.sizes if static else None)
         circumstance = self._circumstance(call)
         if circumstance:
             self._report_per_replica(step, circumstance, attempt)
             return None
-        if not attempt.per_replica and (offer is None or offer.sizes is None):
+        if not attempt.per_replica and (static is None or static.sizes is None):
             attempt = self._with_static_sizes(step, fn, arguments, sizes, attempt)
 
         if attempt.step is not None and not attempt.per_replica:
@@ -118,8 +118,8 @@ class Partitioning:
             warns = not is_single or batch_sizes.nominal_size(call) == 1
             self._reporter.partitioned(step.name, attempt.step, warns=warns)
             return attempt.step
-        if offer is not None:
-            offer.is_declined = True
+        if static is not None:
+            static.are_unused = True
         reason = attempt.per_replica or f"fails on the global batch ({_summary(attempt.error)})"
         if attempt.step is None or reason == replica_style.HAS_LOCAL_CONSTANT:
             attempt = self._on_one_shard(step, fn, arguments, attempt)
@@ -212,7 +212,7 @@ class Partitioning:
         call = current_call() if step.model is not None else None
         num_products = self._reads.num_products
         try:
-            with step.having(has_read_sizes=False), recording_batch_size_reads(step):
+            with step.override(has_read_sizes=False), recording_batch_size_reads(step):
                 trace = trace_globally(fn, arguments[0], sizes)
                 has_read_size = step.has_read_sizes
         except UsageError:
@@ -229,7 +229,7 @@ class Partitioning:
             self._context,
             self._all_reduce,
             has_one_size=batch_sizes.takes_arrays(call),
-            obstacle=ONE_SAMPLE if nominal == 1 and not sizes else "",
+            fallback_reason=ONE_SAMPLE if nominal == 1 and not sizes else "",
         )
         replicas = self._group.global_world.num_replicas
         reason = replica_style.why_per_replica(
@@ -290,7 +290,7 @@ class Partitioning:
             if not has_constant and not may_match and not has_unbuilt_layers(step.model):
                 return attempt
 
-        if sizes is None and batch_sizes.current_offer.get() is not None:
+        if sizes is None and batch_sizes.current_sizes.get() is not None:
             raise batch_sizes.SizesNeededError(is_optional=not is_required)
         if sizes is None:
             sizes = batch_sizes.fixed_sizes(call, arguments[0])

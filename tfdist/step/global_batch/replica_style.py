@@ -34,11 +34,11 @@ def why_per_replica(
     has_scaled_batch = Use.MULTIPLIED in reads.uses and model is not None
     if has_scaled_batch and has_local_constant(plan, replicas, batch_size):
         return HAS_LOCAL_CONSTANT
-    if reads.unexplained(model) == "model" or any(map(_has_count, plan.graphs)):
+    if reads.untracked(model) == "model" or any(map(_has_count, plan.graphs)):
         return USES_COUNT
     kinds = {node.kind for node in walk(plan.block)}
     is_per_sample = not plan.gathers and not kinds & {Kind.SELECT, Kind.LOCAL_LOOKUP}
-    may_hide_count = Use.UNEXPLAINED in reads.uses and model is not None and is_per_sample
+    may_hide_count = Use.UNTRACKED in reads.uses and model is not None and is_per_sample
     if may_hide_count and _scales_by_inverse(plan, replicas):
         return USES_COUNT
 
@@ -53,8 +53,8 @@ def why_per_replica(
 
 def doubt_about(plan: Plan) -> str:
     """Returns why a step may give another result on shards than its plan would; "" if it cannot."""
-    if plan.obstacle and plan.obstacle != ONE_SAMPLE:
-        return plan.obstacle
+    if plan.fallback_reason and plan.fallback_reason != ONE_SAMPLE:
+        return plan.fallback_reason
     if plan.gathers:
         return f"{plan.gathers[0].operation} at {plan.gathers[0].line} may need other samples"
     if COLLECTIVES not in replica_uses(plan.graphs):

@@ -49,9 +49,9 @@ class Reporter:
         """Reports a planned step; unless it `warns`, a lack of speed-up is no news."""
         plan = step.plan
         inputs = step.gathered_inputs
-        if plan.obstacle:
-            remedy = "Larger batches are sharded" if plan.obstacle == ONE_SAMPLE else _REMEDY
-            self.whole_batch(name, plan.obstacle, remedy, warns=warns)
+        if plan.fallback_reason:
+            remedy = "Larger batches are sharded" if plan.fallback_reason == ONE_SAMPLE else _REMEDY
+            self.whole_batch(name, plan.fallback_reason, remedy, warns=warns)
             return
         fraction = plan.sharded_fraction
         gathers = [*inputs, *map(str, plan.gathers)]

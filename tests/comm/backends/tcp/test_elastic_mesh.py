@@ -133,7 +133,7 @@ def test_joining_workers_ask_and_are_admitted():
 def test_a_rank_that_sends_heartbeats_is_awaited(busy):
     def work(backend, mesh):
         exchange(backend)
-        mesh.patience_s = 0.8
+        mesh.drop_slow_s = 0.8
         for _ in range(40 * (mesh.rank == busy)):
             mesh.send_heartbeat()
             time.sleep(0.1)
@@ -148,7 +148,7 @@ def test_a_straggler_is_evicted():
 
     def work(backend, mesh):
         assert exchange(backend)[0] == 3
-        mesh.patience_s = 1.5
+        mesh.drop_slow_s = 1.5
         if mesh.rank == 1:
             continued.wait()
             with pytest.raises(SystemExit) as end:
@@ -180,7 +180,7 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
         meshes[mesh.rank] = mesh
         assert exchange(backend)[0] == 3
         connected.wait()
-        mesh.patience_s = 1.5
+        mesh.drop_slow_s = 1.5
         if mesh.rank != late:
             return exchange(backend)[0]
         read = mesh._read

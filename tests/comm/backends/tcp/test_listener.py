@@ -17,7 +17,7 @@ from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.handshake import call
 from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL
 from tfdist.comm.backends.tcp.listener import bind, MAX_PENDING
-from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
+from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, SocketMesh
 from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
@@ -105,7 +105,7 @@ def test_a_generated_key_is_shared_and_required():
     def work(first):
         allgather = TcpControlPlane(TcpTransport(first)).all_gather_strings
         with contextlib.closing(
-            Mesh(first.rank, find_addresses(allgather), 10.0, generate_key(allgather))
+            SocketMesh(first.rank, find_addresses(allgather), 10.0, generate_key(allgather))
         ) as mesh:
             with client(mesh) as connection:
                 return allgather(str(call(connection, _HELLO.pack(_MAGIC, mesh._job, 5, 1), b"")))
@@ -147,6 +147,6 @@ def test_a_passing_lack_of_file_descriptors_is_forgotten(monkeypatch):
         raise OSError(errno.EMFILE, "")
 
     monkeypatch.setattr(socket.socket, "accept", accept_later)
-    with contextlib.closing(Mesh(0, addresses(1), 10.0)) as mesh, client(mesh) as connection:
+    with contextlib.closing(SocketMesh(0, addresses(1), 10.0)) as mesh, client(mesh) as connection:
         assert call(connection, _HELLO.pack(_MAGIC, mesh._job, 5, 1), mesh._secret)
         assert mesh._listener.failure is None

@@ -16,7 +16,7 @@ from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.handshake import call, ServerHandshake
-from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, Mesh
+from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, SocketMesh
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, InvalidArgumentError
@@ -41,7 +41,7 @@ def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
     ranks = range(len(endpoints)) if ranks is None else ranks
 
     def work(rank):
-        with contextlib.closing(Mesh(rank, endpoints, timeout_s)) as mesh:
+        with contextlib.closing(SocketMesh(rank, endpoints, timeout_s)) as mesh:
             try:
                 result = action(mesh)
             except BaseException:
@@ -138,7 +138,7 @@ def test_a_rank_that_is_started_again_while_others_start():
     endpoints = addresses(3)
 
     def start(rank):
-        with contextlib.closing(Mesh(rank, endpoints, 20.0)) as mesh:
+        with contextlib.closing(SocketMesh(rank, endpoints, 20.0)) as mesh:
             return TcpControlPlane(TcpTransport(mesh)).all_gather_array(np.array([rank])).tolist()
 
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
@@ -163,7 +163,7 @@ def test_a_port_that_is_taken():
     (address,) = addresses(1)
     with socket.create_server(("127.0.0.1", int(address.split(":")[1]))):
         with pytest.raises(OSError, match=f"Received: {address}"):
-            Mesh(0, [address], 1)
+            SocketMesh(0, [address], 1)
 
 
 def test_the_start_timeout(monkeypatch):

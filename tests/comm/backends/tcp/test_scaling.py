@@ -86,7 +86,7 @@ def test_an_unanswered_handshake_is_subject_to_patience_and_interrupts(monkeypat
             return
         together.wait()
         request = transport.send(np.ones(1), 0)
-        mesh.patience_s = 0.3
+        mesh.drop_slow_s = 0.3
         with pytest.raises(ConnectionError, match="too long"):
             transport.wait_all([request])
         interrupt.reason = "rank 0 left"
@@ -135,7 +135,7 @@ def test_a_port_that_is_blocked_after_the_start_is_named(firewall, monkeypatch):
 
     def work(mesh):
         transport = TcpTransport(mesh)
-        mesh.patience_s = 3
+        mesh.drop_slow_s = 3
         together.wait()
         if mesh.rank == 0:
             block(mesh)
@@ -195,7 +195,7 @@ from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 
 mesh._UNREACHABLE_MS = 1000
 rank = int(sys.argv[1])
-mailbox = TcpMailbox(mesh.Mesh(rank, sys.argv[2:], 30))
+mailbox = TcpMailbox(mesh.SocketMesh(rank, sys.argv[2:], 30))
 print("ready", flush=True)
 sys.stdin.read()
 mailbox.send(1 - rank, {"ask": True})

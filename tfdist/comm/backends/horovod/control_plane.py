@@ -15,7 +15,7 @@ from tfdist.comm.backends.control_plane import Buffers, ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
 from tfdist.comm.backends.tcp.transport import TcpTransport
 
@@ -124,7 +124,7 @@ def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, Horovod
 
 
 @functools.cache
-def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
+def _connect(hvd: ModuleType, rank: int, size: int) -> SocketMesh | None:
     """Connects the ranks, once a process; None if there is only one, or some are unreachable."""
     if size == 1:
         return None
@@ -135,7 +135,7 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> Mesh | None:
     mesh = None
     reason = ""
     try:
-        mesh = Mesh(rank, addresses, _START_S, key)
+        mesh = SocketMesh(rank, addresses, _START_S, key)
     except OSError as error:
         reason = str(error)
     reasons = allgather(reason)

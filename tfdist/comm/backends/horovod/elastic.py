@@ -136,7 +136,9 @@ class ElasticHorovod:
             "HOROVOD_CPU_OPERATIONS": "gloo",
             "HOROVOD_GLOO_IFACE": interface,
             # Only Gloo notices a rank that stalls within an all-reduce.
-            "HOROVOD_GLOO_TIMEOUT_SECONDS": str(round(min(self._mesh.patience_s, _GLOO_TIMEOUT_S))),
+            "HOROVOD_GLOO_TIMEOUT_SECONDS": str(
+                round(min(self._mesh.drop_slow_s, _GLOO_TIMEOUT_S))
+            ),
             "HOROVOD_ELASTIC": "1",  # makes it abort pending NCCL operations
             "HOROVOD_CYCLE_TIME": cycle_time,
             # It logs each lost rank as an uncaught exception.

@@ -114,7 +114,7 @@ class ElasticMpiTransport(Transport):
         return subgroup
 
     def wait_some(self, requests: list[_Request]) -> list[int]:
-        end_s = time.monotonic() + self._mesh.patience_s
+        end_s = time.monotonic() + self._mesh.drop_slow_s
 
         def poll() -> list[int]:
             if done := _test_some(self._mpi, requests):

@@ -9,10 +9,10 @@ from typing import cast
 
 from tfdist.cluster.launch import (
     claim_rank,
+    DROP_SLOW,
     JOINING,
     Launch,
     MIN_RANKS,
-    PATIENCE,
     SILENCE,
     start_timeout_s,
     TOO_FEW,
@@ -23,7 +23,7 @@ from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 from tfdist.comm.backends.tcp.rendezvous import find_peers, warn_if_slow
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
@@ -62,7 +62,7 @@ def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
 
 
 def _create_backend(
-    mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
+    mesh: SocketMesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
 ) -> HostBackend:
     """Creates a backend whose control plane and transport have separate connections.
 
@@ -87,12 +87,12 @@ def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
             raise
         _log.error("%s", error)
         raise SystemExit(TOO_FEW) from error
-    mesh.patience_s = _seconds(PATIENCE, math.inf)
+    mesh.drop_slow_s = _seconds(DROP_SLOW, math.inf)
     return mesh
 
 
 @functools.cache
-def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> Mesh:
+def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> SocketMesh:
     """Returns the process's mesh, which all strategies share because it holds the port."""
     if launch is None or not (launch.addresses or launch.master):
         raise InvalidArgumentError(
@@ -111,7 +111,7 @@ def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> 
 
     with warn_if_slow(launch, timeout_s):
         if not is_elastic:
-            return Mesh(launch.rank, addresses, timeout_s, key)
+            return SocketMesh(launch.rank, addresses, timeout_s, key)
         return ElasticMesh(
             launch.rank,
             addresses,

@@ -13,7 +13,7 @@ import time
 from tfdist.cluster.launch import START_TIMEOUT, start_timeout_s
 from tfdist.comm.backends.tcp.handshake import ClientHandshake
 from tfdist.comm.backends.tcp.listener import NO_FILES_LEFT
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 
 _log = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ _MAX_POLL_S = 1.0  # after a longer gap, this process was suspended or did somet
 class Acceptor:
     """The lower rank's side, whose handshake runs in the listener's thread."""
 
-    def __init__(self, mesh: Mesh, channel: int, rank: int) -> None:
+    def __init__(self, mesh: SocketMesh, channel: int, rank: int) -> None:
         self._mesh = mesh
         self._channel = channel
         self._rank = rank
@@ -42,7 +42,7 @@ class Acceptor:
 class Dialer:
     """The higher rank's side, which retries until it is connected or the port proves blocked."""
 
-    def __init__(self, mesh: Mesh, channel: int, rank: int) -> None:
+    def __init__(self, mesh: SocketMesh, channel: int, rank: int) -> None:
         self._mesh = mesh
         self._channel = channel
         self._rank = rank

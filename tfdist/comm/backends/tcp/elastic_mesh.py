@@ -17,7 +17,7 @@ from tfdist.comm.backends.tcp.control_messages import (
     send_message,
 )
 from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL, JoinRequests
-from tfdist.comm.backends.tcp.mesh import Mesh, set_options
+from tfdist.comm.backends.tcp.mesh import set_options, SocketMesh
 from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError, has_ended
 
 _log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ _PAUSE_S = 0.1
 _WAKEUP_BYTES = 64  # more than there are threads
 
 
-class ElasticMesh(Mesh):
+class ElasticMesh(SocketMesh):
     """A mesh whose ranks agree on membership among themselves, without an external coordinator.
 
     ```
@@ -50,7 +50,7 @@ class ElasticMesh(Mesh):
     does not, and only the side with the quorum continues. An evicted rank receives "out".
 
     Args:
-        rank, addresses, timeout_s, key: See `Mesh`.
+        rank, addresses, timeout_s, key: See `SocketMesh`.
         is_joining: Whether the job is already running.
         silence_s: How long a machine may be unreachable before it counts as lost.
 
@@ -160,7 +160,7 @@ class ElasticMesh(Mesh):
 
     def send_heartbeat(self) -> None:
         """Keeps the ranks that wait for this one from evicting it; cheap enough for every step."""
-        if time.monotonic() - self._heartbeat_s > self.patience_s / 4:
+        if time.monotonic() - self._heartbeat_s > self.drop_slow_s / 4:
             self._heartbeat_s = time.monotonic()
             self.announce({"busy": True})
 
@@ -226,7 +226,7 @@ class ElasticMesh(Mesh):
 
     def _lead(self, report: Message) -> Message | None:
         """Collects the reports and sends the new membership; None if this rank was evicted."""
-        end_s = time.monotonic() + self.patience_s
+        end_s = time.monotonic() + self.drop_slow_s
         while missing := self._watched.keys() - self._reports.keys():
             ranks = readable({rank: self._watched[rank] for rank in missing}, _POLL_MS)
             # With unread messages, this rank may be the late one.
@@ -234,7 +234,7 @@ class ElasticMesh(Mesh):
                 self._evict_stragglers(missing)
             for rank in ranks:
                 if "busy" in self._read(rank):
-                    end_s = time.monotonic() + self.patience_s
+                    end_s = time.monotonic() + self.drop_slow_s
                     self._send(self._reports, {"busy": True})  # they hear only the leader
                 if self._is_evicted:
                     return None
@@ -275,7 +275,7 @@ class ElasticMesh(Mesh):
         """Reports to the leader and waits for the new membership; None if the leader is lost."""
         self._send([leader], {"here": report})
         # The leader may be late itself, and then wait for others.
-        end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
+        end_s = time.monotonic() + 2 * self.drop_slow_s + _PAUSE_S
         while leader in self._watched and not self._is_evicted:
             if readable({leader: self._watched[leader]}, _POLL_MS):
                 message = self._read(leader)
@@ -285,13 +285,13 @@ class ElasticMesh(Mesh):
                     )
                     return message
                 if "busy" in message:
-                    end_s = time.monotonic() + 2 * self.patience_s + _PAUSE_S
+                    end_s = time.monotonic() + 2 * self.drop_slow_s + _PAUSE_S
             elif time.monotonic() > end_s:
                 self._evict_stragglers([leader])
         return None
 
     def _evict_stragglers(self, ranks: Collection[int]) -> None:
-        _log.warning("Evicting stragglers after %g s: %s.", self.patience_s, self.describe(ranks))
+        _log.warning("Evicting stragglers after %g s: %s.", self.drop_slow_s, self.describe(ranks))
         self._evict(ranks)
         self._ended |= set(ranks)
 

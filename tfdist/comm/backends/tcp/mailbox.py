@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from tfdist.comm.backends.tcp.control_messages import Message
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 
 
 class TcpMailbox:
@@ -13,7 +13,7 @@ class TcpMailbox:
     not work on an `ElasticMesh`, whose membership protocol reads them.
     """
 
-    def __init__(self, mesh: Mesh) -> None:
+    def __init__(self, mesh: SocketMesh) -> None:
         self._mesh = mesh
         self._channel = mesh.reserve_channel()
         self._num_reported = 0

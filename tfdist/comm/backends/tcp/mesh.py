@@ -27,7 +27,7 @@ _MAX_FILES = 2**16
 _UNREACHABLE_MS = 25_000
 
 
-class Mesh:
+class SocketMesh:
     """Connects every pair of ranks, by any number of channels.
 
     ```
@@ -48,12 +48,12 @@ class Mesh:
 
     Attributes:
         alarm: A file descriptor that becomes readable when `check_peers` should be called, or None.
-        patience_s: How long a straggler may keep the others waiting.
+        drop_slow_s: How long a straggler may keep the others waiting.
         pause_s: The polling interval while connecting.
     """
 
     alarm: int | None = None
-    patience_s = math.inf
+    drop_slow_s = math.inf
     pause_s = 0.05
 
     def __init__(

@@ -15,7 +15,7 @@ from tfdist.comm.backends import limits
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.p2p.transport import as_bytes, Transport
 from tfdist.comm.backends.tcp.connectors import Acceptor, Dialer
-from tfdist.comm.backends.tcp.mesh import Mesh
+from tfdist.comm.backends.tcp.mesh import SocketMesh
 from tfdist.errors import CommunicationError
 
 _CHECK_INTERVAL_MS = 200
@@ -35,7 +35,10 @@ class TcpTransport(Transport):
     """
 
     def __init__(
-        self, mesh: Mesh, ranks: Sequence[int] | None = None, interrupt: Interrupt | None = None
+        self,
+        mesh: SocketMesh,
+        ranks: Sequence[int] | None = None,
+        interrupt: Interrupt | None = None,
     ) -> None:
         self._mesh = mesh
         self._progress_s = 0.0
@@ -165,7 +168,7 @@ class TcpTransport(Transport):
         if not has_alarm and 1000 * idle_s < _CHECK_INTERVAL_MS:
             return
         self._mesh.check_peers()
-        if idle_s > self._mesh.patience_s:
+        if idle_s > self._mesh.drop_slow_s:
             self._mesh.mark_broken()
             raise ConnectionError("A rank has kept the others waiting for too long.")
 
@@ -196,7 +199,7 @@ class _Link:
     # The transport sets it once it is open.
     connection: socket.socket
 
-    def __init__(self, mesh: Mesh, rank: int) -> None:
+    def __init__(self, mesh: SocketMesh, rank: int) -> None:
         self._mesh = mesh
         self._rank = rank
         self.outgoing: collections.deque[Request] = collections.deque()
