@@ -3,8 +3,12 @@
 import os
 import pathlib
 from collections.abc import Callable, Collection
+from typing import Literal
 
 from tfdist.errors import InvalidArgumentError
+
+InputCheck = Literal["auto", "every", "first", "off"]
+"""What ranks compare of the data that they read; see `HierarchicalStrategy`."""
 
 
 def check_known(name: str, value: object, known: Collection[object]) -> None:

@@ -25,6 +25,7 @@ class Feature(enum.Enum):
     FEDERATED = "`FederatedAveraging`"
     FP16 = '`compression="fp16"`'
     GLOBAL_CLIPPING = "clipping by the global norm"
+    GLOBAL_RANDOMNESS = "`global_randomness`"
     GLOBAL_SHARDING = "`shard_optimizer=True`"
     HOROVOD = "the Horovod backend"
     INPUT_SHARDING = "`shard_input`"
@@ -32,9 +33,12 @@ class Feature(enum.Enum):
     KFAC = "`KFAC`"
     LOCAL_PIPELINE = "a pipeline within a process"
     LOCAL_WEIGHTS = "`LocalSGD`, `DiLoCo` or `FederatedAveraging`"
+    LOSS_REDUCTION = '`loss_reduction="mean"` or `"sum"`'
     LOSS_SCALING = "loss scaling"
     NATIVE_ALL_REDUCE = '`algorithm="engine"`'
+    NO_PARTITIONING = "`partition_steps=False`"
     ORDERED_BACKEND = "the MPI or TCP backend"
+    OTHER_SHARD_GROUPS = "another value of `shard_optimizer`"
     PER_RANK_DATA = "a dataset with `AutoShardPolicy.FILE` or `OFF`"
     PER_STEP_CALLBACK = "a callback that needs the global loss or gradient of each step"
     PIPELINE = "a pipeline"
@@ -42,10 +46,13 @@ class Feature(enum.Enum):
     POWER_SGD = "`PowerSGD`"
     RANK_CLIENTS = "`FederatedAveraging` without `clients`"
     RANK_SYNC = '`sync` without `scope="hosts"`'
+    REPLICATED_EMBEDDINGS = "`shard_embeddings=False`"
     SEVERAL_DEVICES = "several devices in a process"
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
+    STATED_PARTITIONING = '`partition_steps="always"`'
     SYNC = "`sync`"
+    SYNC_BATCH_NORM = "`sync_batch_norm`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
     WEIGHT_SHARDING = "`shard_weights`"
@@ -64,12 +71,46 @@ class Conflict(NamedTuple):
     features: tuple[Feature, ...]
     reason: str
 
+    @property
+    def message(self) -> str:
+        first, *others = (feature.value for feature in self.features)
+        return (
+            f"Cannot combine {first} with {' and '.join(others)}: {self.reason}. Remove one of "
+            "them."
+        )
+
 
 def _conflict(names: str, reason: str) -> Conflict:
     return Conflict(tuple(Feature[name] for name in names.split()), reason)
 
 
+_MICROBATCHES = "stages see micro-batches, and not the global batch"
+_LOCAL_STEPS = "a local step has no global batch"
+_ON_SHARDS = "steps then run on each replica's samples alone"
+
+ARGUMENT_CONFLICTS = (
+    _conflict("SYNC_BATCH_NORM PIPELINE", _MICROBATCHES),
+    _conflict("SYNC_BATCH_NORM SYNC", _LOCAL_STEPS),
+    _conflict("GLOBAL_RANDOMNESS PIPELINE", _MICROBATCHES),
+    _conflict("GLOBAL_RANDOMNESS SYNC", _LOCAL_STEPS),
+    _conflict("GLOBAL_RANDOMNESS LOSS_REDUCTION", _ON_SHARDS),
+    _conflict("GLOBAL_RANDOMNESS NO_PARTITIONING", _ON_SHARDS),
+    _conflict("STATED_PARTITIONING PIPELINE", _MICROBATCHES),
+    _conflict("STATED_PARTITIONING SYNC", _LOCAL_STEPS),
+    _conflict("STATED_PARTITIONING LOSS_REDUCTION", _ON_SHARDS),
+    _conflict(
+        "WEIGHT_SHARDING OTHER_SHARD_GROUPS", "it shards the optimizer state over the same ranks"
+    ),
+    _conflict(
+        "WEIGHT_SHARDING REPLICATED_EMBEDDINGS",
+        "it always shards embedding tables; use `shard_optimizer`",
+    ),
+)
+"""The conflicts that are refused before the ranks connect."""
 CONFLICTS = (
+    *ARGUMENT_CONFLICTS,
+    _conflict("STATED_PARTITIONING PER_RANK_DATA", "such data has no global batch"),
+    _conflict("STATED_PARTITIONING KFAC", "K-FAC reads the activations of each replica"),
     _conflict(
         "SHARDING RANK_SYNC", "ranks that share an optimizer state must take their steps together"
     ),
@@ -179,14 +220,10 @@ def check_compatible(*in_use: Features) -> None:
             if value is not None and value is not False:
                 values[feature] = value
 
-    for features, reason in CONFLICTS:
-        if all(feature in values for feature in features):
-            first, *others = (feature.value for feature in features)
-            raise IncompatibleFeaturesError(
-                f"Cannot combine {first} with {' and '.join(others)}: {reason}. Remove one of "
-                "them.",
-                **{feature.name.lower(): values[feature] for feature in features},
-            )
+    for conflict in CONFLICTS:
+        if all(feature in values for feature in conflict.features):
+            received = {feature.name.lower(): values[feature] for feature in conflict.features}
+            raise IncompatibleFeaturesError(conflict.message, **received)
 
 
 def markdown_table() -> str:

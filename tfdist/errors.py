@@ -55,6 +55,10 @@ class IncompatibleFeaturesError(UnsupportedError):
     """
 
 
+class IncompatibleArgumentsError(IncompatibleFeaturesError, InvalidArgumentError):
+    """Arguments of the strategy contradict each other. `received` has them by name."""
+
+
 class CheckpointError(TfdistError, ValueError):
     """A checkpoint or other file is damaged, does not fit the model, or cannot be written."""
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.dataflow.per_replica import without_partitioning
 from tests.harness import Layout, on_ranks
+from tests.per_replica.per_replica import without_partitioning
 from tests.references import plain_reference
 from tests.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy

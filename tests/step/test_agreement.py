@@ -17,7 +17,8 @@ from tests.rank import this_rank
 from tests.step import drawn_values
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError
-from tfdist.step.agreement import checker, rank_use
+from tfdist.per_replica.heuristics import rank_use
+from tfdist.step.agreement import checker
 from tfdist.step.agreement.constants import Constant, differences, summarize
 
 Dataset = tf.data.Dataset

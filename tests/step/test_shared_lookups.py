@@ -6,8 +6,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.dataflow.per_replica import without_partitioning
 from tests.harness import Layout, on_ranks
+from tests.per_replica.per_replica import without_partitioning
 from tests.step import lookup_programs
 from tests.step.plain_keras import assert_matches_plain_keras
 from tests.steps import logged

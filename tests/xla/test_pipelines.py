@@ -11,7 +11,7 @@ from tests.training import some_data
 from tests.xla.programs import recording
 from tfdist.integration.fit import jit_compile
 from tfdist.pipeline import PipelineModel
-from tfdist.step.analysis import notices
+from tfdist.step import notices
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-from collections.abc import Iterable, Iterator, MutableMapping
+from collections.abc import Iterator, MutableMapping
 from typing import Any
 
 import tensorflow as tf
@@ -13,19 +13,11 @@ from tfdist._compat.call_stack import (
     running_frames,
 )
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.model_code import user_classes
 from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
 from tfdist.graph.user_code import is_keras_module
 
 METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
-_REPLICA_API = {
-    "num_replicas_in_sync",
-    "compute_average_loss",
-    "scale_regularization_loss",
-    "replica_id_in_sync_group",
-    "topology",
-}
 
 
 class Call:
@@ -166,73 +158,6 @@ def forbids_reading_ahead(call: Call | None) -> bool:
         isinstance(data, Iterator) and not isinstance(data, py_dataset)
         for data in (x, arguments.get("validation_data"))
     )
-
-
-def mentions_replicas(call: Call | None) -> bool:
-    """Returns whether a model's code mentions the number of replicas, or the id of its replica."""
-    if call is None:
-        return False
-    return bool(_names_in_classes(user_classes(call.model)) & _REPLICA_API)
-
-
-def names_in_step(call: Call) -> dict[str, object]:
-    """Returns the names that the user's step for a Keras method uses.
-
-    Each comes with its value as an attribute of the model or as a global, or else with None.
-    """
-    if call.method.startswith("predict"):
-        names = ["predict_step"]
-    elif call.method in ("fit", "train_on_batch"):
-        names = ["train_step", "compute_loss"]
-    else:
-        names = ["test_step", "compute_loss"]
-
-    values: dict[str, object] = {}
-    for name in names:
-        if any(name in vars(cls) for cls in user_classes(call.model)):
-            method = getattr(type(call.model), name)
-            method = getattr(method, "python_function", method)
-            scope = {**getattr(method, "__globals__", {}), **vars(call.model)}
-            values.update({used: scope.get(used) for used in _names_in([method])})
-    return values
-
-
-def mentions(call: Call | None, name: str) -> bool:
-    """Returns whether the code of a model or of its layers uses a name or attribute."""
-    if call is None:
-        return False
-    classes: set[type] = set()
-    for layer in call.model._flatten_layers():
-        classes.update(user_classes(layer))
-    return name in _names_in_classes(classes)
-
-
-def _names_in_classes(classes: Iterable[type]) -> set[str]:
-    """Returns the names that the methods of some classes use."""
-    members: list[object] = []
-    for cls in classes:
-        members.extend(vars(cls).values())
-    return _names_in(members)
-
-
-def _names_in(functions: Iterable[Any], depth: int = 2) -> set[str]:
-    """Returns the names in the bytecode of functions, and of the global functions that they use."""
-    names: set[str] = set()
-    for function in functions:
-        function = getattr(function, "python_function", function)  # of a `tf.function`
-        code = getattr(function, "__code__", None)
-        if code is None:
-            continue
-
-        used = set(code.co_names)
-        for constant in code.co_consts:  # nested functions are among them
-            used.update(getattr(constant, "co_names", ()))
-        names |= used
-
-        if depth:
-            callees = [function.__globals__[name] for name in used if name in function.__globals__]
-            names |= _names_in(callees, depth - 1)
-    return names
 
 
 def is_compiled_outside(model: keras.Model) -> bool:

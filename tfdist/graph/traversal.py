@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 import tensorflow as tf
 from tensorflow.python.framework import op_def_registry
 
+from tfdist.graph.user_code import Owner, owner_of_file
+
 
 def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> list[tf.Operation]:
     """Returns the operations that `roots` need, in topological order.
@@ -118,3 +120,11 @@ def with_nested(operations: Iterable[tf.Operation]) -> list[tf.Operation]:
                 visited.add(graph)
                 ops.extend(graph.get_operations())
     return ops
+
+
+def user_line(op: tf.Operation) -> str:
+    """Returns the innermost line of the user's that created an operation."""
+    for frame in reversed(list(op.traceback or ())):
+        if owner_of_file(frame.filename) is Owner.USER:
+            return f"{frame.filename}:{frame.lineno}"
+    return "an unknown line"

@@ -5,10 +5,6 @@ from __future__ import annotations
 import enum
 import functools
 import os
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import tensorflow as tf
 
 
 class Owner(enum.Enum):
@@ -67,11 +63,3 @@ def is_keras_module(name: str) -> bool:
 def is_installed(path: str) -> bool:
     """Returns whether a file belongs to an installed package."""
     return f"-packages{os.sep}" in path
-
-
-def user_line(op: tf.Operation) -> str:
-    """Returns the innermost line of the user's that created an operation."""
-    for frame in reversed(list(op.traceback or ())):
-        if owner_of_file(frame.filename) is Owner.USER:
-            return f"{frame.filename}:{frame.lineno}"
-    return "an unknown line"

@@ -17,6 +17,7 @@ from tensorflow.python.distribute import (
 from tensorflow.python.distribute.values import PerReplica
 from tensorflow.python.eager import def_function
 
+from tfdist import per_replica
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist._compat.variables import first_copy, read_copy
 from tfdist.cluster.world import World
@@ -26,7 +27,6 @@ from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.data.split.sources import split_dataset
-from tfdist.dataflow.sources import declare_metric_state
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.losses.gradients import patch_optimizers
@@ -42,14 +42,14 @@ from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
 from tfdist.state.offload import storage_of
 from tfdist.state.placement import is_sharded
-from tfdist.step.analysis.replica_count_reads import user_frame
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
+from tfdist.step.execution import Keywords
 from tfdist.step.global_batch.mesh import register_copies
 from tfdist.step.global_batch.tracing import is_tracing_globally, without_garbage_collection
 from tfdist.step.replicas import corrector
-from tfdist.step.runner import Keywords, StepRunner
+from tfdist.step.runner import StepRunner
 from tfdist.step.update_order import after_previous_update
 from tfdist.xla.compiler import Jit, run_compiled
 from tfdist.xla.scopes import is_compiled
@@ -104,13 +104,16 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         step = self.runner.context.step
         replicas = self._world.num_replicas
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
-        if is_tracing_globally():
-            frame = user_frame()
+        if self.runner.options.partition_steps == "always":
+            if is_tracing_globally():
+                return 1  # as in the one process that the step describes
+        elif is_tracing_globally():
+            frame = per_replica.user_frame()
             if frame is None or frame.f_code.co_name == "scale_regularization_loss":
                 return 1
             return self.runner.replica_count_reads.read(replicas, frame, step and step.model)
-        if replicas > 1 and (not is_in_step or corrector() is not None):
-            frame = user_frame()
+        elif replicas > 1 and (not is_in_step or corrector() is not None):
+            frame = per_replica.user_frame()
             if frame is not None:
                 model = step.model if step else None
                 return self.runner.replica_count_reads.read(replicas, frame, model)
@@ -213,7 +216,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
-        if self.runner.analyzes(getattr(current_call(), "model", None)):
+        if not self.runner.runs_directly(current_call()):
             patch_optimizers()
         outputs, self.means = self.runner.run(fn, args, kwargs, replicas, jit)
         return outputs
@@ -396,7 +399,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _initialize_summed_variable(self, variable: OnReadVariable, *, is_loaded: bool) -> None:
         """Declares a variable as metric state, and makes its copies sum to its initial value."""
         for copy in variable.values:
-            declare_metric_state(copy.handle)
+            per_replica.declare_metric_state(copy.handle)
         with tf.init_scope(), tf.device("CPU:0"):
             if is_loaded:  # A SavedModel restores the value later.
                 start = tf.zeros(variable.shape, variable.dtype)

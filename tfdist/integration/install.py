@@ -14,19 +14,16 @@ from tfdist.integration.layers.batch_normalization import patch_batch_normalizat
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.batched_gather import patch_batched_gather
 from tfdist.integration.layers.per_sample_functions import patch_per_sample_functions
-from tfdist.integration.layers.statistics import patch_layer_statistics
 from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
 from tfdist.integration.losses.metrics import patch_metrics
 from tfdist.integration.losses.scaling import (
     patch_average_loss,
     patch_loss_reductions,
-    patch_regularization_loss,
 )
 from tfdist.integration.optimizers.adoption import patch_nadam
 from tfdist.integration.optimizers.deferred_update import patch_update_order
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
-from tfdist.integration.outside.losses import patch_undistributed_losses
 from tfdist.integration.outside.optimizers import patch_undistributed_updates
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
 from tfdist.integration.saving import patch_downloads, patch_model_saving
@@ -44,17 +41,14 @@ def patch_keras() -> None:
     patch_loss_reductions()
     patch_gradients()
     patch_average_loss()
-    patch_regularization_loss()
     patch_metrics()
 
     patch_batch_shapes()
     patch_batched_gather()
     patch_per_sample_functions()
     patch_batch_normalization()
-    patch_layer_statistics()
     patch_layer_build()
 
-    patch_undistributed_losses()
     patch_undistributed_updates()
 
     if KERAS_3:

@@ -9,6 +9,7 @@ from tfdist.cluster.launch import read_launch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import ArgumentTypeError
 from tfdist.step.global_batch.tracing import record_replica_use
+from tfdist.step.mode import Reason
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -52,7 +53,7 @@ def rank_zero_only(function: Callable[_Arguments, _Result]) -> Callable[_Argumen
 
     @functools.wraps(function)
     def run_on_rank_zero(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result | None:
-        record_replica_use("reads its rank")
+        record_replica_use(Reason.READS_RANK)
         if not is_rank_zero():
             return None
         return function(*args, **kwargs)

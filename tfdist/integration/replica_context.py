@@ -1,5 +1,6 @@
 """The replica context: collectives that are called inside a replica."""
 
+import functools
 import threading
 from collections.abc import Callable
 
@@ -7,12 +8,10 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, mirrored_run
 from tensorflow.python.eager import record
 
+from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.comm.tensors import check_numbers, Gradient, scale
-from tfdist.dataflow.corrector import using
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import label
+from tfdist.comm.tensors import check_numbers, Gradient
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.conditions import agree_on_branches
 from tfdist.step.replicas import corrector, in_replica, step_context
@@ -43,33 +42,18 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
                 graph=getattr(tf.compat.v1.get_default_graph(), "name", None),
                 devices_per_process=world.num_local,
             )
-        with using(None):
+        with per_replica.paused():
             result = tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
             return distribute_utils.select_replica(0, result)
 
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
+        gather = functools.partial(super().all_gather, axis=axis, options=options)
+        without_dummy = functools.partial(_without_dummy, axis=axis)
         current = corrector()
         if current is None:
-            inputs = tf.nest.map_structure(lambda part: _without_dummy(part, axis), value)
-            return super().all_gather(inputs, axis, options)
-
-        share = current.replica.share if current.replica.averages else 1.0
-        # TensorFlow sums the replicas' gradients of the result, which an averaging step has not
-        # weighted yet.
-        inputs = tf.nest.map_structure(
-            lambda part: current.exact(tf.convert_to_tensor(part)).tensor, value
-        )
-        inputs = tf.nest.map_structure(lambda part: _without_dummy(part, axis), inputs)
-        with using(None):
-            inputs = tf.nest.map_structure(
-                lambda part: _scale_gradient(part, tf.math.reciprocal_no_nan(share)), inputs
-            )
-            gathered = super().all_gather(inputs, axis, options)
-            gathered = tf.nest.map_structure(lambda part: _scale_gradient(part, share), gathered)
-        for part in tf.nest.flatten(gathered):
-            label(part, Dependence())
-        return gathered
+            return gather(tf.nest.map_structure(without_dummy, value))
+        return per_replica.corrected_all_gather(current, gather, value, without_dummy)
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(
@@ -79,17 +63,8 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
         if current is None:
             return self._all_reduce(reduce_op, value, options)
         is_mean = str(getattr(reduce_op, "value", reduce_op)).upper() == "MEAN"
-        prepared = [
-            current.for_all_reduce(part, is_mean=is_mean) for part in tf.nest.flatten(value)
-        ]
-        inputs, dependences = zip(*prepared, strict=True)
-        with using(None):
-            results = tf.nest.flatten(self._all_reduce(reduce_op, list(inputs), options))
-        for result, dependence in zip(results, dependences, strict=True):
-            if isinstance(result, tf.IndexedSlices):
-                label(result.indices, Dependence())
-            label(getattr(result, "values", result), dependence)
-        return tf.nest.pack_sequence_as(value, results)
+        reduce = functools.partial(self._all_reduce, reduce_op, options=options)
+        return per_replica.corrected_all_reduce(current, reduce, value, is_mean=is_mean)
 
     def _all_reduce(
         self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object
@@ -139,7 +114,7 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
     if (
         current is not None
         and not current.replica.has_static_sizes
-        and current.peek(tensor).form is not Form.SAMPLES
+        and not current.has_batch_axis(tensor)
     ):
         return tensor
     if axis == 0:
@@ -147,18 +122,6 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
     order = list(range(tensor.shape.rank))
     order[0], order[axis] = order[axis], order[0]
     return tf.transpose(shard.drop_dummy(tf.transpose(tensor, order)), order)
-
-
-def _scale_gradient(tensor: tf.Tensor, factor: tf.Tensor | float) -> tf.Tensor:
-    """Returns a tensor unchanged, but multiplies its gradient by a factor."""
-    if not tensor.dtype.is_floating:
-        return tensor
-
-    @tf.custom_gradient
-    def identity(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], object]]:
-        return tf.identity(value), lambda gradient: scale(gradient, factor)
-
-    return identity(tensor)
 
 
 @patch("MirroredStrategy has no hook for the class of its replica context.")

@@ -124,7 +124,7 @@ class OptimizerSharding(PartitionedUpdater):
             # TensorFlow replaces a product with 0 by zeros of the full shape.
             return False
         if is_lars(leaf) or is_lamb(leaf):
-            return bool(KERAS_3) and not (self._runner.options.is_pipeline or self._has_residuals)
+            return bool(KERAS_3) and not (self._runner.options.pipelined or self._has_residuals)
         return is_elementwise(leaf)
 
     def _assign_owners(self, variables: Sequence[tf.Variable], model: keras.Model | None) -> None:
@@ -179,7 +179,7 @@ class OptimizerSharding(PartitionedUpdater):
         return not is_linear and isinstance(context.copies(gradient)[0], tf.IndexedSlices)
 
     def can_clip_shards(self) -> bool:
-        if not KERAS_3 or self._group.in_local_step or self._runner.options.is_pipeline:
+        if not KERAS_3 or self._group.in_local_step or self._runner.options.pipelined:
             return False
         call = current_call()
         return call is not None and not self._has_residuals and self._can_split(call.model)

@@ -55,7 +55,7 @@ class ShardStore:
     Every rank has one store. Steps work on the shards directly, with collectives on the devices.
     The store runs outside of their graphs, and sends through host memory. It has two clients:
 
-    - Weight sharding stores *split variables* (`ShardedPlacement`), of which each rank holds some rows.
+    - Weight sharding stores *split variables* (`ShardedPlacement`): each rank holds some rows.
       With redundancy, a second rank receives a backup of those rows after each step.
     - Redundant optimizer sharding stores *slots*: the optimizer state of one weight, unsplit.
       Two ranks hold and update them, so a step needs no backup.
@@ -207,7 +207,7 @@ class ShardStore:
     # Bringing their shards up to date.
 
     def synchronize(self, variables: Sequence[ShardedPlacement]) -> None:
-        """Gives each rank the current values of the rows that `ShardedPlacement.arrange` has assigned it.
+        """Gives each rank the current values of the rows that `arrange` has assigned it.
 
         This is a collective: every rank must call it with the same variables.
         """

@@ -381,7 +381,9 @@ class Builder:
             "communicates, so its predicate must not depend on the rank. Received on this rank:"
         )
         with outside_xla():
-            is_unanimous = totals[0] * totals[2] == totals[1] * totals[1]
+            # All selectors are equal exactly if their variance is zero.
+            count, total, squares = (totals[index] for index in range(3))
+            is_unanimous = count * squares == total * total
             assertion = tf.raw_ops.Assert(condition=is_unanimous, data=[message, selectors[0]])
             with tf.control_dependencies([assertion]):
                 return tf.identity(selectors[0])

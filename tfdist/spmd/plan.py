@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.graph.user_code import user_line
+from tfdist.graph.traversal import user_line
 from tfdist.spmd.placement import (
     Dim,
     is_known,
@@ -77,7 +77,7 @@ class Plan:
         gathers: The tensors that are gathered, in program order.
         rules: The operation types whose rules it relies on.
         graphs: The graph and all that it calls.
-        fallback_reason: Why every replica runs the whole graph on the whole batch; empty if none does.
+        fallback_reason: Why every replica runs the graph on the whole batch; empty if none does.
     """
 
     inputs: list[Value]
@@ -87,6 +87,12 @@ class Plan:
     rules: set[str]
     graphs: list[tf.Graph]
     fallback_reason: str
+
+    @property
+    def is_per_sample(self) -> bool:
+        """Whether no operation needs other replicas' samples or their positions."""
+        kinds = {node.kind for node in walk(self.block)}
+        return not self.gathers and not kinds & {Kind.SELECT, Kind.LOCAL_LOOKUP}
 
     @property
     def sharded_fraction(self) -> float:

@@ -7,6 +7,7 @@ import tensorflow as tf
 
 from tfdist.graph.markers import Marker, marker_of
 from tfdist.graph.op_types import (
+    ASSIGNMENTS,
     BRANCHES,
     CONTROL_FLOW,
     IDENTITIES,
@@ -295,7 +296,7 @@ class Propagation:
             # The step publishes the total anyway. A result that is computed from partial sums
             # would need another all-reduce.
             node.outputs[0].is_reduced = self._depth == 1 and not effects.is_assigned(node.op)
-        elif node.op.type in effects.ASSIGNMENTS:
+        elif node.op.type in ASSIGNMENTS:
             node.kind = Kind.WRITE_LOCAL
             node.layouts[0].inputs[1] = SUMMED
         else:

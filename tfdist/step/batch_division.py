@@ -15,10 +15,9 @@ from tfdist.data.batches import count_samples, take_shard
 from tfdist.data.fingerprint import fingerprint_of, numbered, with_norm
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
-from tfdist.step.analysis.tracing import Batch
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import SyncPolicy
-from tfdist.step.step import Step
+from tfdist.step.step import Batch, Step
 
 
 def shard_batch(

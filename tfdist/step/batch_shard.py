@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist.comm.tensors import Gradient, scale
 from tfdist.data.batches import first_rows, is_batched
-from tfdist.dataflow.dependence import Dependence
-from tfdist.dataflow.operations import label, label_of
 from tfdist.xla.scopes import is_compiled, outside_xla
 
 _SMALL = 2**14
@@ -44,7 +43,7 @@ class BatchShard(int):
             replicas,
             tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)),
         )
-        label(shard.share, Dependence(degree=1))
+        per_replica.label_share(shard.share)
         if is_nonempty:
             shard.has_samples = True
         return shard
@@ -61,7 +60,7 @@ class BatchShard(int):
         self.is_filled = is_certain
         with outside_xla(), tf.device("CPU:0"):
             self._max_rows = tf.where(is_empty, 0, tf.int32.max)
-        label(self._max_rows, Dependence())
+        per_replica.label_replicated(self._max_rows)
 
     @property
     def may_have_dummy(self) -> bool:
@@ -89,7 +88,7 @@ class BatchShard(int):
         if not dtype.is_floating:
             return tf.constant(int(self), dtype)
         tensor = tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
-        label(tensor, Dependence(degree=-(label_of(self.share) or Dependence()).degree))
+        per_replica.label_reciprocal(tensor, self.share)
         return tensor
 
 

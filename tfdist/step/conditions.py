@@ -13,10 +13,8 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.ops import cond_v2
 
+from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
-from tfdist.dataflow.corrector import Corrector
-from tfdist.dataflow.dependence import Dependence
-from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, in_replica, step_context
 from tfdist.xla.scopes import outside_xla
 
@@ -31,7 +29,7 @@ class _Condition:
     """
 
     predicate: tf.Tensor
-    corrector: Corrector | None
+    corrector: per_replica.Corrector | None
     is_agreed: bool = False
 
 
@@ -82,19 +80,16 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
                 with condition.predicate.graph.as_default():
                     identity = condition.predicate.op
                     identity._update_input(0, _agreed(identity.inputs[0], condition.corrector))
-                label(condition.predicate, Dependence())
+                per_replica.label_replicated(condition.predicate)
             finally:
                 _thread.conditions = conditions
     return True
 
 
-def _agreed(predicate: tf.Tensor, current: Corrector | None) -> tf.Tensor:
+def _agreed(predicate: tf.Tensor, current: per_replica.Corrector | None) -> tf.Tensor:
     """Returns the predicate as one process computes it, and asserts that all ranks agree."""
     if current is not None:
-        value = current.exact(predicate)
-        predicate = value.tensor
-        if value.dependence.is_random:
-            predicate = current.conversions.first(predicate)
+        predicate = current.global_predicate(predicate)
 
     def count(strategy: tf.distribute.Strategy, votes: tf.Tensor) -> tf.Tensor:
         return strategy.extended.runner.all_reduce([[votes]])[0]

@@ -7,14 +7,13 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
+from tfdist import per_replica
 from tfdist._compat.calls import current_call
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient, scale
-from tfdist.dataflow.dependence import Dependence
-from tfdist.dataflow.operations import label
 from tfdist.graph.traversal import depends_on_samples
-from tfdist.step.analysis.notices import Notices
 from tfdist.step.batch_shard import BatchShard, zero_if_empty
+from tfdist.step.notices import Notices
 from tfdist.step.step import Step
 
 _SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
@@ -88,7 +87,7 @@ class StepContext:
         step = self.step
         if step is None or not any(shard.may_have_dummy for shard in step.shards or ()):
             return False
-        return step.has_static_sizes or not step.is_analyzed or depends_on_samples(copies)
+        return step.has_static_sizes or not step.is_per_replica or depends_on_samples(copies)
 
     def can_communicate(self) -> bool:
         """Returns whether a replica may run a collective in the graph that is being traced."""
@@ -139,7 +138,7 @@ class StepContext:
         if self.step is not None and self.step.shards:
             return [shard.share for shard in self.step.shards]
         share = tf.constant(1 / self.group.world.num_replicas)
-        label(share, Dependence(degree=1))
+        per_replica.label_share(share)
         return [share] * self._num_local
 
     def gradient_weights(self) -> list[tf.Tensor] | list[float]:

@@ -15,16 +15,16 @@ from collections.abc import Callable, Mapping
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.calls import current_call, mentions
+from tfdist import per_replica
+from tfdist._compat.calls import current_call
 from tfdist._compat.model_code import has_user_code
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import static_count
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.dummy_samples import can_copy, DummySamples, is_numeric
-from tfdist.step.analysis.tracing import Batch
 from tfdist.step.batch_division import of_replicas
 from tfdist.step.context import StepContext
-from tfdist.step.step import Step
+from tfdist.step.step import Batch, Step
 from tfdist.xla.scopes import outside_xla
 
 
@@ -49,11 +49,11 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup, *, is_analyz
     if is_full and not group.in_local_step:
         return False
     # Only the analysis of a graph knows whether a gathered value has the dummy in it.
-    if (not is_analyzed or tf.executing_eagerly()) and mentions(call, "all_gather"):
+    if (not is_analyzed or tf.executing_eagerly()) and per_replica.mentions(call, "all_gather"):
         return False
     # A step that finds its samples in the global batch by the replica's id would look for the dummy
     # beyond the end.
-    return can_copy(shards[0]) and not mentions(call, "replica_id_in_sync_group")
+    return can_copy(shards[0]) and not per_replica.mentions(call, "replica_id_in_sync_group")
 
 
 def fill_empty_shards(

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
+from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.map_analysis import trace, why_not_per_sample
-from tfdist.dataflow.corrector import Corrector, current_corrector
 from tfdist.errors import UsageError
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.context import StepContext
@@ -59,17 +59,17 @@ def in_stage() -> bool:
 def as_stage() -> contextlib.AbstractContextManager[None]:
     """Makes `in_stage` true for a pipeline's layers in Keras's step, which weights their losses."""
     step = step_context().step if in_replica() else None
-    if step is None or not step.is_keras_step or step.is_analyzed or has_custom_step(step.model):
+    if step is None or not step.is_keras_step or step.is_per_replica or has_custom_step(step.model):
         return contextlib.nullcontext()
     return step.override(is_in_stage=True)
 
 
-def corrector() -> Corrector | None:
+def corrector() -> per_replica.Corrector | None:
     """Returns the corrector of this replica's step.
 
     There is none if the step is not analyzed, or in code that handles replicas itself.
     """
-    current = current_corrector()
+    current = per_replica.current_corrector()
     return current if current is not None and in_replica() else None
 
 

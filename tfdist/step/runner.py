@@ -2,75 +2,55 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
-from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple, TypeAlias, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, current_call, mentions_replicas
+from tfdist import per_replica
+from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras
-from tfdist._compat.model_code import has_custom_step, has_user_code
 from tfdist._compat.variables import training_variables_of
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
-from tfdist.data.batches import is_batched, is_nonempty, static_count
-from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.batches import is_batched
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
-from tfdist.errors import TfdistError
-from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.placement import placement_of
 from tfdist.state.store import StateStore
 from tfdist.step.agreement.checker import AgreementChecker, StepComparison
-from tfdist.step.analysis.replica import StepReplica
-from tfdist.step.analysis.replica_count_reads import ReplicaCountReads
-from tfdist.step.analysis.tracing import Batch, corrected, label_samples, run_analyzed
-from tfdist.step.barrier_order import after_barrier
-from tfdist.step.batch_division import count_shards, of_replicas, shard_batch, shard_global_batch
+from tfdist.step.batch_division import shard_batch, shard_global_batch
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
-from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
+from tfdist.step.execution import Keywords, Replicas, StepExecution
+from tfdist.step.facts import facts_of, has_per_rank_data
 from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.partitioning import Partitioning
-from tfdist.step.global_batch.tracing import without_garbage_collection
-from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
+from tfdist.step.global_batch.reports import describe
 from tfdist.step.logs import with_global_metrics
+from tfdist.step.mode import Caller, decide, Facts, Mode
 from tfdist.step.model_partition import ModelPartition
 from tfdist.step.noise_scale import NoiseScaleMeter
+from tfdist.step.options import StepOptions
 from tfdist.step.outputs import (
-    mean_outputs,
     pending_variables,
-    publish_variables,
     StepResults,
     store_pending,
 )
-from tfdist.step.step import Step
+from tfdist.step.step import Batch, Step
 from tfdist.step.weights import Weights
 from tfdist.xla.compiler import Jit
 
 _Result = TypeVar("_Result")
-Keywords: TypeAlias = dict[str, object] | None
-Replicas: TypeAlias = Callable[[Callable[..., object], Batch, Keywords], object]
-"""Calls a function on each of this rank's replicas."""
-
-
-class StepOptions(NamedTuple):
-    """The arguments of the strategy that change how a step is run."""
-
-    loss_reduction: Literal["auto", "mean", "sum"] = "auto"
-    checks_input: bool = True
-    is_pipeline: bool = False
-    sync_batch_norm: bool = False
-    global_randomness: bool = False
-    partition_steps: bool = True
-    shard_input: bool = False
 
 
 class StepRunner:
@@ -111,7 +91,7 @@ class StepRunner:
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
         replica_count_reads: Tracks where the user's code has read the number of replicas.
-        partitioning: Traces steps on the global batch, and decides how they run.
+        partitioning: Traces steps on the global batch, and records how they run.
         has_global_outputs: Whether the last step has returned the values of one process.
         has_global_metrics: Whether it has computed its metrics from their state over all ranks.
         is_called_by_keras: Whether Keras is calling `Strategy.run`. Whoever else does, such as a
@@ -135,13 +115,8 @@ class StepRunner:
         self.agreement = AgreementChecker(group, self.inputs)
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
-        self.replica_count_reads = ReplicaCountReads()
-        self.partitioning = Partitioning(
-            self.context,
-            self.replica_count_reads,
-            self.all_reduce,
-            lambda: self.sync.has_local_steps,
-        )
+        self.replica_count_reads = per_replica.ReplicaCountReads()
+        self.partitioning = Partitioning(self.context, self.replica_count_reads)
         self.has_global_outputs = False
         self.has_global_metrics = False
         self.is_called_by_keras = False
@@ -195,19 +170,46 @@ class StepRunner:
             is_global: Whether `fn` is a hand-written step for one process, and `batch` is global.
         """
         call = None if is_global else current_call()
+        with self._running(fn, call, is_global=is_global) as step:
+            # Decide.
+            facts = self._facts(call, is_global=is_global)
+            decision = decide(facts, self.partitioning.earlier_evidence(step))
+            if facts.caller is Caller.KERAS:
+                self.partitioning.reporter.decided(step, decision)
+
+            # Partition the batch, and with it the step.
+            shards, sizes = self._shard(batch, is_global=is_global)
+            execution = StepExecution(
+                self, step, facts, decision, fn, (shards, kwargs), replicas, sizes
+            )
+            run_step: Callable[[], StepResults] = execution.run
+            if jit and decision.mode is Mode.DIRECT and self._can_compile_metrics(step):
+                run_step = functools.partial(with_global_metrics, call, run_step)
+                self.has_global_metrics = True
+
+            # Shard the weights.
+            is_sharded = self.weights.begin_step()
+            if is_sharded:
+                run_step = functools.partial(self.weights.partition, step, run_step)
+
+            # Compile, and run.
+            if jit and not tf.executing_eagerly():
+                return run_with_xla(self.context, step, run_step, jit, is_repeatable=not is_sharded)
+            return run_step()
+
+    @contextlib.contextmanager
+    def _running(
+        self, fn: Callable[..., object], call: Call | None, *, is_global: bool
+    ) -> Iterator[Step]:
+        """Begins and ends a step. This is a collective: every rank must call it."""
         group = self.group
-        # A pipeline's step is tfdist's own, so nothing in it needs correcting.
-        user_model = None
-        if call is not None and not self.options.is_pipeline:
-            user_model = call.model
-        # A custom `train_step` is written for one process, where a loss is a mean over the batch.
-        is_custom = user_model is not None and has_custom_step(user_model)
-        step = Step(fn, call, averages=is_custom and self.options.loss_reduction != "sum")
+        step = Step(fn, call, self.options)
         step.check_weights = self.initial_values.warn_if_uncompared
         self.context.step = step
         self.has_global_metrics = False
         self.has_global_outputs = False
-        if self.inputs.shards_may_change and mentions_replicas(call):
+        is_stated = self.options.partition_steps == "always"
+        if self.inputs.shards_may_change and not is_stated and per_replica.mentions_replicas(call):
             # The user's code may bake in the number of replicas: trace again when that changes.
             group.has_constants = True
 
@@ -216,63 +218,15 @@ class StepRunner:
             group.in_local_step = self.sync.is_local_step(call)
             if not group.in_local_step:
                 self.sync.before_synchronous_step()
+            step.has_global_batch = is_global
+            if call is not None and self.is_called_by_keras:
+                step.has_global_batch = not has_per_rank_data(call)
+            self._add_comparison(step, is_stated=is_stated)
 
-            step.has_global_batch = self._has_global_batch(call, is_global=is_global)
-            self._add_comparison(step)
-            checks = self.options.checks_input
-            if is_global and any(map(is_batched, tf.nest.flatten(batch))):
-                shards = shard_global_batch(batch, group, checks_input=checks)
-            else:
-                shards = shard_batch(batch, group, self.sync, self.inputs, checks_input=checks)
-            arguments = of_replicas((shards, kwargs), group)
-            step.are_nonempty = [is_nonempty(values) for values in arguments]
-            is_analyzed = self.analyzes(user_model)
-            needs_dummies = may_need_dummies(step, shards, group, is_analyzed=is_analyzed)
-            phases = functools.partial(
-                self._run_phases,
-                step=step,
-                kwargs=kwargs,
-                replicas=replicas,
-                needs_dummies=needs_dummies,
-                averages_outputs=is_custom and not step.is_prediction,
-            )
+            yield step
 
-            # Up to three transformations enclose the step: partitioning, weight sharding and XLA.
-            per_replica = functools.partial(self._run_analyzed, step, phases, fn, shards)
-            if is_analyzed and not (self.is_called_by_keras and self.options.partition_steps):
-                run_step = per_replica
-            elif is_analyzed and tf.executing_eagerly():
-                run_step = functools.partial(self._run_eagerly, step, phases, fn, shards)
-            elif is_analyzed or is_global:
-                was_global = shards is not batch and not isinstance(batch[0], LocalShards)
-                run_step = functools.partial(
-                    self._run_partitioned,
-                    step,
-                    fn,
-                    (shards, kwargs),
-                    sizes=static_sizes(batch) if was_global else None,
-                    per_replica=per_replica,
-                )
-            else:
-                run_step = functools.partial(phases, fn, shards)
-                has_totals = group.active_world.has_peers or (
-                    group.device and not group.in_local_step
-                )
-                if jit and user_model is not None and has_totals:
-                    run_step = functools.partial(with_global_metrics, call, run_step)
-                    self.has_global_metrics = True
-            is_sharded = self.weights.begin_step()
-            if is_sharded:
-                run_step = functools.partial(self.weights.partition, step, run_step)
-            if jit and not tf.executing_eagerly():
-                results = run_with_xla(
-                    self.context, step, run_step, jit, is_repeatable=not is_sharded
-                )
-            else:
-                results = run_step()
             for callback in step.on_success:
                 callback()
-
             if group.in_local_step:
                 self.sync.record_written(list(step.written.values()))
                 self.model_partition.publish_metrics(list(step.written.values()))
@@ -282,7 +236,62 @@ class StepRunner:
         finally:
             self.context.step = None
             group.in_local_step = False
-        return results
+
+    def _facts(self, call: Call | None, *, is_global: bool) -> Facts:
+        if call is None:
+            return Facts(self.options, Caller.DATA_PARALLEL if is_global else Caller.SCRIPT)
+        return facts_of(
+            call,
+            self.options,
+            Caller.KERAS if self.is_called_by_keras else Caller.SCRIPT_IN_KERAS,
+            is_eager=tf.executing_eagerly(),
+            is_local_step=self.group.in_local_step,
+        )
+
+    def expected_facts(self, call: Call) -> Facts:
+        """Returns the facts that the steps of a Keras method will have among several replicas."""
+        return facts_of(
+            call,
+            self.options,
+            Caller.KERAS,
+            is_eager=bool(call.model.run_eagerly),
+            is_local_step=call.method == "fit" and self.sync.has_local_steps,
+        )
+
+    def runs_directly(self, call: Call | None) -> bool:
+        """Returns whether the steps of a Keras method, or of none, run unchanged on shards."""
+        return call is None or decide(self.expected_facts(call)).mode is Mode.DIRECT
+
+    def explain(self, model: keras.Model) -> str:
+        """Describes the steps of a model that have run, or else the training step to come."""
+        if explanation := self.partitioning.reporter.explain(model):
+            return explanation
+        facts = dataclasses.replace(
+            self.expected_facts(Call("fit", model, {})),
+            has_other_replicas=self.group.global_world.has_other_replicas,
+        )
+        decision = decide(facts)
+        line = describe(f"{type(model).__name__}.train_step", decision)
+        if decision.mode in (Mode.DIRECT, Mode.PER_REPLICA):
+            return line
+        return f"{line}\n  It has not run yet: its data and its trace may change that."
+
+    def _shard(self, batch: Batch, *, is_global: bool) -> tuple[Batch, Sequence[int] | None]:
+        """Returns this rank's shards, and the global sizes if the step was given a global batch."""
+        checks = self.options.checks_input
+        if is_global and any(map(is_batched, tf.nest.flatten(batch))):
+            shards = shard_global_batch(batch, self.group, checks_input=checks)
+        else:
+            shards = shard_batch(batch, self.group, self.sync, self.inputs, checks_input=checks)
+        was_global = shards is not batch and bool(batch) and not isinstance(batch[0], LocalShards)
+        return shards, static_sizes(batch) if was_global else None
+
+    def _can_compile_metrics(self, step: Step) -> bool:
+        """Returns whether a model's step has the totals from which its logs are computed."""
+        group = self.group
+        if step.model is None or self.options.pipelined:
+            return False
+        return group.active_world.has_peers or (bool(group.device) and not group.in_local_step)
 
     @property
     def compares_values(self) -> bool:
@@ -290,131 +299,16 @@ class StepRunner:
         has_peers = self.group.global_world.has_peers
         return has_peers and self.options.checks_input and not self.inputs.first_stages
 
-    def _has_global_batch(self, call: Call | None, *, is_global: bool) -> bool:
-        if call is None or not self.is_called_by_keras:
-            return is_global
-        data = call.arguments.get("x")
-        return not is_per_rank(data) and type(data).__name__ != "DatasetCreator"
-
-    def _add_comparison(self, step: Step) -> None:
+    def _add_comparison(self, step: Step, *, is_stated: bool) -> None:
         """Makes the step's barrier, or that of its round, compare the ranks' constants."""
         if not self.compares_values or self.sync.has_client_data:
             return
         may_differ = not step.has_global_batch
-        step.comparison = StepComparison(self.agreement, step.name, may_differ=may_differ)
+        step.comparison = StepComparison(
+            self.agreement, step.name, may_differ=may_differ, is_stated=is_stated
+        )
         if self.group.in_local_step:
             self.group.round_comparison = step.comparison
-
-    def _run_phases(
-        self,
-        fn: Callable[..., object],
-        shards: Batch,
-        *,
-        step: Step,
-        kwargs: Keywords,
-        replicas: Replicas,
-        needs_dummies: bool,
-        averages_outputs: bool,
-    ) -> StepResults:
-        count_shards(step, (shards, kwargs), self.group, self.sync)  # the step's barrier
-        if step.is_whole_batch:
-            shards = gather_batch(step, shards, self.group)
-            fn = without_dummy_outputs(fn, step, self.context)
-        elif needs_dummies:
-            shards = fill_empty_shards(step, shards, self.group, self.dummies)
-            fn = without_dummy_outputs(fn, step, self.context)
-        arguments = of_replicas((shards, kwargs), self.group)
-        step.static_counts = [static_count(values) for values in arguments]
-        if not step.is_analyzed and not tf.executing_eagerly():
-            # Sparse gradients are combined by whether their indices come from the samples.
-            label_samples(list(filter(tf.is_symbolic_tensor, tf.nest.flatten(arguments))))
-
-        # Compute. The optimizer calls `exchange` and `update` from in here.
-        graph = tf.compat.v1.get_default_graph()
-        num_earlier_ops = len(graph.get_operations())
-        with after_barrier((shards, kwargs), self.group):
-            outputs = replicas(fn, shards, kwargs)
-        if step.comparison is not None and not tf.executing_eagerly():
-            step.comparison.record(graph.get_operations()[num_earlier_ops:], step.static_counts)
-
-        publish_variables(step, self.context, self.all_reduce)
-        if not averages_outputs:
-            return outputs, {}
-        return outputs, mean_outputs(outputs, self.context, self.all_reduce)
-
-    @without_garbage_collection()
-    def _run_partitioned(
-        self,
-        step: Step,
-        fn: Callable[..., object],
-        arguments: tuple[Batch, Keywords],
-        *,
-        sizes: Sequence[int] | None,
-        per_replica: Callable[[], StepResults],
-    ) -> StepResults:
-        """Runs a step with the meaning that it has on the global batch, unless it has none."""
-        planned = self.partitioning.plan(step, fn, of_replicas(arguments, self.group), sizes)
-        if planned is None:
-            return per_replica()
-
-        if step.comparison is not None:
-            step.comparison.record(planned.trace.graph.get_operations())
-        step.averages = False  # the replicas' gradients are terms of a sum
-        self.has_global_outputs = True
-        count_shards(step, arguments, self.group, self.sync)  # the step's barrier
-        with after_barrier(arguments, self.group):
-            return planned.run()
-
-    def _run_eagerly(
-        self,
-        step: Step,
-        phases: Callable[[Callable[..., object], Batch], StepResults],
-        fn: Callable[..., object],
-        shards: Batch,
-    ) -> StepResults:
-        """Runs an eager step on the whole batch, unless it is written for replicas."""
-        if self.partitioning.runs_on_whole_batch(step):
-            restore = None if self.partitioning.has_run(step) else snapshot_state(step.model)
-            try:
-                with step.override(is_whole_batch=True):
-                    return phases(fn, shards)
-            except Exception as error:
-                # A constant for the per-replica batch size fails in the first forward pass.
-                if restore is None or step.reduced or isinstance(error, TfdistError):
-                    raise
-                restore()
-            step.restart()
-            self.partitioning.fall_back(step)
-        return self._run_analyzed(step, phases, fn, shards)
-
-    def _run_analyzed(
-        self,
-        step: Step,
-        phases: Callable[[Callable[..., object], Batch], StepResults],
-        fn: Callable[..., object],
-        shards: Batch,
-    ) -> StepResults:
-        # Each rank decides whether it traces this in a nested function, where XLA cannot reduce.
-        self.group.stop_reducing_in_xla()
-        replica = StepReplica(
-            self.context, step, self.inputs, self.replica_count_reads, self.all_reduce
-        )
-        run_corrected = functools.partial(phases, corrected(fn, step, replica))
-        return run_analyzed(step, run_corrected, tuple(shards), self.group.active_world.num_local)
-
-    def analyzes(self, model: keras.Model | None) -> bool:
-        """Returns whether a model's steps are traced on the global batch and partitioned.
-
-        A model of built-in layers that treat each sample alone runs on shards as it is.
-        """
-        options = self.options
-        if model is None or options.is_pipeline or options.loss_reduction != "auto":
-            return False
-        if not options.partition_steps:
-            return has_user_code(model)
-        if options.sync_batch_norm or options.global_randomness:
-            return True
-        return not is_per_sample_model(model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

@@ -7,12 +7,15 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
-from tfdist._compat.model_code import may_merge_slices
+from tfdist._compat.model_code import has_custom_step, may_merge_slices
 from tfdist.comm.in_xla.collectives import XlaCollectives
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.step.agreement.checker import StepComparison
 from tfdist.step.batch_shard import BatchShard
+from tfdist.step.options import StepOptions
 
+Batch = tuple[object, ...]
+"""The arguments of `Strategy.run`."""
 _STEPS = {
     **dict.fromkeys(("fit", "train"), "train_step"),
     **dict.fromkeys(("evaluate", "test"), "test_step"),
@@ -25,6 +28,7 @@ class Step:
 
     Attributes:
         name: Its name in messages, such as "Net.train_step".
+        is_custom: Whether the model overrides a step or `compute_loss`.
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_global_batch: Whether the ranks are known to have shards of one batch.
@@ -34,7 +38,7 @@ class Step:
             the analysis hides them.
         static_counts: The batch size in the shapes that each local replica sees, with a dummy
             sample; None if unknown.
-        is_analyzed: Whether it runs under `tfdist.dataflow`.
+        is_per_replica: Whether it runs under the analysis of `tfdist.per_replica`.
         is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the
@@ -54,18 +58,21 @@ class Step:
         on_success: Called once it has been traced, or has run eagerly, without an error.
     """
 
-    def __init__(self, fn: Callable[..., object], call: Call | None, *, averages: bool) -> None:
+    def __init__(self, fn: Callable[..., object], call: Call | None, options: StepOptions) -> None:
         name = getattr(fn, "__name__", type(fn).__name__)
         self._purpose = f"{call.method}: {name}" if call else f"run {name}"
         self.name = name
         if call is not None:
             self.name = f"{type(call.model).__name__}.{_STEPS[call.method.partition('_')[0]]}"
-        self.averages = averages
+        # A pipeline overrides the step too, but with tfdist's own, which needs no correction.
+        self.is_custom = call is not None and not options.pipelined and has_custom_step(call.model)
+        # A custom step is written for one process, where a loss is a mean over the batch.
+        self.averages = self.is_custom and options.loss_reduction != "sum"
         self.is_keras_step = call is not None
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
         self.is_accumulated = False
-        self.is_analyzed = False
+        self.is_per_replica = False
         self.is_whole_batch = False
         self.is_in_stage = False
         self.has_global_batch = False

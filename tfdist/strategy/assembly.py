@@ -1,14 +1,9 @@
 """Assembles the process group and the step runner of a strategy from its arguments."""
 
-import dataclasses
 import logging
-from typing import get_args, Literal, NamedTuple
+from typing import NamedTuple
 
-import tensorflow as tf
-
-from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.versions import is_untested_tensorflow, name_stack
-from tfdist.arguments import check_known
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
@@ -16,17 +11,14 @@ from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
-from tfdist.comm.reducers.selection import ALGORITHMS
-from tfdist.compatibility import check_compatible, Feature, Features
-from tfdist.compression import config_of, PowerSGD
+from tfdist.compatibility import check_compatible, Feature
+from tfdist.compression import PowerSGD
 from tfdist.data.datasets.cache_files import use_rank_files
-from tfdist.data.datasets.global_input import InputCheck
 from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.diagnosis import explain_difference
 from tfdist.data.input_wait import InputWait
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
-from tfdist.errors import InvalidArgumentError
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
@@ -35,11 +27,12 @@ from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.stages import StageWeightSharding
 from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.agreement.checker import StepComparison
-from tfdist.step.runner import StepOptions, StepRunner
+from tfdist.step.runner import StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
+from tfdist.strategy.options import Options
 from tfdist.strategy.preflight import versions
 from tfdist.strategy.xla_collectives import find_xla_fallback_reason
 from tfdist.sync.base import create_deferred, eager_arguments, Sync
@@ -48,109 +41,6 @@ from tfdist.sync.policies.registry import policy_for
 from tfdist.sync.policies.stage_state import StageState
 
 _log = logging.getLogger(__name__)
-
-
-@dataclasses.dataclass(frozen=True)
-class Options:
-    """The arguments of `HierarchicalStrategy`, checked."""
-
-    devices: list[str] | None
-    communicator: str | tf.distribute.cluster_resolver.ClusterResolver
-    fusion_bytes: int
-    compression: str | PowerSGD
-    algorithm: str
-    pipelined: int
-    check_input: InputCheck
-    sync: Sync | None
-    elastic: bool | None
-    shard_optimizer: bool | Literal["hosts"]
-    loss_reduction: Literal["auto", "mean", "sum"]
-    shard_weights: bool | Literal["hosts"]
-    sync_batch_norm: bool = False
-    global_randomness: bool = False
-    partition_steps: bool = True
-    shard_embeddings: bool = True
-    hide_other_gpus: bool = True
-    shard_input: bool = False
-
-    def __post_init__(self) -> None:
-        self._check_global_batch_options()
-        check_known("check_input", self.check_input, get_args(InputCheck))
-        check_known("algorithm", self.algorithm, ALGORITHMS)
-        check_known("loss_reduction", self.loss_reduction, ("auto", "mean", "sum"))
-        for name in ("shard_optimizer", "shard_weights"):
-            check_known(name, getattr(self, name), (True, False, "hosts"))
-        if (
-            self.shard_optimizer
-            and self.shard_weights
-            and self.shard_optimizer != self.shard_weights
-        ):
-            message = (
-                "`shard_weights` shards the optimizer state over the same ranks: omit "
-                "`shard_optimizer`."
-            )
-            raise InvalidArgumentError(
-                message, shard_optimizer=self.shard_optimizer, shard_weights=self.shard_weights
-            )
-        for name in ("shard_embeddings", "hide_other_gpus", "shard_input"):
-            check_known(name, getattr(self, name), (True, False))
-        if self.shard_weights and not self.shard_embeddings:
-            raise InvalidArgumentError(
-                "`shard_weights` always shards embedding tables: omit `shard_embeddings`, or use "
-                "`shard_optimizer`.",
-                shard_weights=self.shard_weights,
-                shard_embeddings=self.shard_embeddings,
-            )
-        check_known("elastic", self.elastic, (None, True, False))
-        if self.sync is not None and not isinstance(self.sync, Sync):
-            raise InvalidArgumentError(
-                "`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).",
-                sync=self.sync,
-            )
-        if self.sync is not None:
-            policy_for(self.sync)  # refuses one without a policy, also in one process
-        if self.fusion_bytes < 0:
-            raise InvalidArgumentError(
-                "`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes
-            )
-
-    def _check_global_batch_options(self) -> None:
-        for name in ("sync_batch_norm", "global_randomness"):
-            check_known(name, getattr(self, name), (True, False))
-            if getattr(self, name) and (self.pipelined or self.sync is not None):
-                raise InvalidArgumentError(
-                    f"`{name}` needs the global batch in every step, which pipelines and sync "
-                    "policies do not have. Omit it.",
-                    pipelined=self.pipelined,
-                    sync=self.sync,
-                )
-        check_known("partition_steps", self.partition_steps, (True, False))
-        if self.global_randomness and (self.loss_reduction != "auto" or not self.partition_steps):
-            raise InvalidArgumentError(
-                '`global_randomness` needs loss_reduction="auto" and partition_steps=True: '
-                "otherwise, steps run on each replica's samples alone.",
-                loss_reduction=self.loss_reduction,
-                partition_steps=self.partition_steps,
-            )
-
-    def features(self, backend: Backend) -> Features:
-        """Returns the options as features in the table of `tfdist.compatibility`."""
-        return {
-            **(self.sync.features if self.sync else {}),
-            Feature.POWER_SGD: isinstance(self.compression, PowerSGD) and self.compression,
-            Feature.SHARDING: self.shard_optimizer or None,
-            Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
-            Feature.WEIGHT_SHARDING: self.shard_weights or None,
-            Feature.INPUT_SHARDING: self.shard_input,
-            Feature.ELASTIC: backend.is_elastic,
-            # Asked only then: it makes tfdist choose a Keras package.
-            Feature.KERAS_2: backend.is_elastic and not KERAS_3,
-            Feature.PIPELINE: self.pipelined or None,
-            Feature.PIPELINE_OVER_RANKS: self.pipelined > 1 and self.pipelined,
-            Feature.NATIVE_ALL_REDUCE: self.algorithm == "engine",
-            Feature.ORDERED_BACKEND: backend.in_order and backend.name,
-            Feature.HOROVOD: backend.name == "horovod",
-        }
 
 
 class Assembly(NamedTuple):
@@ -192,7 +82,7 @@ def assemble(options: Options) -> Assembly:
     )
     devices = _name_eager_arguments(devices, options.sync)
     # This may initialize TensorFlow.
-    coordinator.compare("HierarchicalStrategy", {"strategy": _settings(options, backend)})
+    coordinator.compare("HierarchicalStrategy", {"strategy": options.settings(backend)})
 
     topology = devices.topology
     groups = []
@@ -211,7 +101,7 @@ def assemble(options: Options) -> Assembly:
         coordinator,
         options.algorithm,
         {
-            "compression": options.compression != "none" and topology.num_hosts > 1,
+            "compression": options.compressor != "none" and topology.num_hosts > 1,
             "sharding": bool(groups),
             "a pipeline": bool(options.pipelined),
             "a sync policy": sync is not None,
@@ -219,7 +109,7 @@ def assemble(options: Options) -> Assembly:
     )
     reduction = Reduction(
         options.algorithm,
-        options.compression,
+        options.compressor,
         options.fusion_bytes,
         [] if options.shard_weights else groups,
         is_in_xla=xla_fallback_reason is None,
@@ -233,16 +123,7 @@ def assemble(options: Options) -> Assembly:
         backend.is_elastic,
         in_local_step=sync is not None and topology.size == 1,
     )
-    step_options = StepOptions(
-        options.loss_reduction,
-        options.check_input != "off",
-        bool(options.pipelined),
-        options.sync_batch_norm,
-        options.global_randomness,
-        options.partition_steps,
-        options.shard_input,
-    )
-    runner = StepRunner(ProcessGroup(world, checked, executor), step_options)
+    runner = StepRunner(ProcessGroup(world, checked, executor), options)
     coordinator.weights_checksum = runner.initial_values.undistributed.checksum
     # A worker that joins may end a round before it has traced a step.
     runner.group.round_comparison = StepComparison(runner.agreement, "The step", may_differ=True)
@@ -279,7 +160,7 @@ def assemble(options: Options) -> Assembly:
         runner.recovery.share_start()
     if sync is not None:
         create_deferred(sync)  # now that all ranks shuffle and split data alike
-    settings = _settings(options, backend)
+    settings = options.settings(backend)
     return Assembly(
         runner,
         coordinator,
@@ -388,15 +269,15 @@ def _report_path(
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
     topology = devices.topology
     if (
-        isinstance(options.compression, PowerSGD)
-        and options.compression.rank > MAX_UNROLLED_RANK
+        isinstance(options.compressor, PowerSGD)
+        and options.compressor.rank > MAX_UNROLLED_RANK
         and topology.num_hosts > 1
     ):
         on_host.append("PowerSGD's orthogonalization, unless XLA compiles it")
     num_across = topology.num_hosts if topology.is_even else topology.size
     if (
-        isinstance(options.compression, str)
-        and options.compression != "none"
+        isinstance(options.compressor, str)
+        and options.compressor != "none"
         and num_across > 2
         and devices.path.connects
     ):
@@ -411,19 +292,3 @@ def _report_path(
     elif rank == 0 and devices.path != GradientPath(Library.HOST):
         notice(_log, "%s", line)
     return line
-
-
-def _settings(options: Options, backend: Backend) -> dict[str, object]:
-    sync = options.sync
-    names = "algorithm", "fusion_bytes", "loss_reduction", "shard_optimizer", "shard_weights"
-    return {
-        **{name: getattr(options, name) for name in names},
-        "sync_batch_norm": options.sync_batch_norm,
-        "global_randomness": options.global_randomness,
-        "partition_steps": options.partition_steps,
-        "shard_embeddings": options.shard_embeddings,
-        "shard_input": options.shard_input,
-        "communicator": backend.name,
-        "compression": config_of(options.compression),
-        "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,
-    }

@@ -1,9 +1,9 @@
 """One line that distributes a whole program."""
 
 import ctypes
+import dataclasses
 import functools
 import threading
-from typing import Any
 
 import tensorflow as tf
 
@@ -11,9 +11,11 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 from tfdist.integration.outside.other_strategies import leftover_strategy_error
 from tfdist.strategy.hierarchical import HierarchicalStrategy
+from tfdist.strategy.options import Options, with_arguments_of
 
 
-def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
+@with_arguments_of(Options)
+def distribute(options: Options) -> HierarchicalStrategy:
     """Distributes all Keras models that the program creates from here on.
 
     Call it before creating the model and the dataset. No scope is needed, and nothing else changes:
@@ -23,9 +25,7 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
     to single-process training, call `tf.distribute.experimental_set_strategy(None)`. Like all
     strategy state, it applies to the calling thread.
 
-    Args:
-        *args: The arguments of `HierarchicalStrategy`.
-        **kwargs: Its keyword arguments.
+    It takes the arguments of `HierarchicalStrategy`.
 
     Returns:
         The `HierarchicalStrategy`.
@@ -45,7 +45,7 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
         >>> tf.distribute.experimental_set_strategy(None)
     """
     current = tf.distribute.get_strategy()
-    if getattr(current, "distributes_with", None) == (args, kwargs):
+    if getattr(current, "distributes_with", None) == options:
         return current
     # The new strategy's own variables must not belong to the previous one.
     try:
@@ -54,8 +54,9 @@ def distribute(*args: Any, **kwargs: Any) -> HierarchicalStrategy:
         if is_ours(current):
             raise
         raise leftover_strategy_error(current) from None
-    strategy = HierarchicalStrategy(*args, **kwargs)
-    strategy.distributes_with = (args, kwargs)
+    arguments = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
+    strategy = HierarchicalStrategy(**arguments)
+    strategy.distributes_with = options
     tf.distribute.experimental_set_strategy(strategy)
     if threading.current_thread() is not threading.main_thread():
         # TensorFlow would close the scope after the thread has ended, and fail: so the scope is

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
-from typing import cast, Literal, TextIO, TypeAlias, TypeVar
+from typing import cast, TextIO, TypeAlias, TypeVar
 
 import tensorflow as tf
 
@@ -18,24 +18,24 @@ from tfdist.arguments import check_known
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
-from tfdist.compression import compression_of, PowerSGD
 from tfdist.data.datasets.cache_files import taking_turns
-from tfdist.data.datasets.global_input import explain_dataset, InputCheck
+from tfdist.data.datasets.global_input import explain_dataset
 from tfdist.data.split.sources import explain_split
-from tfdist.errors import UsageError
+from tfdist.errors import ArgumentTypeError, UsageError
 from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.integration.extended import HierarchicalExtended
 from tfdist.integration.install import patch_keras
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.integration.rank_zero import register_group
 from tfdist.integration.trackers.install import track_on_rank_zero
-from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
-from tfdist.step.analysis.tracing import Batch
+from tfdist.step.execution import Keywords
 from tfdist.step.global_batch.tracing import record_replica_use
 from tfdist.step.logs import global_metrics
-from tfdist.step.runner import Keywords
-from tfdist.strategy.assembly import assemble, Options
+from tfdist.step.mode import Reason
+from tfdist.step.step import Batch
+from tfdist.strategy.assembly import assemble
 from tfdist.strategy.object_collectives import ObjectCollectives
+from tfdist.strategy.options import method_with_arguments_of, Options
 from tfdist.strategy.preflight import Preflight
 from tfdist.strategy.reductions import (
     EXTREMA,
@@ -44,7 +44,6 @@ from tfdist.strategy.reductions import (
     reduce_extremum,
     reduce_host_number,
 )
-from tfdist.sync.base import Sync
 
 _Value = TypeVar("_Value")
 RunOptions: TypeAlias = tf.distribute.RunOptions | None
@@ -106,8 +105,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         hide_other_gpus: Whether a process that shares its host hides the GPUs that `devices` does
             not name, which renumbers the rest from 0. Defaults to `True`.
         partition_steps: Whether custom layers and steps describe the global batch. If `False`,
-            they run on each replica's samples with rescaled losses, and nothing is gathered. That
-            is right only if they treat samples separately. Defaults to `True`.
+            they run on each replica's samples with rescaled losses, which is right only if they
+            treat samples separately. With "always", a step that cannot be partitioned is refused.
+            Defaults to `True`: a step is partitioned unless it is written for `tf.distribute`.
         shard_input: Whether each rank reads only its share of the data in `fit` and `evaluate`.
             An epoch still has every sample once, at the same global batch size, but in another
             order. Defaults to `False`: batches hold the samples that one process would see.
@@ -125,55 +125,16 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         >>> history = model.fit(np.ones((8, 1)), np.ones((8, 1)), batch_size=4, verbose=0)
     """
 
-    def __init__(
-        self,
-        devices: list[str] | None = None,
-        *,
-        communicator: str = "auto",
-        fusion_bytes: int = DEFAULT_FUSION_BYTES,
-        compression: str | PowerSGD | None = None,
-        algorithm: str = "auto",
-        pipelined: bool | int = False,
-        check_input: InputCheck = "auto",
-        sync: Sync | None = None,
-        elastic: bool | None = None,
-        shard_optimizer: bool | Literal["hosts"] = False,
-        loss_reduction: Literal["auto", "mean", "sum"] = "auto",
-        shard_weights: bool | Literal["hosts"] = False,
-        sync_batch_norm: bool = False,
-        global_randomness: bool = False,
-        shard_embeddings: bool = True,
-        hide_other_gpus: bool = True,
-        partition_steps: bool = True,
-        shard_input: bool = False,
-    ) -> None:
+    @method_with_arguments_of(Options)
+    def __init__(self, options: Options) -> None:
         check_installed_versions()
         check_backend()
-        options = Options(
-            devices,
-            communicator,
-            fusion_bytes,
-            compression_of(compression),
-            algorithm,
-            int(pipelined),
-            check_input,
-            sync,
-            elastic,
-            shard_optimizer,
-            loss_reduction,
-            shard_weights,
-            sync_batch_norm=sync_batch_norm,
-            global_randomness=global_randomness,
-            shard_embeddings=shard_embeddings,
-            hide_other_gpus=hide_other_gpus,
-            partition_steps=partition_steps,
-            shard_input=shard_input,
-        )
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own
         self._pipelined = options.pipelined
-        self.check_input = check_input
-        self.loss_reduction = loss_reduction
+        self.check_input = options.check_input
+        self.loss_reduction = options.loss_reduction
+        communicator = options.communicator
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
         self._final_results: dict[int, tf.Tensor] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
@@ -203,7 +164,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def rank(self) -> int:
         """This process's rank, from 0."""
-        record_replica_use("reads its rank")
+        record_replica_use(Reason.READS_RANK)
         return self._world.rank
 
     @property
@@ -525,6 +486,20 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         options = self.extended.runner.options
         table = explain_dataset(dataset, self._world, global_randomness=options.global_randomness)
         return explain_split(dataset, self._world, table) if options.shard_input else table
+
+    def explain_step(self, model: keras.Model) -> str:
+        """Reports how a model's steps run, why, and which tensors they gather.
+
+        The mode is "direct", "partitioned", "whole batch" or "per replica". It is that of each
+        step's latest trace; before the first, it is the one expected for `fit`.
+
+        Example:
+            >>> print(HierarchicalStrategy(["CPU:0"]).explain_step(keras.Sequential()))
+            Sequential.train_step: direct, because it has only one replica
+        """
+        if not isinstance(model, keras.Model):
+            raise ArgumentTypeError("Pass a Keras model.", model=type(model).__name__)
+        return self.extended.runner.explain(model)
 
     def experimental_distribute_dataset(
         self, dataset: tf.data.Dataset, options: InputOptions = None

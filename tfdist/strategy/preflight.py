@@ -121,7 +121,7 @@ class Preflight:
         if self._is_xla_unchecked and call is not None and call.model.jit_compile:
             self._is_xla_unchecked = False
             check_xla_reduction(runner.group)
-        if call is not None and runner.analyzes(call.model):
+        if not runner.runs_directly(call):
             gather = functools.partial(self._coordinator.gather, "compare uses of the size")
             runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)
         runner.initial_values.broadcast_new()
@@ -154,7 +154,7 @@ class Preflight:
         is_global = dataset is not None and not is_per_rank(dataset)
         is_partitioned = (
             is_global
-            and self._runner.analyzes(call.model)
+            and not self._runner.runs_directly(call)
             and not self._runner.sync.has_local_steps
         )
         check_call(

@@ -9,9 +9,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.dataflow.test_losses import contrastive, mixed_in_a_branch, Towers
-from tests.dataflow.test_operations import ASSUMED, DIFFERENT, EXACT
 from tests.harness import Layout, on_ranks
+from tests.per_replica.test_losses import contrastive, mixed_in_a_branch, Towers
+from tests.per_replica.test_operations import ASSUMED, DIFFERENT, EXACT
 from tests.steps import (
     assert_as_one_process,
     BATCH,

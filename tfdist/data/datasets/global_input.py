@@ -6,10 +6,10 @@ import dataclasses
 import functools
 import json
 import zlib
-from typing import Literal
 
 import tensorflow as tf
 
+from tfdist.arguments import InputCheck
 from tfdist.cluster.world import World
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding, take_shards
@@ -34,9 +34,6 @@ from tfdist.data.sharding_plan import (
     with_global_caches,
 )
 from tfdist.errors import ArgumentTypeError
-
-InputCheck = Literal["auto", "every", "first", "off"]
-"""What ranks compare of the data that they read; see `HierarchicalStrategy`."""
 
 _POLICY = tf.data.experimental.AutoShardPolicy
 READ_AHEAD_STEPS = 2

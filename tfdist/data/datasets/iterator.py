@@ -190,7 +190,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         if (
             group.active_world.has_peers
             and current_call() is not None
-            and not runner.options.is_pipeline
+            and not runner.options.pipelined
             and can_copy(batches[0])
         ):
             with tf.device("CPU:0"):

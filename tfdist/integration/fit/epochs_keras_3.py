@@ -11,6 +11,7 @@ from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.array_data_adapter import ArrayDataAdapter
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
+from tfdist import per_replica
 from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
@@ -27,7 +28,6 @@ from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
-from tfdist.step.global_batch.lazy_build import building_for_global_batch, building_for_shard
 from tfdist.step.runner import runner_of
 
 # The first step, since Keras 3.11 the last one, and the iterator.
@@ -265,22 +265,22 @@ def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: obje
 
         with contextlib.suppress(Exception), warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            with building_for_global_batch(model, [size]):
+            with per_replica.building_for_global_batch(model, [size]):
                 build(model, data_batch=tf.nest.map_structure(of_batch, shard))
             return
 
     specs = [part for part in tf.nest.flatten(shard) if isinstance(part, tf.TensorSpec)]
     local_sizes = {spec.shape[0] for spec in specs if spec.shape.rank} - {size}
-    with building_for_shard(model, local_sizes):
+    with per_replica.building_for_shard(model, local_sizes):
         build(model, data_batch=shard)
 
 
 def _sees_global_batch(model: keras.Model) -> bool:
     runner = runner_of(model.distribute_strategy)
     call = current_call()
-    if call is None or not runner.analyzes(model) or not runner.options.partition_steps:
+    if call is None:
         return False
-    return not runner.partitioning.expects_per_replica(call)
+    return not runner.partitioning.expects_shards(call, runner.expected_facts(call))
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:

@@ -37,7 +37,7 @@ def step_function_for(call: Call) -> Iterator[None]:
     if name is None or not is_ours(strategy):
         yield
         return
-    is_partitioned = runner_of(strategy).analyzes(model)
+    is_partitioned = not runner_of(strategy).runs_directly(call)
     # Sparse gradients are reduced inside XLA only for a global batch.
     if not is_partitioned and not (call.method == "fit" and group_of(strategy).reduces_in_xla):
         yield

@@ -9,9 +9,8 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import label
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
 # Whether the step has used ragged tensors; a replica's thread lives for one step.
@@ -67,7 +66,7 @@ def patch_batch_shapes(patch: Patch) -> None:
             )
         if corrector() is not None and not dense.dtype.is_floating:
             # The layout of ragged tensors says nothing more about the samples.
-            label(dense, Dependence(Form.SAMPLES))
+            per_replica.label_samples(dense)
         return dense
 
     @functools.wraps(to_sparse)
@@ -116,7 +115,7 @@ def _can_communicate(lengths: tf.Tensor) -> bool:
     another function.
     """
     current = corrector()
-    if current is not None and current.peek(lengths).form is not Form.SAMPLES:
+    if current is not None and not current.has_batch_axis(lengths):
         return False
     is_in_step_graph = current_step().graph is tf.compat.v1.get_default_graph()
     if is_in_step_graph and not (current and current.replica.has_branched):
@@ -146,5 +145,5 @@ def _largest(lengths: tf.Tensor) -> tf.Tensor:
     largest = tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],))
     largest = tf.maximum(largest, 0)
     largest.set_shape(lengths.shape)
-    label(largest, Dependence())
+    per_replica.label_replicated(largest)
     return largest

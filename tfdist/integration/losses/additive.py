@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist.dataflow.sources import is_metric_state, Sources
+from tfdist import per_replica
 from tfdist.graph.op_types import (
     ASSIGNMENTS,
     CASTS,
@@ -48,13 +48,12 @@ def _added_terms(graph: tf.Graph) -> list[tf.Tensor]:
             terms.append(term)
 
     # A replica would read only its own part of the state.
-    if any(op.type == "ReadVariableOp" and _is_on_state(op) for op in upstream_ops(terms)):
+    if any(
+        op.type == "ReadVariableOp" and per_replica.accesses_metric_state(op)
+        for op in upstream_ops(terms)
+    ):
         return []
     return terms
-
-
-def _is_on_state(op: tf.Operation) -> bool:
-    return is_metric_state(Sources().handle(op.inputs[0]))
 
 
 def _has_effect(op: tf.Operation) -> bool:
@@ -62,7 +61,7 @@ def _has_effect(op: tf.Operation) -> bool:
 
 
 def _added_term(op: tf.Operation) -> tf.Tensor | None:
-    if op.type not in ASSIGNMENTS or not _is_on_state(op):
+    if op.type not in ASSIGNMENTS or not per_replica.accesses_metric_state(op):
         return None
     added = op.inputs[1]
     if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`

@@ -5,21 +5,23 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable
+from typing import TypeAlias
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.model_code import has_user_code
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
-from tfdist.dataflow.corrector import Gradient, using
-from tfdist.dataflow.lookups import note_lookups_in_graph
 from tfdist.graph.user_code import is_library_module
 from tfdist.step.global_batch.optimizer_call import defer_update
-from tfdist.step.global_batch.tracing import COLLECTIVES, is_tracing_globally, record_replica_use
+from tfdist.step.global_batch.tracing import is_tracing_globally, record_replica_use
+from tfdist.step.mode import Reason
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
+Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 Differentiate = Callable[[object, object, object], object]
 """Takes targets, sources and output gradients, which may be nested."""
 _MAY_DRIFT = (
@@ -98,7 +100,7 @@ def _differentiate(
         may_have_samples = (
             seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
         )
-        is_averaged = step_context().averages and not current_step().is_analyzed
+        is_averaged = step_context().averages and not current_step().is_per_replica
         if (
             may_have_samples
             and is_averaged
@@ -142,7 +144,7 @@ def _note_lookups(gradients: object) -> None:
         context.warn_once(_MAY_DRIFT)
     if not tf.executing_eagerly():
         for gradient in sparse:
-            note_lookups_in_graph(
+            per_replica.note_lookups_in_graph(
                 gradient, step.static_counts[context.replica], context.warn_of_slices
             )
     elif has_other_replicas and (step.model is None or has_user_code(step.model)):
@@ -213,7 +215,7 @@ def _defer(
 ) -> None:
     if any(getattr(inner, "sees_layers", False) for inner in nested(optimizer)):
         # It reads the tensors of layers, which only a replica's own trace has.
-        record_replica_use("is trained by K-FAC")
+        record_replica_use(Reason.KFAC)
     defer_update(apply, gradients)
 
 
@@ -228,7 +230,7 @@ def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
         if current is None:
             return original(self, grads, *args, **kwargs)
         grads = [current.for_optimizer(gradient, is_reduced=False) for gradient in grads]
-        with using(None):
+        with per_replica.paused():
             return original(self, grads, *args, **kwargs)
 
     return apply
@@ -245,7 +247,7 @@ def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[...
         is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
         if is_tracing_globally() and _is_built_in(original):
             if is_reduced:
-                record_replica_use(COLLECTIVES)
+                record_replica_use(Reason.COLLECTIVES)
             gradients, variables = zip(*grads_and_vars, strict=True)
 
             def apply(local: list[Gradient]) -> object:
@@ -260,7 +262,7 @@ def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[...
             (current.for_optimizer(gradient, is_reduced=is_reduced), variable)
             for gradient, variable in grads_and_vars
         ]
-        with using(None):
+        with per_replica.paused():
             return original(self, pairs, *args, **kwargs)
 
     return apply_gradients

@@ -9,11 +9,9 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
-from tfdist.dataflow.corrector import Corrector, using
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import label
 from tfdist.graph.user_code import is_keras_module
 from tfdist.integration.losses.scaling import loss_state, relative_weight
 from tfdist.step.global_batch.tracing import is_tracing_globally
@@ -103,50 +101,20 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         current = corrector()
         if current is None or _reduction(self) == "none":
             return distributed(self, *args, **kwargs)
-        flat = tf.nest.flatten((args, kwargs))
-        values = {
-            index: current.exact(argument)
-            for index, argument in enumerate(flat)
-            if isinstance(argument, tf.Tensor)
-        }
-        exact = list(flat)
-        for index, value in values.items():
-            exact[index] = value.tensor
-        args, kwargs = tf.nest.pack_sequence_as((args, kwargs), exact)
-
-        is_changed = any(value.tensor is not flat[index] for index, value in values.items())
-        is_composite = any(
-            isinstance(argument, tf.RaggedTensor | tf.SparseTensor) for argument in flat
-        )
-        is_shared = (
-            all(value.dependence.form is Form.SHARED for value in values.values())
-            and not is_composite
-        )
-        if is_shared and (is_changed or not current.replica.has_static_sizes):
+        arguments = per_replica.loss_arguments(current, args, kwargs)
+        if arguments.are_replicated:
             with as_one_process():
-                return distributed(self, *args, **kwargs)
-        filtered = [
-            value.tensor
-            for value in values.values()
-            if not value.dependence.is_regular and value.dependence.axis == 0
-        ]
-        with using(None), _filtered(filtered[0] if filtered and _can_count(current) else None):
-            result = distributed(self, *args, **kwargs)
+                return distributed(self, *arguments.args, **arguments.kwargs)
+        with per_replica.paused(), _filtered(arguments.filtered):
+            result = distributed(self, *arguments.args, **arguments.kwargs)
         if isinstance(result, tf.Tensor):
-            degree = 0 if step_context().averages or _is_scaled_later(self) else 1
-            label(result, Dependence(Form.PARTIAL, degree=degree))
+            if step_context().averages or _is_scaled_later(self):
+                per_replica.label_mean(result)
+            else:
+                per_replica.label_sum(result)
         return result
 
     return call
-
-
-def _can_count(current: Corrector) -> bool:
-    if current.replica.can_communicate():
-        return True
-    current.replica.warn(
-        "a loss receives samples selected by a mask inside a branch, loop or nested tf.function"
-    )
-    return False
 
 
 @contextlib.contextmanager

@@ -21,13 +21,11 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
-from tfdist.dataflow import sizes
-from tfdist.dataflow.corrector import Corrector, using
-from tfdist.dataflow.dependence import Form
 from tfdist.graph.user_code import is_library_module
 from tfdist.integration.losses.additive import is_additive
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
@@ -162,9 +160,9 @@ def _update(
         if current is not None and (
             isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()
         ):
-            args = _parts(current, metric, *args, **kwargs)
+            args = per_replica.metric_contribution(current, metric, *args, **kwargs)
             kwargs = {}
-        with using(None):
+        with per_replica.paused():
             return update(*args, **kwargs)
     arguments = _Arguments(current, args, kwargs)
     samples = arguments.tensors(arguments.samples)
@@ -174,7 +172,7 @@ def _update(
         prediction_rank = samples[:2][-1].shape.rank if samples else None
         is_per_sample = is_per_sample_loss(metric, prediction_rank)
 
-    with using(None):
+    with per_replica.paused():
         if is_per_sample and (samples or not arguments.is_changed):
             return arguments.call(update, samples)
         if not samples and current is None:
@@ -208,54 +206,6 @@ def _is_builtin(metric: keras.metrics.Metric) -> bool:
     return is_plain and is_distributed and not user_classes(metric)
 
 
-def _parts(
-    current: Corrector, metric: keras.metrics.Metric, values: object, sample_weight: object = None
-) -> tuple[object, object]:
-    """Returns the value and weight that one replica contributes to a `Mean` or `Sum`."""
-    if isinstance(values, tf.RaggedTensor | tf.SparseTensor):
-        return values, sample_weight
-    dtype = metric.dtype if tf.as_dtype(metric.dtype).is_floating else tf.float64
-    tensor = tf.cast(unwrap(values), dtype)
-    value = current.for_average(tensor)
-    is_mean = isinstance(metric, keras.metrics.Mean)
-    # A constant may have been computed from this replica's samples where Python sees their values
-    # or their number.
-    may_be_local = current.replica.has_static_sizes and value.dependence.is_constant
-    if value.dependence.form is Form.SAMPLES or (may_be_local and tensor.shape.rank):
-        if isinstance(sample_weight, tf.Tensor):
-            sample_weight = current.exact(sample_weight).tensor
-        if value.tensor is tensor:
-            return values, sample_weight
-        return value.tensor, sample_weight
-
-    if not is_mean:
-        if may_be_local:
-            current.replica.warn(
-                f"the metric {metric.name!r} is given a Python number, which each replica adds"
-            )
-            return values, sample_weight
-        part = current.convert(tensor, lambda value: current.as_degree(value, 1))
-        return part.tensor, sample_weight
-
-    if sample_weight is None:
-        share = current.replica.share if tensor.shape.rank else None
-        return value.tensor, share
-
-    weight = tf.convert_to_tensor(unwrap(sample_weight))
-    dependence = current.convert(weight, lambda value: value).dependence
-    if dependence.form is Form.SIZE:
-        dependence = sizes.as_number(dependence)
-    if dependence.form is Form.SHARED and (
-        dependence.degree == 1 or current.replica.has_static_sizes
-    ):
-        return value.tensor, weight  # the number of samples
-    weight = tf.cast(weight, tensor.dtype)
-    weight = current.convert(weight, lambda value: current.as_degree(value, 1)).tensor
-    if dependence.form is Form.SHARED:
-        return value.tensor, weight
-    return current.exact(tensor).tensor, weight
-
-
 class _Arguments:
     """The flattened arguments of `update_state`, with the values of one process.
 
@@ -266,7 +216,10 @@ class _Arguments:
     """
 
     def __init__(
-        self, current: Corrector | None, args: tuple[object, ...], kwargs: dict[str, object]
+        self,
+        current: per_replica.Corrector | None,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
     ) -> None:
         self._structure = (args, kwargs)
         self.is_changed = False
@@ -290,14 +243,9 @@ class _Arguments:
                 and argument.shape.rank != 0
             )
             if current is not None and isinstance(argument, tf.Tensor):
-                value = current.exact(argument)
-                self.values[index] = value.tensor
-                is_changed = value.tensor is not argument
-                if is_changed:
-                    self.is_changed = True
-                may_be_local = current.replica.has_static_sizes and not is_changed
-                if value.dependence.form is Form.SHARED and not may_be_local:
-                    has_samples = False
+                self.values[index], is_replicated = per_replica.metric_argument(current, argument)
+                self.is_changed |= self.values[index] is not argument
+                has_samples = has_samples and not is_replicated
             if has_samples:
                 self.samples.append(index)
 

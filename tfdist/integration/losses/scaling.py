@@ -10,14 +10,17 @@ from collections.abc import Callable, Iterable
 
 import tensorflow as tf
 
+from tfdist import per_replica
+from tfdist._compat.call_stack import calling_function, calling_module
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.older_keras import sums_activity_penalties
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
-from tfdist.dataflow.dependence import Dependence, Form
-from tfdist.dataflow.operations import label
 from tfdist.graph.traversal import depends_on_samples
+from tfdist.graph.user_code import is_keras_module
 from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
+from tfdist.integration.outside.losses import undistributed_outside_steps
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
 
@@ -51,6 +54,7 @@ def patch_loss_reductions(patch: Patch) -> None:
 
 def _patch_keras_3(patch: Patch) -> None:
     patch.set(keras.layers.Layer, "_losses", _PerReplicaLosses())
+    patch.set(keras.layers.Layer, "add_loss", _labeling_penalties(keras.layers.Layer.add_loss))
     compiled = keras_module("src.trainers.compile_utils").CompileLoss
     patch.set(compiled, "call", following_outputs(compiled.call))
     patch.set(
@@ -87,6 +91,27 @@ def _patch_keras_3(patch: Patch) -> None:
         "unscale_loss_for_distribution",
         _by_share(losses.unscale_loss_for_distribution, tf.math.divide_no_nan),
     )
+
+
+def _labeling_penalties(add_loss: Callable[..., None]) -> Callable[..., None]:
+    """Records how the penalty of an activity regularizer was reduced.
+
+    Since 3.14, Keras divides it by the batch size, which is an anonymous constant if shapes are
+    static. Before, it is a sum over samples, which must not be averaged over replicas.
+    """
+
+    @functools.wraps(add_loss)
+    def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
+        current = corrector()
+        is_penalty = calling_function() == "__call__" and is_keras_module(calling_module())
+        if is_penalty and isinstance(loss, tf.Tensor):
+            if sums_activity_penalties():
+                loss.tfdist_is_sum = True
+            elif current is not None and current.replica.has_static_sizes:
+                per_replica.label_mean(loss)
+        add_loss(self, loss)
+
+    return add
 
 
 def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -151,6 +176,8 @@ def _patch_keras_2(patch: Patch) -> None:
             return weights
         return weights * relative_weight(tf.reduce_sum(tf.cast(mask, weights.dtype)))
 
+    loss = keras.losses.Loss
+    patch.set(loss, "_get_reduction", undistributed_outside_steps(loss._get_reduction))
     patch.set(utils, "apply_valid_mask", apply)
     patch.set(
         utils,
@@ -178,19 +205,20 @@ def _by_share(
             return scale(loss, share)
         value = current.for_average(tf.convert_to_tensor(loss))
         scaled = value.tensor * share
-        label(scaled, Dependence(Form.PARTIAL, degree=1))
+        per_replica.label_sum(scaled)
         return scaled
 
     return by_share
 
 
 @patch(
-    "Without `global_batch_size`, `tf.nn.compute_average_loss` assumes that all shards are equal "
-    "in size."
+    "TensorFlow's loss functions for replicas assume equal shards, and refuse to run in a "
+    "strategy's scope outside of replicas."
 )
 def patch_average_loss(patch: Patch) -> None:
     """Weights all samples of the global batch equally."""
     original = tf.nn.compute_average_loss
+    scale = tf.nn.scale_regularization_loss
 
     @functools.wraps(original)
     def compute_average_loss(
@@ -200,49 +228,31 @@ def patch_average_loss(patch: Patch) -> None:
     ) -> tf.Tensor:
         current = corrector()
         if current is not None and global_batch_size is not None:
-            if not tf.is_tensor(global_batch_size):
-                # The label keeps the analysis from taking it for a local batch size.
-                global_batch_size = tf.constant(global_batch_size)
-                label(global_batch_size, Dependence())
-            result = original(per_example_loss, sample_weight, global_batch_size)
-            dependence = current.peek(tf.convert_to_tensor(per_example_loss))
-            # This holds, for example, for a generator's samples, which each replica has drawn.
-            if dependence.is_invariant or dependence.warning:
-                label(result, Dependence(Form.PARTIAL, degree=1))
-            return result
+            return per_replica.average_loss(
+                current, original, per_example_loss, sample_weight, global_batch_size
+            )
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
 
         # The label keeps the analysis from taking it for a factor of the user's.
         one = tf.constant(1)
-        label(one, Dependence())
+        per_replica.label_replicated(one)
         total = original(per_example_loss, sample_weight, one)
         if step_context().averages or in_stage():
             share = tf.cast(one, total.dtype)
         else:
             share = tf.cast(step_context().batch_share(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
-        if (
-            current
-            and current.replica.has_static_sizes
-            and not current.peek(tf.convert_to_tensor(per_example_loss)).is_invariant
-        ):
-            label(count, Dependence(degree=1))
+        if current is not None:
+            per_replica.label_loss_count(current, count, per_example_loss)
         return total * tf.math.divide_no_nan(share, count)
 
-    patch.set(tf.nn, "compute_average_loss", compute_average_loss)
+    @functools.wraps(scale)
+    def scale_unless_in_stage(regularization_loss: tf.Tensor) -> tf.Tensor:
+        # A pipeline weights the losses of its layers itself.
+        return tf.reduce_sum(regularization_loss) if in_stage() else scale(regularization_loss)
 
-
-@patch(
-    "`tf.nn.scale_regularization_loss` divides by the number of replicas, but a pipeline weights "
-    "its layers' losses itself."
-)
-def patch_regularization_loss(patch: Patch) -> None:
-    """Leaves the loss of a stage's layer undivided."""
-    original = tf.nn.scale_regularization_loss
-
-    @functools.wraps(original)
-    def scale(regularization_loss: tf.Tensor) -> tf.Tensor:
-        return tf.reduce_sum(regularization_loss) if in_stage() else original(regularization_loss)
-
-    patch.set(tf.nn, "scale_regularization_loss", scale)
+    patch.set(tf.nn, "compute_average_loss", undistributed_outside_steps(compute_average_loss))
+    patch.set(
+        tf.nn, "scale_regularization_loss", undistributed_outside_steps(scale_unless_in_stage)
+    )

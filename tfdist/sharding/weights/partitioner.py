@@ -167,7 +167,7 @@ class Partitioner:
     def _on_full_tensors(
         self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]
     ) -> Results:
-        tensors = list(map(self._schedule.whole, inputs))
+        tensors = list(map(self._schedule.materialize, inputs))
         start = []
         if any(isinstance(value, Lazy) for value in inputs):
             start = self._schedule.start_of_block()
@@ -263,7 +263,7 @@ class Partitioner:
         inputs: list[Value],
         after: list[tf.Operation],
     ) -> Results:
-        indices, values = map(self._schedule.whole, inputs)
+        indices, values = map(self._schedule.materialize, inputs)
         rows = variable.rows
         with outside_xla(Outside.DYNAMIC):
             with tf.device("CPU:0"):

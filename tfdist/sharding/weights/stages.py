@@ -111,7 +111,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
     def _arrangement(
         self, variables: Sequence[ShardedPlacement]
     ) -> list[tuple[ShardedPlacement, int, int]]:
-        """Returns each variable with the arguments of `ShardedPlacement.arrange` for the traced step."""
+        """Returns each variable with the arguments of its `arrange` for the traced step."""
         size = self._collectives.size
         arrangement = []
         for sharded in variables:

@@ -136,7 +136,7 @@ class TensorRules:
         Examples are LoRA's product, a constant and a densified gradient.
         """
         result = self._deferred(op, inputs, shape)
-        full = self._schedule.whole
+        full = self._schedule.materialize
         rows = result.layout.rows_of(self._collectives.group_rank)
         width = result.layout.width
 
@@ -172,7 +172,7 @@ class TensorRules:
 
     def _again(self, op: tf.Operation, inputs: Sequence[Operand]) -> Callable[[], tf.Tensor]:
         def compute() -> tf.Tensor:
-            tensors = list(map(self._schedule.whole, inputs))
+            tensors = list(map(self._schedule.materialize, inputs))
             with tf.control_dependencies(self._schedule.start_of_block()):
                 return copy_operation(op, tensors).outputs[0]
 

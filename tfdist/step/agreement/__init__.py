@@ -2,6 +2,5 @@
 
 A checksum cannot compare floats, since hosts may round differently, and settings do not show what a
 function has captured. `constants` summarizes the numbers in traced graphs and finds those that
-differ. `checker` decides when ranks exchange the summaries, and reports; start there. `rank_use`
-recognizes scripts whose differences may be deliberate.
+differ. `checker` decides when ranks exchange the summaries, and reports; start there.
 """

@@ -6,19 +6,21 @@ import itertools
 import json
 import logging
 import os
+import sys
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist.comm.comparison import GatherTexts, NORM_RANGE
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays, sources
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import RankMismatchError
+from tfdist.graph.user_code import is_installed
 from tfdist.state.random_states import random_state
-from tfdist.step.agreement import rank_use
 from tfdist.step.agreement.constants import (
     Constant,
     constants_of,
@@ -61,6 +63,7 @@ class _Details(NamedTuple):
     constants: dict[str, list[Summary]]
     batch_sizes: Sequence[int | None] = ()
     may_differ: bool = True
+    rank_arguments: Sequence[int] = ()
 
 
 class AgreementChecker:
@@ -151,9 +154,13 @@ class StepComparison:
         checker: The strategy's checker.
         name: The step's name in messages.
         may_differ: Whether the step need not mean what it means in one process.
+        is_stated: Whether the user has stated that it does, so that no source is consulted.
     """
 
-    def __init__(self, checker: AgreementChecker, name: str, *, may_differ: bool) -> None:
+    def __init__(
+        self, checker: AgreementChecker, name: str, *, may_differ: bool, is_stated: bool = False
+    ) -> None:
+        self._is_stated = is_stated
         self._checker = checker
         self._name = name
         # A join may make all ranks trace anew, and must not end the job even then.
@@ -176,7 +183,8 @@ class StepComparison:
         self._constants = constants_of(ops, with_integers=not batch_sizes)
         self._checksum = _checksum(self._constants)
         self._batch_sizes = list(dict.fromkeys(batch_sizes))
-        self._files = rank_use.calling_files()
+        if not self._is_stated:
+            self._files = per_replica.calling_files()
         self._is_new_trace = True
         # Noise that Python draws within a step depends on how often each rank has traced it.
         if random_state().tobytes() != self._random_state:
@@ -199,9 +207,13 @@ class StepComparison:
         if len(set(checksums)) == 1:
             return
         located, files = _locate(self._constants, with_layers=not self._batch_sizes)
-        files |= self._files | rank_use.modules_beside(self._files)
-        may_differ = self._may_differ or rank_use.may_compute_with_rank(files)
-        own = _Details(located, self._batch_sizes, may_differ)
+        own = _Details(located, self._batch_sizes, self._may_differ)
+        if not self._is_stated:
+            files |= self._files | per_replica.modules_beside(self._files)
+            own = own._replace(
+                may_differ=self._may_differ or per_replica.may_compute_with_rank(files),
+                rank_arguments=_rank_arguments(self._checker.rank),
+            )
         is_first = self._checksum not in checksums[: self._checker.rank]
         details = _gather_details(own, gather, is_first=is_first)
         differing = _differences_from_rank_0(details)
@@ -209,6 +221,7 @@ class StepComparison:
         # A rank that traces alone, as one that has just joined does, must not end a running job.
         is_start = all(status.is_new_trace for status in statuses)
         is_allowed = any(detail.may_differ for detail in details.values())
+        is_allowed |= _are_given_ranks(details)
         is_certain = any(
             difference.is_significant and details[rank].batch_sizes == details[0].batch_sizes
             for rank, difference in differing
@@ -219,6 +232,18 @@ class StepComparison:
                 differences=_describe(differing),
             )
         self._checker.warn(self._name, differing)
+
+
+def _are_given_ranks(details: dict[int, _Details]) -> bool:
+    """Returns whether one argument of the script is the rank, which its source does not show."""
+    return bool(details) and bool(
+        set.intersection(*(set(detail.rank_arguments) for detail in details.values()))
+    )
+
+
+def _rank_arguments(rank: int) -> list[int]:
+    """Returns the positions of the script's arguments that equal its rank."""
+    return [index for index, text in enumerate(sys.argv) if text.rpartition("=")[2] == str(rank)]
 
 
 def _checksum(constants: Sequence[Constant]) -> int:
@@ -237,7 +262,7 @@ def _locate(
         if frame is not None:
             # Hosts may keep the script in different folders.
             location = f"{os.path.basename(frame.filename)}:{frame.lineno}"
-            if not rank_use.is_installed(frame.filename):
+            if not is_installed(frame.filename):
                 files.add(frame.filename)
         if location:
             located.setdefault(location, []).append(constant.summary)
@@ -253,10 +278,10 @@ def _gather_details(own: _Details, gather: GatherTexts, *, is_first: bool) -> di
     for sender, text in enumerate(gather(json.dumps(own) if is_first else "")):
         if not text:
             continue
-        located, batch_sizes, may_differ = json.loads(text)
+        located, *others = json.loads(text)
         for location, summaries in located.items():
             located[location] = [Summary(*fields) for fields in summaries]
-        details[sender] = _Details(located, batch_sizes, may_differ)
+        details[sender] = _Details(located, *others)
     return details
 
 

@@ -21,7 +21,7 @@ from tfdist.step.outputs import AllReduce, publish_variables, StepResults
 from tfdist.step.step import Step
 from tfdist.xla.scopes import is_compiled, outside_xla
 
-ONE_SAMPLE = "its batch has only one sample"
+_ONE_SAMPLE = "its batch has only one sample"
 
 
 class PartitionedStep:
@@ -31,11 +31,12 @@ class PartitionedStep:
         trace: The step.
         arguments: The arguments of each local replica.
         has_one_size: Whether all batched arguments are known to have one batch size.
-        fallback_reason: A reason to run on the whole batch, if the caller knows one.
+        batch_size: The global size of a full batch, if it is known.
 
     Attributes:
         trace: The step.
         plan: Its plan.
+        has_one_sample: Whether its batch cannot be divided, so that it runs on the whole batch.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class PartitionedStep:
         all_reduce: AllReduce,
         *,
         has_one_size: bool,
-        fallback_reason: str,
+        batch_size: int | None,
     ) -> None:
         self.trace = trace
         self._step = step
@@ -57,8 +58,8 @@ class PartitionedStep:
         columns = zip(*map(tf.nest.flatten, arguments), strict=True)
         self._arguments = [list(copies) for copies in columns if is_data(copies[0])]
         self._batches = self._find_batches(has_one_size)
-        if trace.sizes and max(trace.sizes) == 1:
-            fallback_reason = ONE_SAMPLE
+        self.batch_size = batch_size
+        self.has_one_sample = (max(trace.sizes) if trace.sizes else batch_size) == 1
         self.plan = plan_graph(
             trace.graph,
             self._input_values(),
@@ -67,7 +68,7 @@ class PartitionedStep:
             # XLA would compile the rest of the step again for each number of selected rows.
             shards_selections=not is_compiled(),
             has_gathered_inputs=bool(self.gathered_inputs),
-            fallback_reason=fallback_reason,
+            fallback_reason=_ONE_SAMPLE if self.has_one_sample else "",
         )
 
     def _find_batches(self, has_one_size: bool) -> dict[int, Batch]:

@@ -8,9 +8,9 @@ from typing import cast, NamedTuple, TypeVar
 
 import tensorflow as tf
 
+from tfdist import per_replica
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis import why_not_pure
-from tfdist.dataflow.corrector import declaring_per_sample
 from tfdist.errors import UsageError
 from tfdist.graph.traversal import called_graphs
 from tfdist.spmd.effects import is_random, is_stateful
@@ -70,7 +70,7 @@ def per_sample(function: _Function) -> _Function:
         if is_tracing_globally() and is_at_top_level():
             name = getattr(function, "__name__", repr(function))
             return call_per_sample(converted, (args, kwargs), name, is_declared=True)
-        with declaring_per_sample((args, kwargs)):
+        with per_replica.declaring_per_sample((args, kwargs)):
             return converted(*args, **kwargs)
 
     wrapper.autograph_info__ = None  # type: ignore[attr-defined]

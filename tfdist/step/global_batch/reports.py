@@ -2,13 +2,15 @@
 
 import dataclasses
 import logging
-from typing import Literal
+import weakref
 
 import tensorflow as tf
 
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.step.global_batch.execution import ONE_SAMPLE, PartitionedStep
+from tfdist.step.global_batch.execution import PartitionedStep
+from tfdist.step.mode import Decision, Mode, Reason
+from tfdist.step.step import Step
 
 _log = logging.getLogger(__name__)
 _REMEDY = (
@@ -23,18 +25,22 @@ class StepReport:
 
     Attributes:
         name: The step, such as "Net.train_step".
-        mode: Whether it is "partitioned", runs on the "whole batch" everywhere, or runs
-            "per replica" as in `tf.distribute`.
+        mode: Its mode.
         reason: Why it is not partitioned.
         gathers: A line for each tensor that is gathered.
         sharded_fraction: The part of its products, convolutions and lookups that runs on shards.
     """
 
     name: str
-    mode: Literal["partitioned", "whole batch", "per replica"]
+    mode: Mode
     reason: str = ""
     gathers: list[str] = dataclasses.field(default_factory=list)
     sharded_fraction: float = 1.0
+
+
+def describe(name: str, decision: Decision) -> str:
+    """Returns a line with a step's mode and reason."""
+    return f"{name}: {decision.mode}, because it {decision.explanation}"
 
 
 class Reporter:
@@ -44,18 +50,35 @@ class Reporter:
         self._group = group
         self._logged: set[object] = set()
         self.reports: list[StepReport] = []
+        self._explanations: weakref.WeakKeyDictionary[object, dict[str, list[str]]] = (
+            weakref.WeakKeyDictionary()
+        )
 
-    def partitioned(self, name: str, step: PartitionedStep, *, warns: bool) -> None:
+    def decided(self, step: Step, decision: Decision) -> None:
+        """Records the latest decision on a model's step, for `explain`."""
+        if step.model is not None:
+            self._explanations.setdefault(step.model, {})[step.name] = [
+                describe(step.name, decision)
+            ]
+
+    def explain(self, model: object) -> str:
+        """Returns the mode, reason and gathers of each step of a model that has run."""
+        return "\n".join("\n".join(lines) for lines in self._explanations.get(model, {}).values())
+
+    def partitioned(self, step: Step, planned: PartitionedStep, *, warns: bool) -> None:
         """Reports a planned step; unless it `warns`, a lack of speed-up is no news."""
-        plan = step.plan
-        inputs = step.gathered_inputs
+        name = step.name
+        plan = planned.plan
+        inputs = planned.gathered_inputs
         if plan.fallback_reason:
-            remedy = "Larger batches are sharded" if plan.fallback_reason == ONE_SAMPLE else _REMEDY
-            self.whole_batch(name, plan.fallback_reason, remedy, warns=warns)
+            remedy = "Larger batches are sharded" if planned.has_one_sample else _REMEDY
+            self._whole_batch(name, plan.fallback_reason, remedy, warns=warns)
             return
         fraction = plan.sharded_fraction
         gathers = [*inputs, *map(str, plan.gathers)]
-        self._add(StepReport(name, "partitioned", "", gathers, fraction))
+        self._add(StepReport(name, Mode.PARTITIONED, "", gathers, fraction))
+        if step.model is not None:
+            self._explanations[step.model][name] += [f"  gathers {gather}" for gather in gathers]
         keys = [*inputs, *(f"{gather.operation} {gather.line}" for gather in plan.gathers)]
         for key, gather in zip(keys, gathers, strict=True):
             if self._is_new(name, key):
@@ -69,8 +92,16 @@ class Reporter:
                 _REMEDY,
             )
 
-    def whole_batch(self, name: str, reason: str, remedy: str, *, warns: bool = True) -> None:
-        self._add(StepReport(name, "whole batch", reason, sharded_fraction=0.0))
+    def eager(self, name: str) -> None:
+        """Reports an eager step that runs on the whole batch."""
+        remedy = (
+            "Compile without run_eagerly, or pass partition_steps=False to the strategy if the "
+            "step treats samples separately"
+        )
+        self._whole_batch(name, f"it {Reason.EAGER.value}", remedy)
+
+    def _whole_batch(self, name: str, reason: str, remedy: str, *, warns: bool = True) -> None:
+        self._add(StepReport(name, Mode.WHOLE_BATCH, reason, sharded_fraction=0.0))
         if warns and self._is_new(name, reason):
             _log.warning(
                 "Every replica runs %s on the whole batch, because %s. The result is that of one "
@@ -80,16 +111,17 @@ class Reporter:
                 remedy,
             )
 
-    def per_replica(self, name: str, reason: str, doubt: str = "") -> None:
-        """Reports a step that runs on each shard; `doubt` says why that may change the result."""
-        self._add(StepReport(name, "per replica", reason))
-        if doubt and self._is_new(name, reason, doubt):
+    def per_replica(self, name: str, decision: Decision, warning: str) -> None:
+        """Reports a step that runs on each shard; a `warning` says why the result may differ."""
+        reason = decision.explanation
+        self._add(StepReport(name, Mode.PER_REPLICA, reason))
+        if warning and self._is_new(name, reason, warning):
             _log.warning(
                 "%s may differ from one process. It runs on each replica's shard, because it %s, "
                 'and %s. If that is intended, pass loss_reduction="mean" or "sum" to the strategy.',
                 name,
                 reason,
-                doubt,
+                warning,
             )
 
     def _add(self, report: StepReport) -> None:

@@ -15,11 +15,11 @@ from tfdist._compat.variables import unwrap
 from tfdist.data.batches import is_batched
 from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.op_seeds import record_merge_call
+from tfdist.step.mode import Reason
 from tfdist.step.replicas import as_one_process
 
 _IS_GLOBAL = "tfdist_is_global"
 _REPLICA_USE = "tfdist_replica_use"
-COLLECTIVES = "calls collectives itself"
 
 
 @dataclasses.dataclass
@@ -44,12 +44,17 @@ def is_tracing_globally() -> bool:
     return isinstance(tf.distribute.get_replica_context(), _OnlyReplica)
 
 
+def is_mode_stated() -> bool:
+    """Returns whether the user has stated that the step being traced describes the global batch."""
+    return tf.distribute.get_strategy().extended.runner.options.partition_steps == "always"
+
+
 def is_at_top_level() -> bool:
     """Returns whether that code is outside of any loop, branch or nested function."""
     return hasattr(tf.compat.v1.get_default_graph(), _IS_GLOBAL)
 
 
-def record_replica_use(reason: str) -> None:
+def record_replica_use(reason: Reason) -> None:
     """Records that the step being traced, if any, is written for replicas and not for one process.
 
     The record stays on the current graph, since a nested `tf.function` is traced only once.
@@ -59,9 +64,9 @@ def record_replica_use(reason: str) -> None:
         setattr(graph, _REPLICA_USE, replica_uses([graph]) | {reason})
 
 
-def replica_uses(graphs: Sequence[tf.Graph]) -> set[str]:
+def replica_uses(graphs: Sequence[tf.Graph]) -> set[Reason]:
     """Returns the reasons that `record_replica_use` has recorded in some graphs."""
-    reasons: set[str] = set()
+    reasons: set[Reason] = set()
     for graph in graphs:
         reasons |= getattr(graph, _REPLICA_USE, set())
     return reasons
@@ -153,19 +158,19 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
 
     @property
     def replica_id_in_sync_group(self) -> tf.Tensor:
-        _record_if_user("reads its replica's id")
+        _record_if_user(Reason.READS_REPLICA_ID)
         # TensorFlow asks too, to write summaries on replica 0 only.
         return tf.constant(self._replica_id_in_sync_group)
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
-        _record_if_user(COLLECTIVES)
+        _record_if_user(Reason.COLLECTIVES)
         record_merge_call()
         return value
 
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
-        record_replica_use(COLLECTIVES)
+        record_replica_use(Reason.COLLECTIVES)
         return tf.nest.map_structure(lambda part: _gathered(part, axis), value)
 
     @tf.autograph.experimental.do_not_convert
@@ -175,7 +180,7 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
         args: Sequence[object] = (),
         kwargs: dict[str, object] | None = None,
     ) -> object:
-        _record_if_user(COLLECTIVES)
+        _record_if_user(Reason.COLLECTIVES)
         record_merge_call()
         return merge_fn(self.strategy, *args, **(kwargs or {}))
 
@@ -189,6 +194,7 @@ def _gathered(value: object, axis: int) -> tf.Tensor:
     return stand_in + tf.reduce_sum(tensor) if tensor.dtype.is_floating else stand_in
 
 
-def _record_if_user(reason: str) -> None:
-    if not is_library_module(calling_module(2)):
+def _record_if_user(reason: Reason) -> None:
+    # Keras's layers make the same calls, so only the caller shows a step for replicas.
+    if not is_mode_stated() and not is_library_module(calling_module(2)):
         record_replica_use(reason)

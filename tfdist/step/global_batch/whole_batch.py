@@ -15,10 +15,9 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import all_copies, model_variables, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
-from tfdist.step.analysis.tracing import Batch
 from tfdist.step.batch_division import of_replicas
 from tfdist.step.batch_shard import BatchShard
-from tfdist.step.step import Step
+from tfdist.step.step import Batch, Step
 
 
 def gather_batch(step: Step, shards: Batch, group: ProcessGroup) -> Batch:
