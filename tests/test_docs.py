@@ -19,7 +19,12 @@ from tools import figures
 
 ROOT = pathlib.Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-TASKS = [page for page in PAGES if page.parent.name == "guides" or page.name == "quick_start.md"]
+GUIDE_FOLDERS = ("launching", "training", "throughput", "scaling", "fault_tolerance")
+GUIDES = [
+    page for page in PAGES if page.parent.name in GUIDE_FOLDERS or page.name == "quick_start.md"
+]
+# These two guides are about commands and options, and have no script.
+TASKS = [page for page in GUIDES if page.name not in ("gpus.md", "performance.md")]
 # What a page's first script must learn: a point less than the page says, if it gives a figure.
 ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975, "README.md": 0.975}
 BLOCKS = [
@@ -27,6 +32,11 @@ BLOCKS = [
     for page in PAGES
     for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
 ]
+
+
+def read_page(name):
+    (page,) = [page for page in PAGES if page.name == name]
+    return page.read_text()
 
 
 def first_block(page):
@@ -87,7 +97,7 @@ def test_the_partitioning_example_gathers_what_its_page_says():
     exec(compile(first_block("partitioning.md"), "train.py", "exec"), {"__name__": "train"})
     report = reports_of(tf.distribute.get_strategy())[-1]
     assert report.sharded_fraction == 1
-    page = (ROOT / "docs" / "partitioning.md").read_text()
+    page = read_page("partitioning.md")
     assert report.gathers == re.findall(r"train_step gathers (.*)\.", page)
 
 
@@ -176,11 +186,11 @@ def test_missing_and_unknown_table_markers_are_refused(marker):
 
 
 def test_each_paper_is_named_where_its_rule_is():
-    papers = re.findall(
-        r"^- (.*?): (.*)", (ROOT / "docs" / "algorithms.md").read_text(), re.MULTILINE
-    )
+    papers = re.findall(r"^- (.*?): (.*)", read_page("algorithms.md"), re.MULTILINE)
     rows = [
-        (paper, file) for paper, links in papers for file in re.findall(r"\]\(\.\./(.*?)\)", links)
+        (paper, file)
+        for paper, links in papers
+        for file in re.findall(r"\]\(\.\./\.\./(.*?)\)", links)
     ]
     assert rows
     for paper, file in rows:
@@ -193,7 +203,7 @@ def test_each_paper_is_named_where_its_rule_is():
 
 @pytest.mark.parametrize("module", ["callbacks", "optimizers", "pipeline", "sync"])
 def test_what_is_public_is_in_the_reference(module):
-    listed = (ROOT / "docs" / "api.md").read_text()
+    listed = read_page("api.md")
     package = getattr(tfdist, module)
     for name in getattr(package, "__all__", vars(package)):
         if name[0].isupper() and name != "Any":
@@ -208,14 +218,14 @@ def public_signatures():
 
 
 def test_the_reference_describes_each_name_without_sphinx():
-    page = (ROOT / "docs" / "api.md").read_text()
+    page = read_page("api.md")
     text = re.sub(r"```.*?```", "", page, flags=re.DOTALL)
     for name, _ in public_signatures():
         assert re.search(rf"[`.]{name}[`(]", text), name
 
 
 def test_the_reference_shows_real_arguments_and_defaults():
-    page = (ROOT / "docs" / "api.md").read_text()
+    page = read_page("api.md")
     signatures = dict(public_signatures())
     rows = re.findall(r"^\| \[`(?:\w+\.)?(\w+)`\]\S+ \| `(.*?)`", page, re.MULTILINE)
     assert rows
@@ -227,7 +237,7 @@ def test_the_reference_shows_real_arguments_and_defaults():
 
 
 def test_the_table_of_tested_features_names_tests_that_exist():
-    page = (ROOT / "docs" / "tested.md").read_text()
+    page = read_page("tested.md")
     rows = re.findall(r"^\| (.*) \|$", page, re.MULTILINE)
     assert rows
     for row in rows:

@@ -1,4 +1,4 @@
-"""Generates the tables of docs/benchmarks.md from benchmarks/results: `python -m tools.figures`.
+"""Generates the tables of the benchmark page from benchmarks/results: `python -m tools.figures`.
 
 Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py,
 accuracy.py, gpu_cost.py, input_work.py or scaling.py.
@@ -8,7 +8,7 @@ import re
 
 from tools.figures import accuracy, gpu_cost, input_work, scaling, tables
 
-PAGE = tables.ROOT / "docs" / "benchmarks.md"
+PAGE = tables.ROOT / "docs" / "reference" / "benchmarks.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 
 
