@@ -17,6 +17,7 @@ def refresh(text: str) -> str:
     rows = {
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
+        "scaling_second_run": scaling.scaling_second_run(scaling.stored("scaling_noisy")),
     }
     for table in (*tables.TABLES, gpu_cost.gpu_cost):
         rows[table.__name__] = table(tables.stored(table.__name__))

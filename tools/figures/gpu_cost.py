@@ -59,6 +59,6 @@ def _cells(figures: Figures, plain: Figures | None) -> list[str]:
         str(figures["compilations"]),
         f"{median(times):.0f} ({min(times):.0f} to {max(times):.0f})" if times else "",
         with_range(ratios) if ratios else "",
-        compared("first_step_cpu_s", 1),
+        f"{figures['first_step_cpu_s']:,.0f}",  # no ratio, since these runs do not alternate
         f"{figures['epoch_bytes_to_host'] / 1024:,.0f}",
     ]

@@ -38,9 +38,9 @@ COLORS = {
 }
 
 
-def stored() -> dict:
+def stored(name: str = "scaling") -> dict:
     """Returns the comparisons by kind, model and pair of sides."""
-    path = RESULTS / "scaling.json"
+    path = RESULTS / f"{name}.json"
     results = json.loads(path.read_text()) if path.exists() else {}
     return {kind: results.get(kind, {}) for kind in ("step", "first_step")}
 
@@ -119,6 +119,27 @@ def scaling_by_hand(results: dict) -> Rows:
     return _table(results["step"], "Step time of tfdist vs.", ("mlp",), rows)
 
 
+def scaling_first_step(results: dict) -> Rows:
+    def cell(*times_s):
+        return " / ".join(f"{median(values):.1f}" for values in times_s)
+
+    by_model = results["first_step"]
+    title = "Seconds to the first step, plain / distributed"
+    return _table(by_model, title, tuple(by_model), BASIC | PEERS, cell)
+
+
+def scaling_second_run(results: dict) -> Rows:
+    rows = {
+        "Efficiency of tfdist, one host": ("plain*", "tfdist*"),
+        "Efficiency of Horovod, one host": PEERS["Horovod"],
+        "Efficiency of tfdist, 10 Gbit/s": TWO_HOSTS["tfdist"],
+        "Efficiency of Horovod, 10 Gbit/s": TWO_HOSTS["Horovod"],
+        "Step time of tfdist vs. a hand-written loop, without XLA": ("tfdist", "by-hand"),
+        "Step time of tfdist vs. a hand-written loop, with XLA": ("tfdist-xla", "by-hand-xla"),
+    }
+    return _table(results["step"], "Second run", ("mlp",), rows)
+
+
 def draw(results: dict, path: pathlib.Path) -> None:
     """Plots the median efficiencies and their ranges."""
     from matplotlib.figure import Figure
@@ -159,4 +180,5 @@ TABLES = (
     scaling_step_times,
     scaling_jax,
     scaling_by_hand,
+    scaling_first_step,
 )

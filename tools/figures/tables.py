@@ -59,6 +59,23 @@ def compression(results: dict) -> Rows:
     yield ["MB per host", *(f"{median(side['sent_bytes']) / 1e6:.1f}" for side in sides)]
 
 
+def advice(results: dict) -> Rows:
+    settings = {
+        "default": "Default",
+        "bf16": "bf16",
+        "int8": "int8",
+        "powersgd": "PowerSGD",
+        "dgc": "DGC",
+        "local": "Local SGD",
+        "diloco": "DiLoCo",
+        "stale": "Bounded staleness",
+        "sharded": "`shard_optimizer`",
+    }
+    yield ["Milliseconds per step", *settings.values()]
+    for name, case in results["found"].items():
+        yield [name, *(f"{case['measured_ms'][setting]:.0f}" for setting in settings)]
+
+
 def checkpoint(results: dict) -> Rows:
     columns = {
         "State": "{state_mb:.0f} MB",
@@ -208,6 +225,7 @@ TABLES = (
     partitioning,
     allreduce,
     compression,
+    advice,
     checkpoint,
     tcp_scaling,
     storage,
