@@ -111,11 +111,24 @@ def test_a_task_begins_with_a_script(page):
 
 
 def test_links_between_pages_lead_somewhere():
-    for page in [*PAGES, ROOT / "CONTRIBUTING.md"]:
+    for page in [*PAGES, *ROOT.glob("*.md"), ROOT / "examples" / "README.md"]:
         for path, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]+))?\)", page.read_text()):
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name} -> {path}"
             assert not anchor or anchor in anchors(target), f"{page.name} -> {path}#{anchor}"
+
+
+def test_the_readme_and_the_index_list_every_page():
+    for page in ROOT.glob("docs/*/*.md"):
+        name = f"{page.parent.name}/{page.stem}"
+        assert f"(docs/{name}.md)" in read_page("README.md")
+        assert name in read_page("index.md").splitlines()
+
+
+def test_every_example_is_in_the_index():
+    index = (ROOT / "examples" / "README.md").read_text()
+    for script in ROOT.glob("examples/*.py"):
+        assert f"({script.name})" in index
 
 
 def anchors(page):
