@@ -106,7 +106,7 @@ class CheckpointAndResume(ControlCallback):
 
     Limits:
         Random numbers that do not come from a `SeedGenerator` of the model, such as those of
-        `tf.random` and of Keras 2's dropout, differ after resuming. docs/guides/checkpointing.md
+        `tf.random` and of Keras 2's dropout, differ after resuming. docs/reference/checkpoints.md
         lists everything that a checkpoint does not hold. An asynchronous pipeline drains for each
         save and rollback snapshot, so it matches only a run that has drained after the same steps.
     """

@@ -31,5 +31,5 @@ def test_every_feature_is_in_a_conflict():
 
 
 def test_the_docs_have_this_table():
-    page = (pathlib.Path(__file__).parent.parent / "docs" / "compatibility.md").read_text()
+    page = (pathlib.Path(__file__).parent.parent / "docs/reference/compatibility.md").read_text()
     assert page.endswith(markdown_table()), "run python -m tfdist.compatibility"

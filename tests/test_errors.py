@@ -43,4 +43,4 @@ def test_an_error_is_a_built_in_one_with_facts(name):
         "It is wrong. Received: steps=0, name='a'.",
         {"steps": 0, "name": "a"},
     )
-    assert f"`{name}`" in (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
+    assert f"`{name}`" in (ROOT / "docs/fault_tolerance/troubleshooting.md").read_text()

@@ -1,7 +1,7 @@
 """The one table of features that cannot be combined, with the reason for each.
 
 Components, optimizers and callbacks only say which features they are; none tests for another.
-`python -m tfdist.compatibility` prints the table for docs/compatibility.md.
+`python -m tfdist.compatibility` prints the table for docs/reference/compatibility.md.
 """
 
 import enum

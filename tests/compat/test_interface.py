@@ -15,7 +15,7 @@ from tfdist._compat.keras_version import KERAS_3
 from tfdist.cli.app import app
 
 ROOT = pathlib.Path(__file__).parents[2]
-API = ROOT / "docs" / "api.md"
+API = ROOT / "docs/reference/api.md"
 INTERFACE = ROOT / "tests" / "interface.txt"
 DIRECTIVE = re.compile(r"\.\. auto(?:class|function|exception):: (\S+)(?:\n   :members:(.*))?")
 
@@ -57,7 +57,7 @@ def test_each_public_name_is_shown_in_code_that_runs():
 
 
 def interface():
-    """A line for each name that docs/api.md lists, with its signature, and for each option of the
+    """A line for each name that docs/reference/api.md lists, with its signature, and for each option of the
     command.
     """
     for name, members in DIRECTIVE.findall(API.read_text()):

@@ -61,7 +61,7 @@ def example():
 def guide():
     preset = tiny_preset()
     (block,) = re.findall(
-        r"```python\n(.*?)```", (ROOT / "docs" / "guides" / "keras_hub.md").read_text(), re.DOTALL
+        r"```python\n(.*?)```", (ROOT / "docs/scaling/keras_hub.md").read_text(), re.DOTALL
     )
     exec(block.replace("hf://distilbert/distilgpt2", preset), {})
     assert (weights_of("tuned") != weights_of(preset)).any()

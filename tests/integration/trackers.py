@@ -50,7 +50,7 @@ def use_local_stores():
 
 def run_example(marker):
     """Runs the guide's first script that contains some text, and returns its variables."""
-    page = (ROOT / "docs/guides/trackers.md").read_text()
+    page = (ROOT / "docs/training/trackers.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     names = {"__name__": "guide"}
     exec(next(block for block in blocks if marker in block), names)

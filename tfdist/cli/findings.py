@@ -172,7 +172,7 @@ def _network(facts: Facts) -> Iterator[Finding]:
             "note",
             what,
             'tfdist.distribute(compression="bf16"), or optimizers.DGC: '
-            "docs/guides/slow_networks.md",
+            "docs/throughput/slow_networks.md",
         )
 
 

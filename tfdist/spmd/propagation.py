@@ -357,6 +357,8 @@ class Propagation:
             self._add(Node(op, inputs, outputs, [layout], Kind.CONVERT))
             return outputs
 
+        if not isinstance(marker, LocalMean):  # it is meant for another rewrite
+            return inputs
         batch = batch_of(value.placement) if is_sum(value.placement) else None
         if marker.forward is None and batch is not None:
             self._local_means.add(marker)

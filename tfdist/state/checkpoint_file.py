@@ -1,4 +1,4 @@
-"""The names and the format of checkpoint files, as docs/guides/checkpointing.md describes."""
+"""The names and the format of checkpoint files, as docs/reference/checkpoints.md describes."""
 
 from __future__ import annotations
 

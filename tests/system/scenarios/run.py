@@ -18,7 +18,7 @@ from tests import netlab
 
 HERE = pathlib.Path(__file__).resolve().parent
 TIMEOUT_S = 240
-ROUNDING = 1e-5  # promised in docs/equivalence.md
+ROUNDING = 1e-5  # promised in docs/how_it_works/equivalence.md
 
 
 @pytest.fixture(autouse=True)

@@ -87,7 +87,7 @@ def split_dataset(
         line = f"Despite `shard_input`, each rank reads all of the {data} data, since {error}."
         if world.rank == 0 and line not in inputs.notices:
             inputs.notices.add(line)
-            notice(_log, "%s See docs/guides/shard_input.md for remedies.", line)
+            notice(_log, "%s See docs/training/shard_input.md for remedies.", line)
         return None
     may_mix = share.layout.batch_size is None and is_trained_on(call) and _is_per_sample(call.model)
     return SplitDataset(SplitInput(dataset, share, world, may_mix, reads_ahead), strategy)
