@@ -6,7 +6,7 @@
 # Nothing but the environment is needed: tasks find each other by what srun says, and GPUs use NCCL. With SLURM_MPI_TYPE=pmix, CPUs
 # use MPI, if Slurm was built with PMIx. For one process a GPU: --ntasks-per-node=8 --gpus-per-node=8. With --gpus-per-task=1,
 # cgroups may keep NCCL from reaching a node's other GPUs directly.
-# InfiniBand needs locked memory: if tasks inherit a low `ulimit -l`, see docs/launching/multi_node.md.
+# InfiniBand needs locked memory: if tasks inherit a low `ulimit -l`, see docs/reference/clusters.md.
 #SBATCH --job-name=tfdist
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1

@@ -13,6 +13,7 @@ from tfdist.callbacks._parts.step_batch import declared_batch_size, gather_from_
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.data.datasets.chain import kind_of, operations, ramp_of, sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.iteration_count import reshuffles_of
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.transformations import steps_of
@@ -57,7 +58,7 @@ def split_batch(
 
 def _fixing_the_size(dataset: tf.data.Dataset, ramp: Ramp) -> str | None:
     """Names a transformation that keeps a dataset's batches from following a ramp."""
-    if getattr(dataset, "tfdist_ramp", None) is ramp:
+    if DatasetInfo.ramp.is_set(dataset) and DatasetInfo(dataset).ramp is ramp:
         return None
     kind = kind_of(dataset)
     if kind in _FIX_THE_SIZE or any("BatchDataset" in op.type for op in operations(dataset)):
@@ -69,7 +70,7 @@ def _fixing_the_size(dataset: tf.data.Dataset, ramp: Ramp) -> str | None:
 
 def _samples_before_repeat(dataset: tf.data.Dataset) -> float:
     """Returns the samples in one pass over a rampable dataset; infinity if that is unknown."""
-    ramped = next(source for source in sources(dataset) if hasattr(source, "tfdist_ramp"))
+    ramped = next(source for source in sources(dataset) if DatasetInfo.ramp.is_set(source))
     for source in sources(ramped)[1:]:
         length = int(source.cardinality())
         if length >= 0:

@@ -10,6 +10,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.dataset_info import IteratorInfo
 from tfdist.data.datasets.fast_forward import interleaves, validation_data
 from tfdist.data.datasets.iteration_count import reshuffles_of, times_shuffled
 from tfdist.data.datasets.per_rank import is_per_rank
@@ -89,7 +90,9 @@ class ShuffleState:
             return
         iterator = self._call.epochs.continued_iterator()
         if iterator is not None:
-            self._recorded["iterator"] = self._counts(iterator._iterator.tfdist_counts_before)
+            self._recorded["iterator"] = self._counts(
+                IteratorInfo(iterator._iterator).counts_before
+            )
 
     def get_state(self, epoch: int) -> Counts:
         """Returns what a checkpoint in this epoch needs."""

@@ -13,6 +13,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.chain import batch_size_of, kind_of, sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import fit_data, running_fit
 from tfdist.integration.fit.ramped_input import are_arrays
@@ -48,8 +49,8 @@ def _declared_by(dataset: tf.data.Dataset, *, is_part: bool = False) -> Declared
         return Declared(int(lengths[0]), True)
     is_certain = True
     for source in sources(dataset):
-        if hasattr(source, "tfdist_ramp"):
-            return Declared(int(source.tfdist_ramp.size.numpy()), is_certain)
+        if DatasetInfo.ramp.is_set(source):
+            return Declared(int(DatasetInfo(source).ramp.size.numpy()), is_certain)
         if size := batch_size_of(source):
             length = int(source._inputs()[0].cardinality()) if kind_of(source) != "rebatch" else 0
             return Declared(min(size, length) if length > 0 and not is_part else size, is_certain)

@@ -57,7 +57,7 @@ def test_each_public_name_is_shown_in_code_that_runs():
 
 
 def interface():
-    """A line for each name that docs/reference/api.md lists, with its signature, and for each option of the
+    """A line for each name that the API page lists, with its signature, and for each option of the
     command.
     """
     for name, members in DIRECTIVE.findall(API.read_text()):

@@ -130,7 +130,7 @@ def write_in_release(out, checkout, ranks):
         import public_api
 
         (out / "api.json").write_text(
-            json.dumps(public_api.describe((checkout / "docs/reference/api.md").read_text()))
+            json.dumps(public_api.describe(next(checkout.glob("docs/**/api.md")).read_text()))
         )
 
 

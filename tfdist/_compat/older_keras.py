@@ -16,6 +16,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.versions import is_before
 from tfdist.errors import UnsupportedError
 from tfdist.graph.read_order import tensors_in_this_graph
@@ -94,11 +95,11 @@ def _patch_metric_variables(patch: Patch) -> None:
         with _syncing_on_read():
             variable = add(self, *args, **kwargs)
         # During a symbolic build, Keras defers the creation of TensorFlow's variable.
-        variable.tfdist_is_metric_state = True
+        VariableInfo(variable).is_metric_state = True
         return variable
 
     def initialize_variable(self: keras.Variable, value: object) -> None:
-        is_metric_state = hasattr(self, "tfdist_is_metric_state")
+        is_metric_state = VariableInfo(self).is_metric_state
         with _syncing_on_read() if is_metric_state else contextlib.nullcontext():
             initialize(self, value)
 

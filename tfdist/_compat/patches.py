@@ -8,7 +8,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from tfdist.attached import Field, Record
+
 _ABSENT = object()
+
+
+class WrapperInfo(Record):
+    """A method of a class that is patched after the first installation."""
+
+    is_patched = Field[bool](False)
 
 
 class Patch:

@@ -10,12 +10,20 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist.attached import Field, Record
+
 _ROWS = 2**32
 """A key is `index + _ROWS * position`.
 
 Slices with equal keys are added, unless the position is 0.
 """
 AddRows = Callable[[tf.Tensor], tf.Tensor]
+
+
+class _IndicesInfo(Record):
+    """The lookups that the indices of a sparse gradient are made of."""
+
+    lookups = Field[Sequence[tuple[tf.Tensor | None, "Sharing"]]](())
 
 
 class Sharing(enum.Enum):
@@ -41,7 +49,7 @@ def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
 
     They are stored on its indices, which scaling and clipping keep.
     """
-    gradient.indices.tfdist_lookups = [
+    _IndicesInfo(gradient.indices).lookups = [
         (None if part is gradient.indices else part, sharing) for part, sharing in lookups
     ]
 
@@ -49,7 +57,7 @@ def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
 def lookups_of(gradient: tf.IndexedSlices) -> list[Lookup]:
     """Returns what `note_lookups` has noted; empty if nothing."""
     # None stands for the tensor itself, to avoid a reference cycle.
-    noted = getattr(gradient.indices, "tfdist_lookups", ())
+    noted = _IndicesInfo(gradient.indices).lookups
     return [Lookup(gradient.indices if part is None else part, sharing) for part, sharing in noted]
 
 

@@ -6,12 +6,20 @@ from typing import TypeAlias
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
+from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError
 from tfdist.xla.scopes import Outside, outside_xla
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Copies: TypeAlias = list[Gradient]
 """One value on each device of this rank."""
+
+
+class _TensorInfo(Record):
+    """What a collective knows of its result: its copy on each device, or each rank's length."""
+
+    copies = Field[list[tf.Tensor] | None](None)
+    lengths = Field[tf.Tensor | None](None)
 
 
 def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
@@ -45,13 +53,13 @@ def shape_on_host(tensor: tf.Tensor) -> tf.Tensor:
 def with_copies(copies: Sequence[tf.Tensor]) -> tf.Tensor:
     """Returns the first of a collective's equal results, annotated with all the copies."""
     if len(copies) > 1:
-        copies[0].tfdist_copies = list(copies)
+        _TensorInfo(copies[0]).copies = list(copies)
     return copies[0]
 
 
 def copies_of(total: Gradient) -> list[tf.Tensor] | None:
     """Returns a sum's copies on this rank's devices, if a collective has left them there."""
-    return getattr(total, "tfdist_copies", None)
+    return _TensorInfo(total).copies
 
 
 def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
@@ -60,13 +68,13 @@ def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
     `lengths` is a scalar if the numbers are equal.
     """
     noted = tf.identity(tensor)
-    noted.tfdist_lengths = lengths
+    _TensorInfo(noted).lengths = lengths
     return noted
 
 
 def lengths_of(tensor: tf.Tensor) -> tf.Tensor | None:
     """Returns what `with_lengths` has noted."""
-    return getattr(tensor, "tfdist_lengths", None)
+    return _TensorInfo(tensor).lengths
 
 
 def cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:

@@ -13,12 +13,22 @@ from tensorflow.core.framework.function_pb2 import FunctionDefLibrary
 from tensorflow.python.eager import context
 from tensorflow.python.framework import ops, random_seed
 
+from tfdist.attached import Field, Record
 from tfdist.comm.tensors import host_variable
 from tfdist.graph.traversal import called_graphs
 
 _SEED_STRIDE = 1_000_003
 _KERAS_STATE = "seed_generator_state"
 _TENSORFLOW_STATE = "StateVar"
+
+
+class SeedInfo(Record):
+    """The handle of a random generator's state."""
+
+    is_unseeded = Field[bool](False)
+    """Whether the script has left its seed to chance."""
+    streams = Field[dict[object, tf.Variable]](factory=dict)
+    """Its copies for the random streams of ranks."""
 
 
 def is_draw(op: tf.Operation) -> bool:
@@ -36,7 +46,7 @@ def has_draws(graph: tf.Graph) -> bool:
 def has_seeded_draws(graph: tf.Graph) -> bool:
     """Returns whether the script has seeded any random operation or generator of a function."""
     states = filter(_is_generator_state, graph.external_captures)
-    if not all(hasattr(state, "tfdist_is_unseeded") for state in states):
+    if not all(SeedInfo(state).is_unseeded for state in states):
         return has_draws(graph)
     return any(
         any(map(any, _seeds_of(inner))) and not _has_default_seeds(inner)
@@ -125,7 +135,7 @@ def _state_on_stream(tensor: tf.Tensor, stream: int) -> tf.Tensor:
     """
     if not _is_generator_state(tensor):
         return tensor
-    copies = vars(tensor).setdefault("tfdist_streams", {})
+    copies = SeedInfo(tensor).streams
     if stream not in copies:
         dtype = tf.as_dtype(tensor._handle_data.shape_and_type[0].dtype)
         with tf.init_scope():

@@ -7,6 +7,7 @@ import tensorflow as tf
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import host_variable
 from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.ramp import Ramp
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
@@ -41,7 +42,7 @@ def rampable(dataset: tf.data.Dataset, batch_size: int) -> tf.data.Dataset:
     )
     ramp = Ramp(host_variable(batch_size, tf.int64), batch_size, int(dataset.cardinality()))
     batches = ramp.batch(dataset)
-    batches.tfdist_ramp = ramp
+    DatasetInfo(batches).ramp = ramp
     return batches
 
 
@@ -88,8 +89,8 @@ def augment(
 def steps_of(dataset: tf.data.Dataset) -> int | None:
     """Returns the batches in an epoch of a rampable dataset; None if they cannot be counted."""
     for inner in sources(dataset):
-        if hasattr(inner, "tfdist_ramp"):
-            return inner.tfdist_ramp.steps
+        if DatasetInfo.ramp.is_set(inner):
+            return DatasetInfo(inner).ramp.steps
         if type(inner).__name__.lstrip("_") not in _ONE_TO_ONE:
             break
     return None

@@ -10,6 +10,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
+from tfdist.step.context import JitInfo
 from tfdist.step.runner import StepRunner
 
 _SWITCH = "TFDIST_PRECOMPILE"
@@ -28,8 +29,8 @@ def precompile(
     """
     group = runner.group
     world = runner.group.global_world
-    is_strict = not vars(model).get("tfdist_jit_is_auto", True)
-    is_compiled = model.jit_compile and (is_strict or vars(model).get("tfdist_may_precompile"))
+    is_strict = not JitInfo(model).jit_is_auto
+    is_compiled = model.jit_compile and (is_strict or JitInfo(model).may_precompile)
     if (
         not is_compiled
         or group.is_joining

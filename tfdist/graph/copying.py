@@ -38,7 +38,7 @@ def create_like(
     for function in function_names(op):
         for name in [function, *_implementations(op.graph, function)]:
             _add_function(op.graph, name, graph)
-    if op.graph._is_function(op.type):
+    if op.graph._get_function(op.type) is not None:
         _add_function(op.graph, op.type, graph)
 
     # This is `Graph.create_op` without its copies and checks, which would double the time.

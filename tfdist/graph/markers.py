@@ -4,6 +4,14 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist.attached import Field, Record
+
+
+class _GraphInfo(Record):
+    """The markers of a graph's operations, by name."""
+
+    markers = Field[dict[str, "Marker"]](factory=dict)
+
 
 class Marker:
     """The base class of instructions."""
@@ -11,7 +19,7 @@ class Marker:
 
 def attach(op: tf.Operation, marker: Marker) -> None:
     """Attaches a marker to an operation."""
-    vars(op.graph).setdefault("tfdist_markers", {})[op.name] = marker
+    _GraphInfo(op.graph).markers[op.name] = marker
 
 
 def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
@@ -23,4 +31,4 @@ def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
 
 def marker_of(op: tf.Operation) -> Marker | None:
     """Returns the marker of an operation, if it has one."""
-    return getattr(op.graph, "tfdist_markers", {}).get(op.name)
+    return _GraphInfo(op.graph).markers.get(op.name)

@@ -19,6 +19,7 @@ from tensorflow.python.eager import def_function
 
 from tfdist import per_replica
 from tfdist._compat.calls import current_call, is_trained_on
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import first_copy, read_copy
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, mean, variable_on
@@ -386,7 +387,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         register_copies(variable)
         # Optimizer state is colocated with its variable and updated from reduced gradients, so its
         # copies stay equal.
-        variable.tfdist_slot_of = kwargs.get("colocate_with")
+        VariableInfo(variable).slot_of = kwargs.get("colocate_with")
         self.runner.initial_values.add(variable)
         self.runner.state.track(variable)
         if cls is OnReadVariable and variable.aggregation == tf.VariableAggregation.SUM:

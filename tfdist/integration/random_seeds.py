@@ -13,6 +13,7 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import copies, unwrap
+from tfdist.data.random_maps import SeedInfo
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
 from tfdist.spmd.op_seeds import record_seed
@@ -79,7 +80,7 @@ def patch_seeds(patch: Patch) -> None:
         if self._initial_seed is None and tf.is_symbolic_tensor(seed) and is_python_unseeded():
             # For `random_maps`, which sees only the handles that a function has captured.
             for copy in copies(unwrap(self.state)):
-                copy.handle.tfdist_is_unseeded = True
+                SeedInfo(copy.handle).is_unseeded = True
         if is_tracing_globally() and tf.is_symbolic_tensor(seed):
             return mark([seed], Seed())[0]
         if tf.is_tensor(seed) and seed_offset():

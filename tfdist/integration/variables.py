@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 from tensorflow.python.distribute import values, values_util
 
+from tfdist._compat.variable_info import VariableInfo
 from tfdist.errors import UsageError
 from tfdist.graph.traversal import depends_on_samples, upstream_ops
 from tfdist.integration.outside.primary import is_outside_step, mirror, uses_primary_only
@@ -105,7 +106,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         if has_peers and self._aggregation == tf.VariableAggregation.SUM:
             return tf.identity(self.tfdist_total)
         if has_peers and self._aggregation == tf.VariableAggregation.MEAN:
-            return tf.identity(self._get_replica(0))
+            return tf.identity(self.values[0])
         step = self._distribute_strategy.extended.runner.context.step
         if step is not None and id(self) in step.totals.keys() - step.written.keys():
             if step.totals[id(self)].graph is tf.compat.v1.get_default_graph():
@@ -158,7 +159,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
     def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
         # TensorFlow would divide a restored sum among the copies too.
         return {
-            key: lambda name=self._common_name: _OnReadSaveable(self, name)
+            key: lambda name=self.name.partition(":")[0]: _OnReadSaveable(self, name)
             for key in super()._gather_saveables_for_checkpoint()
         }
 
@@ -181,7 +182,6 @@ class _OnReadSaveable(values._SyncOnReadSaveable):
 class MirroredVariable(_Replicated, values.MirroredVariable):
     """A mirrored variable; what replicas write to their own copies is averaged after the step."""
 
-    tfdist_counts_steps = False
     """Whether all replicas write the same value, so that none needs that of the first."""
 
     def _get(self) -> tf.Variable:
@@ -232,12 +232,12 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
         self, update_fn: Callable[..., object], value: tf.Tensor, **kwargs: object
     ) -> object:
         step = self._distribute_strategy.extended.runner.context.step
-        if is_tracing_globally() or (self.tfdist_counts_steps and is_compiled_for_gpus()):
+        if is_tracing_globally() or (VariableInfo(self).counts_steps and is_compiled_for_gpus()):
             return update_fn(self._get_on_device_or_primary(), value, **kwargs)
         if (
             step is None
             or self._aggregation != tf.VariableAggregation.NONE
-            or self.tfdist_slot_of is not None
+            or VariableInfo(self).slot_of is not None
         ):
             return super()._update_replica(update_fn, value, **kwargs)
         current = corrector()

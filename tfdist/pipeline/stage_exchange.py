@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist._compat.variable_info import StageInfo
 from tfdist._compat.variables import unwrap
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.state.placement import placement_of
@@ -50,7 +51,7 @@ class ReplicaExchange:
         unsharded = {index: gradient for index, gradient in others.items() if index not in totals}
         totals.update(zip(unsharded, self.exchange_dense(list(unsharded.values())), strict=True))
         for index, variable in sorted(
-            enumerate(self._variables), key=lambda item: item[1].tfdist_order
+            enumerate(self._variables), key=lambda item: StageInfo(item[1]).order
         ):
             if index not in others:
                 with tf.control_dependencies(list(totals.values())):  # one order on all ranks
@@ -71,7 +72,9 @@ class ReplicaExchange:
         step = self._runner.context.step
         if not peers.compresses or self.size == 1 or step is None or not tensors:
             return self._owners.all_reduce_over_pipelines(tensors)
-        name = f"weights {self._variables[0].tfdist_order}-{self._variables[-1].tfdist_order}"
+        name = (
+            f"weights {StageInfo(self._variables[0]).order}-{StageInfo(self._variables[-1]).order}"
+        )
         step.reducer_state = self._runner.compression_state.current().within(name)
         self._reductions += 1
         return peers.all_reduce_fused(tensors, step.reducer_state.within(str(self._reductions)))
@@ -87,7 +90,9 @@ class ReplicaExchange:
         # Each stage that has a tied weight counts a part of it.
         squares = tf.add_n(
             [
-                2 * tf.nn.l2_loss(tf.cast(gradient, tf.float32)) / len(variable.tfdist_stage_ranks)
+                2
+                * tf.nn.l2_loss(tf.cast(gradient, tf.float32))
+                / len(StageInfo(variable).stage_ranks)
                 for gradient, variable in pairs
             ]
         )

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variable_info import StageInfo
 from tfdist._compat.variables import unwrap
 from tfdist.pipeline.links import Backward
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -118,13 +119,13 @@ class StageFactors:
         owned = [
             index
             for index in layers
-            if self._runner.group.global_world.rank in self._kernels[index].tfdist_updaters
+            if self._runner.group.global_world.rank in StageInfo(self._kernels[index]).updaters
         ]
         group_rank = None if owners.is_sharded and owners.shards.rank else owners.group_rank
         uncounted = [
             index
             for index in owned
-            if is_tied(self._kernels[index]) and self._kernels[index].tfdist_owner != group_rank
+            if is_tied(self._kernels[index]) and StageInfo(self._kernels[index]).owner != group_rank
         ]
         return self._factors.using(
             FactorSums(*sums, {*layers, *others}, self._sum_products, owned, uncounted)
@@ -181,4 +182,4 @@ def shard_by_layer(model: keras.Model) -> None:
                 kernel = layer._kernel
             else:
                 kernel = getattr(layer, "kernel", layer.bias)
-            unwrap(layer.bias).tfdist_updaters = unwrap(kernel).tfdist_updaters
+            StageInfo(unwrap(layer.bias)).updaters = StageInfo(unwrap(kernel)).updaters

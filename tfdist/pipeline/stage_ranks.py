@@ -11,6 +11,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import accumulators_of, check_slots, index_of
+from tfdist._compat.variable_info import StageInfo, VariableInfo
 from tfdist._compat.variables import fill, first_copy, unwrap
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.channels import Inbox, SendQueue
@@ -146,11 +147,14 @@ class StageRanks(PartitionedUpdater):
         # The round that has just ended averaged only this rank's stages.
         if self._has_loaded and pipeline_features(call.model):
             for weight in map(unwrap, call.model.weights):
-                if not hasattr(weight, "tfdist_holders"):
+                if not StageInfo.holders.is_set(weight):
                     continue
                 set_placement(
                     [weight],
-                    Owned(weight.tfdist_holders[0], is_mine=self._rank in weight.tfdist_holders),
+                    Owned(
+                        StageInfo(weight).holders[0],
+                        is_mine=self._rank in StageInfo(weight).holders,
+                    ),
                 )
                 self._gather([weight])
             self._has_loaded = False
@@ -174,13 +178,13 @@ class StageRanks(PartitionedUpdater):
                 )
         for index, (variable, used_by) in enumerate(users.values()):
             group_ranks = tuple(sorted(used_by))
-            variable.tfdist_owner = group_ranks[0]
-            variable.tfdist_stage_ranks = group_ranks
-            variable.tfdist_order = index
+            StageInfo(variable).owner = group_ranks[0]
+            StageInfo(variable).stage_ranks = group_ranks
+            StageInfo(variable).order = index
             ranks = sorted(
                 pipeline[group_rank] for pipeline in self.pipelines for group_rank in group_ranks
             )
-            variable.tfdist_holders = variable.tfdist_updaters = tuple(ranks)
+            StageInfo(variable).holders = StageInfo(variable).updaters = tuple(ranks)
             if len(group_ranks) > 1:
                 self._connect_tied(variable)
 
@@ -197,7 +201,7 @@ class StageRanks(PartitionedUpdater):
             )
 
     def _connect_tied(self, variable: tf.Variable) -> None:
-        holders = variable.tfdist_holders
+        holders = StageInfo(variable).holders
         others = [[rank] for rank in range(self._group.size) if rank not in holders]
         name = tied_subgroup_name(variable, in_one_model=False)
         self._group.split(name, lambda _: [holders, *others])
@@ -213,7 +217,7 @@ class StageRanks(PartitionedUpdater):
             for ranks in groups
         ]
         for index, variable in enumerate(variables):
-            variable.tfdist_updaters = tuple(
+            StageInfo(variable).updaters = tuple(
                 ranks[assignment[index]] for ranks, assignment in zip(groups, owners, strict=True)
             )
 
@@ -246,7 +250,7 @@ class StageRanks(PartitionedUpdater):
         # The step does so for this rank's stages only.
         set_placement(accumulators_of(model.optimizer), ACCUMULATED)
         for name, slot, variable in _named_slots(model.optimizer, model.trainable_variables):
-            slot.tfdist_slot_of = variable  # a flat slot is not colocated with it
+            VariableInfo(slot).slot_of = variable  # a flat slot is not colocated with it
             if name == _AVERAGES:  # Keras assigns them to the weights before `fit` ends
                 self._weights[id(slot)] = slot, variable
             if placement_of(slot) in (ACCUMULATED, PARTIAL):
@@ -260,13 +264,13 @@ class StageRanks(PartitionedUpdater):
         them. This is a collective: every rank must call it.
         """
         copy = first_copy(slot)
-        is_mine = self.group_rank in variable.tfdist_stage_ranks
+        is_mine = self.group_rank in StageInfo(variable).stage_ranks
         is_stray = not is_mine and bool(tf.reduce_any(view_of(copy) != 0))
         if int(self._group.barrier(lambda: "find the pending gradients of a stage", int(is_stray))):
             (total,) = self.along.all_reduce_fused([view_of(copy) * float(not is_mine)])
             copy.assign(
                 view_of(copy) * float(is_mine)
-                + total * float(self.group_rank == variable.tfdist_owner)
+                + total * float(self.group_rank == StageInfo(variable).owner)
             )
 
     def end_epoch(self) -> None:
@@ -292,9 +296,9 @@ class StageRanks(PartitionedUpdater):
             # K-FAC has yet to change the updaters.
             is_loading = not self._weights and id(variable) not in self._trained
             if id(held) in self._weights or is_loading:
-                ranks = variable.tfdist_holders
+                ranks = StageInfo(variable).holders
             else:
-                ranks = variable.tfdist_updaters
+                ranks = StageInfo(variable).updaters
             if self._rank not in ranks and held.shape.rank:
                 with tf.device(first_copy(held).device):
                     fill(first_copy(held), tf.zeros([0, *held.shape[1:]], held.dtype))
@@ -316,7 +320,7 @@ class StageRanks(PartitionedUpdater):
         return [
             (gradient, variable)
             for gradient, variable in pairs
-            if self._rank in variable.tfdist_updaters
+            if self._rank in StageInfo(variable).updaters
         ]
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:
@@ -325,7 +329,7 @@ class StageRanks(PartitionedUpdater):
             self.from_owners(variables, lambda weight: first_copy(weight).read_value()),
             strict=True,
         ):
-            if self._rank not in variable.tfdist_updaters:
+            if self._rank not in StageInfo(variable).updaters:
                 first_copy(variable).assign(value, read_value=False)
 
     def from_owners(
@@ -335,7 +339,7 @@ class StageRanks(PartitionedUpdater):
         values = {
             id(weight): compute(weight)
             for weight in variables
-            if self._rank in weight.tfdist_updaters
+            if self._rank in StageInfo(weight).updaters
         }
         for dtype in dict.fromkeys(
             weight.dtype for weight in variables if self.is_sharded and not is_tied(weight)
@@ -344,7 +348,7 @@ class StageRanks(PartitionedUpdater):
                 weight for weight in variables if weight.dtype == dtype and not is_tied(weight)
             ]
             shards = {
-                rank: [weight for weight in alike if rank in weight.tfdist_updaters]
+                rank: [weight for weight in alike if rank in StageInfo(weight).updaters]
                 for rank in self._sharers
             }
             sizes = {

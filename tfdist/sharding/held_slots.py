@@ -9,6 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.variables import copies, first_copy
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.state.offload import storage_of
@@ -18,6 +19,12 @@ Slots: TypeAlias = list[tf.Variable]
 """The slots that one optimizer has for one weight."""
 UNSHARDED = (1, -1)
 """The role outside of `fit`: every rank holds the state, and whichever is rank 0 sends."""
+
+
+class _ShardInfo(Record):
+    """The variable that says which part of the optimizer state a rank holds."""
+
+    role = Field[tf.Variable]()
 
 
 class Redundant(Owned):
@@ -56,9 +63,9 @@ class Redundant(Owned):
 
 def role_of(shard: Slots) -> tf.Variable:
     """Returns a variable of two flags: this rank holds the shard, and it sends the new weight."""
-    if "tfdist_role" not in vars(shard[0]):
-        shard[0].tfdist_role = host_variable(UNSHARDED, tf.int64)
-    return shard[0].tfdist_role
+    if not _ShardInfo.role.is_set(shard[0]):
+        _ShardInfo(shard[0]).role = host_variable(UNSHARDED, tf.int64)
+    return _ShardInfo(shard[0]).role
 
 
 def set_holders(shard: Slots, holders: Sequence[int], rank: int) -> None:

@@ -29,6 +29,7 @@ from tfdist._compat.variables import (
     unwrap,
     variable_path,
 )
+from tfdist.attached import Field, Record
 from tfdist.cluster.topology import Topology
 from tfdist.comm.reducers.packing import join
 from tfdist.comm.tensors import Gradient, host_variable
@@ -49,6 +50,12 @@ from tfdist.step.runner import StepRunner
 from tfdist.xla.scopes import outside_xla
 
 _Result = TypeVar("_Result")
+
+
+class _OwnerInfo(Record):
+    """The rank that updates a variable, for each way of sharding."""
+
+    owners = Field[dict[object, int]]()
 
 
 class OptimizerSharding(PartitionedUpdater):
@@ -94,17 +101,20 @@ class OptimizerSharding(PartitionedUpdater):
         if any(self._owner(variable) is None for variable in _unsharded(variables)):
             self._assign_owners(variables, model)
         return [
-            self.group_rank if is_sharded(variable) else variable.tfdist_owners[self._splits]
+            self.group_rank if is_sharded(variable) else _OwnerInfo(variable).owners[self._splits]
             for variable in variables
         ]
 
     def _owner(self, variable: tf.Variable) -> int | None:
         # There are two assignments, since a later optimizer may need unsplit variables.
-        return getattr(variable, "tfdist_owners", {}).get(self._splits)
+        return _OwnerInfo.owners.get(variable, {}).get(self._splits)
 
     def _set_owner(self, variables: Sequence[tf.Variable], owner: int) -> None:
         for variable in variables:
-            variable.tfdist_owners = {**getattr(variable, "tfdist_owners", {}), self._splits: owner}
+            _OwnerInfo(variable).owners = {
+                **_OwnerInfo.owners.get(variable, {}),
+                self._splits: owner,
+            }
 
     def _can_split(self, model: keras.Model) -> bool:
         """Returns whether a model's optimizer can update some rows of a variable."""

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.reducer_state import is_local, ReducerState
 from tfdist.comm.serialization import dumps, loads
@@ -20,6 +21,12 @@ from tfdist.state.placement import PARTIAL, REPLICATED
 RESIDUAL_PREFIX = f"kept {PARTIAL.key} "
 _LOCAL_ROWS = f"{RESIDUAL_PREFIX}local"
 _LOCAL_LENGTHS = "local reducer state bytes"
+
+
+class _ResidualInfo(Record):
+    """The compression residuals that are kept with a variable."""
+
+    reducer_state = Field[ReducerState](factory=ReducerState)
 
 
 class CompressionState:
@@ -56,7 +63,7 @@ class CompressionState:
             return self.of_model(call.model)
         if variable is None:
             return self._default
-        return vars(variable).setdefault("tfdist_reducer_state", ReducerState())
+        return _ResidualInfo(variable).reducer_state
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Arrays by name; residuals are stacked by rank."""

@@ -13,6 +13,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     all_variables,
     copies,
@@ -238,7 +239,7 @@ class InitialValues:
         compared = []
         for variable in replicated(variables):
             first, *others = copies(variable)
-            is_updated = variable.trainable or getattr(variable, "tfdist_slot_of", None) is not None
+            is_updated = variable.trainable or VariableInfo(variable).slot_of is not None
             if is_updated and others and "GPU" in first.device:
                 compared.append(variable)
         drifted = []
@@ -287,5 +288,5 @@ def _portable_name(variable: tf.Variable) -> str:
     """
     name = re.sub(r"_\d+", "", variable.name)
     # The name of a slot holds the full path of its weight.
-    is_slot = getattr(variable, "tfdist_slot_of", None) is not None
+    is_slot = VariableInfo(variable).slot_of is not None
     return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])

@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import all_copies, copies, fill, first_copy, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError
@@ -165,7 +166,7 @@ PER_RANK = _PerRank()
 
 def _allocate(copy: tf.Variable, variable: tf.Variable) -> None:
     """Gives a copy that has only some rows the full shape of its variable."""
-    if "GPU" in copy.device and getattr(variable, "tfdist_slot_of", None) is not None:
+    if "GPU" in copy.device and VariableInfo(variable).slot_of is not None:
         with tf.device("CPU:0"):
             offload([copy], tf.zeros(variable.shape, variable.dtype))
     else:

@@ -15,6 +15,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import all_copies, copies, finalize_layers, read_copy, total_of
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
@@ -315,6 +316,6 @@ def _describe(variables: Sequence[tf.Variable]) -> bytes:
 
 def _is_initialized(copy: tf.Variable) -> bool:
     # The answer is cached: for hundreds of variables, asking takes longer than reading them.
-    if not hasattr(copy, "tfdist_initialized") and copy.is_initialized():
-        copy.tfdist_initialized = True
-    return hasattr(copy, "tfdist_initialized")
+    if not VariableInfo(copy).initialized and copy.is_initialized():
+        VariableInfo(copy).initialized = True
+    return VariableInfo(copy).initialized

@@ -15,6 +15,7 @@ from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import accumulators_of, variable_keys
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     copies,
     name_and_shape,
@@ -232,7 +233,7 @@ def load_variable(
         is_by_host = saved_as is PER_RANK and isinstance(placement, Owned) and placement.is_by_host
         # An elastic job shards only in the first step.
         if saved_as is PER_RANK and shards_later and len(rows) != group.size:
-            is_by_host = getattr(variable, "tfdist_slot_of", None) is not None
+            is_by_host = VariableInfo(variable).slot_of is not None
         own, count = _row(saved_as, group, is_by_host=is_by_host)
         is_mean = saved_as is PER_RANK and not (keeps_local_state and len(rows) == count)
         if is_mean:

@@ -18,7 +18,15 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.step.replicas import corrector, in_replica, step_context
 from tfdist.xla.scopes import outside_xla
 
-_thread = threading.local()  # each replica traces in its own thread
+
+class _ReplicaState(threading.local):
+    """The state of one replica, which is a thread."""
+
+    def __init__(self) -> None:
+        self.conditions: list[_Condition] = []
+
+
+_thread = _ReplicaState()
 
 
 @dataclasses.dataclass(eq=False)
@@ -31,10 +39,6 @@ class _Condition:
     predicate: tf.Tensor
     corrector: per_replica.Corrector | None
     is_agreed: bool = False
-
-
-def _open() -> list[_Condition]:
-    return vars(_thread).setdefault("conditions", [])
 
 
 @patch("The predicate of a `tf.cond` cannot be reached from its branches while they are traced.")
@@ -50,11 +54,11 @@ def patch_cond(patch: Patch) -> None:
             or step_context().group.active_world.num_local > 1
         ):
             return original(pred, *args, **kwargs)
-        _open().append(_Condition(tf.identity(pred), corrector()))
+        _thread.conditions.append(_Condition(tf.identity(pred), corrector()))
         try:
-            return original(_open()[-1].predicate, *args, **kwargs)
+            return original(_thread.conditions[-1].predicate, *args, **kwargs)
         finally:
-            _open().pop()
+            _thread.conditions.pop()
 
     patch.set(cond_v2, "cond_v2", cond)
 
@@ -65,7 +69,7 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
     Returns False if the current graph is not nested in `step_graph` by recorded conditions alone.
     """
     graph = tf.compat.v1.get_default_graph()
-    conditions = _open()
+    conditions = _thread.conditions
     for condition in reversed(conditions):
         if getattr(graph, "outer_graph", None) is not condition.predicate.graph:
             return False

@@ -9,6 +9,7 @@ from tensorflow.python.distribute import distribute_utils, values_util
 
 from tfdist import per_replica
 from tfdist._compat.calls import current_call
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient, scale
 from tfdist.graph.traversal import depends_on_samples
@@ -17,6 +18,15 @@ from tfdist.step.notices import Notices
 from tfdist.step.step import Step
 
 _SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
+
+
+class JitInfo(Record):
+    """How a model has been asked to compile its steps."""
+
+    jit_is_auto = Field[bool](True)
+    """Whether a step may fall back from XLA."""
+    may_precompile = Field[bool](False)
+    """Whether an elastic job may compile it ahead for other numbers of ranks."""
 
 
 class StepContext:
@@ -125,7 +135,7 @@ class StepContext:
         """Logs once for each model that its step runs without XLA, and ends its precompilation."""
         model = getattr(current_call(), "model", None)
         if model is not None:
-            vars(model)["tfdist_may_precompile"] = False
+            JitInfo(model).may_precompile = False
         if self.group.global_world.rank == 0:
             self._notices.log_fallback(model, reason)
 

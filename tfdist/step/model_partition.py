@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.variable_info import StageInfo, VariableInfo
 from tfdist._compat.variables import first_copy, total_of, unwrap
 from tfdist.comm.named_subgroup import NamedSubgroup
 from tfdist.comm.process_group import ProcessGroup
@@ -72,11 +73,11 @@ class ModelPartition:
         """
         if not self._is_divided:
             return variable
-        weight = getattr(variable, "tfdist_slot_of", None)
+        weight = VariableInfo(variable).slot_of
         if weight is None:
             weight = variable
         rank = self._group["model"].rank
-        if rank in getattr(weight, "tfdist_stage_ranks", [rank]):
+        if rank in StageInfo.stage_ranks.get(weight, [rank]):
             return variable
 
         axes = max(variable.shape.rank, 1)
@@ -118,9 +119,11 @@ class ModelPartition:
         if not self._is_divided:
             return updates
         updates = list(updates)
-        for index, variable in sorted(enumerate(variables), key=lambda item: item[1].tfdist_order):
+        for index, variable in sorted(
+            enumerate(variables), key=lambda item: StageInfo(item[1]).order
+        ):
             if is_tied(variable) and self.held(variable) is variable:
-                is_owner = self._group["model"].rank == variable.tfdist_owner
+                is_owner = self._group["model"].rank == StageInfo(variable).owner
                 holders = self._group[tied_subgroup_name(variable, in_one_model=True)]
                 (updates[index],) = holders.all_reduce_fused([updates[index] * float(is_owner)])
         return updates
@@ -148,10 +151,10 @@ class ModelPartition:
 
 def is_tied(variable: tf.Variable) -> bool:
     """Returns whether the stages of several ranks train a variable."""
-    return bool(len(unwrap(variable).tfdist_stage_ranks) > 1 and unwrap(variable).trainable)
+    return bool(len(StageInfo(unwrap(variable)).stage_ranks) > 1 and unwrap(variable).trainable)
 
 
 def tied_subgroup_name(variable: tf.Variable, *, in_one_model: bool) -> str:
     """Names the subgroup that holds a tied weight, in one copy of the model or in all of them."""
     scope = "one model" if in_one_model else "all models"
-    return f"stages {variable.tfdist_stage_ranks} of {scope}"
+    return f"stages {StageInfo(variable).stage_ranks} of {scope}"

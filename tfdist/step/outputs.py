@@ -13,7 +13,7 @@ from tfdist.comm.tensors import Copies, copies_of, Gradient, scale
 from tfdist.state.placement import placement_of
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
-from tfdist.xla.scopes import COMPILED
+from tfdist.xla.scopes import XlaInfo
 
 AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
 StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
@@ -158,7 +158,7 @@ def _last_write(copy: tf.Variable) -> tf.Operation | None:
     It can store the mean instead of the replica's value, which saves a kernel for each variable.
     """
     graph = tf.compat.v1.get_default_graph()
-    if not hasattr(graph, COMPILED):
+    if not XlaInfo.compiled_devices.is_set(graph):
         return None
     last = max(graph.capture(copy.handle).consumers(), key=lambda op: op._id, default=None)
     if last is None or last.type != "AssignVariableOp" or last._control_outputs:

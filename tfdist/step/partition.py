@@ -12,6 +12,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import slots_of
+from tfdist._compat.variable_info import StageInfo, VariableInfo
 from tfdist._compat.variables import copies, fill, first_copy, hide_batch_size
 from tfdist.comm.reducers.rows import from_shards, pad_shard
 from tfdist.plans.owners import SPLIT_BY_ROWS
@@ -68,7 +69,7 @@ class PartitionedUpdater(Updater):
         So the whole state never takes memory, although anything may read or load it until the first
         step releases it.
         """
-        weight = variable.tfdist_slot_of
+        weight = VariableInfo(variable).slot_of
         size = variable.shape.num_elements() or 0
         if (
             weight is None
@@ -94,7 +95,7 @@ class PartitionedUpdater(Updater):
             self._initial[key] = copy
 
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
-        return [variable.tfdist_owner for variable in variables]
+        return [StageInfo(variable).owner for variable in variables]
 
     def from_owners(
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
@@ -136,7 +137,7 @@ class PartitionedUpdater(Updater):
             self._release(held, variable)
 
     def release_slot(self, slot: tf.Variable) -> None:
-        self._release(slot, slot.tfdist_slot_of)
+        self._release(slot, VariableInfo(slot).slot_of)
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:

@@ -20,7 +20,14 @@ from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.context import StepContext
 from tfdist.step.step import Step
 
-_thread = threading.local()  # each replica runs in its own thread
+
+class _ReplicaState(threading.local):
+    """The state of one replica, which is a thread."""
+
+    is_alone: bool = False
+
+
+_thread = _ReplicaState()
 # Cached for each loss object, which belongs to no strategy: tracing it again in every eager step
 # would be slow.
 _reasons: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
@@ -75,7 +82,7 @@ def corrector() -> per_replica.Corrector | None:
 
 def is_alone() -> bool:
     """Returns whether this code has the global batch, and computes as one process does."""
-    return getattr(_thread, "is_alone", False)
+    return _thread.is_alone
 
 
 @contextlib.contextmanager

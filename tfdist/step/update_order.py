@@ -10,10 +10,16 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 from tfdist._compat.variables import first_copy
+from tfdist.attached import Field, Record
 from tfdist.xla.scopes import is_compiled
 
 _MIN_ELEMENTS = 2**15
-_LAST_WRITES = "tfdist_last_update"
+
+
+class _GraphInfo(Record):
+    """The writes of a graph's latest update."""
+
+    last_update = Field[list[tf.Operation]](factory=list)
 
 
 @contextlib.contextmanager
@@ -25,8 +31,8 @@ def after_previous_update(variable: tf.Variable) -> Iterator[None]:
         return
 
     graph = tf.compat.v1.get_default_graph()
-    with tf.control_dependencies(getattr(graph, _LAST_WRITES, [])):
+    with tf.control_dependencies(_GraphInfo(graph).last_update):
         yield
     uses = graph.capture(first_copy(variable).handle).consumers()
     # Waiting for a read would keep it from being pruned.
-    setattr(graph, _LAST_WRITES, [op for op in uses if not op.outputs])
+    _GraphInfo(graph).last_update = [op for op in uses if not op.outputs]

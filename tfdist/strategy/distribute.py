@@ -8,10 +8,17 @@ import threading
 import tensorflow as tf
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import is_ours
 from tfdist.integration.outside.other_strategies import leftover_strategy_error
 from tfdist.strategy.hierarchical import HierarchicalStrategy
 from tfdist.strategy.options import Options, with_arguments_of
+
+
+class _StrategyInfo(Record):
+    """The options with which `distribute` has created a strategy."""
+
+    options = Field[Options | None](None)
 
 
 @with_arguments_of(Options)
@@ -45,7 +52,7 @@ def distribute(options: Options) -> HierarchicalStrategy:
         >>> tf.distribute.experimental_set_strategy(None)
     """
     current = tf.distribute.get_strategy()
-    if getattr(current, "distributes_with", None) == options:
+    if _StrategyInfo(current).options == options:
         return current
     # The new strategy's own variables must not belong to the previous one.
     try:
@@ -56,7 +63,7 @@ def distribute(options: Options) -> HierarchicalStrategy:
         raise leftover_strategy_error(current) from None
     arguments = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
     strategy = HierarchicalStrategy(**arguments)
-    strategy.distributes_with = options
+    _StrategyInfo(strategy).options = options
     tf.distribute.experimental_set_strategy(strategy)
     if threading.current_thread() is not threading.main_thread():
         # TensorFlow would close the scope after the thread has ended, and fail: so the scope is
@@ -77,7 +84,7 @@ def _patch_reset_graph(patch: Patch) -> None:
     def reset_and_set_again() -> None:
         current = tf.distribute.get_strategy()
         reset()
-        if hasattr(current, "distributes_with"):
+        if _StrategyInfo.options.is_set(current):
             tf.distribute.experimental_set_strategy(current)
 
     # Keras 3 finds it in the first, Keras 2 in the second.

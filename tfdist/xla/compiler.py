@@ -16,7 +16,7 @@ from tensorflow.python.ops import control_flow_ops
 from tfdist.errors import CompilationError
 from tfdist.xla.placement import Input, PlacedGraph, short_name
 from tfdist.xla.rewriting import LEADING_SEGMENT, rewrite, SEGMENT, WITH_COLLECTIVES
-from tfdist.xla.scopes import COMPILED
+from tfdist.xla.scopes import XlaInfo
 
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
@@ -144,7 +144,7 @@ def _trace(step: Callable[[], object], devices: Sequence[str]) -> tf.Graph:
     """
     graph = func_graph.FuncGraph("tfdist_step")
     in_xla = control_flow_ops.XLAControlFlowContext()
-    setattr(graph, COMPILED, tuple(devices))
+    XlaInfo(graph).compiled_devices = tuple(devices)
     in_xla.Enter()
     try:
         return func_graph.func_graph_from_py_func(graph.name, step, (), {}, func_graph=graph)

@@ -7,13 +7,21 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tfdist.attached import Field, Record
+
 _ATTRIBUTE = "_tfdist_outside_xla"
-_AFTER_LAST_CUT = "tfdist_after_last_cut"
 _COLLECTIVE = "_tfdist_xla_collective"
-COMPILED = "tfdist_is_compiled"
-"""The attribute of a compiled step's graph that holds the devices of its replicas."""
 WAITS_FOR_GPU = "_tfdist_waits_for_gpu"
 """The attribute of a boundary at which the host waits until the GPU has run the segment."""
+
+
+class XlaInfo(Record):
+    """How a graph is compiled."""
+
+    compiled_devices = Field[tuple[str, ...]](())
+    """The devices for which XLA compiles it; empty if it does not."""
+    after_last_cut = Field[list[tf.Tensor]]()
+    """What is ready after its latest cut between segments."""
 
 
 class Outside(enum.IntEnum):
@@ -43,9 +51,9 @@ def is_compiled_for_gpus() -> bool:
 def _compiled_devices(graph: tf.Graph | None) -> Sequence[str]:
     if graph is None and not tf.executing_eagerly():
         graph = tf.compat.v1.get_default_graph()
-    while graph is not None and not getattr(graph, COMPILED, False):
+    while graph is not None and not XlaInfo(graph).compiled_devices:
         graph = getattr(graph, "outer_graph", None)
-    return getattr(graph, COMPILED, ())
+    return XlaInfo(graph).compiled_devices
 
 
 def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextManager[None]:
@@ -119,12 +127,12 @@ def cut_backward_pass(
         with tf.control_dependencies([boundary]):
             for index in later:
                 values[index] = list(map(identity, values[index]))
-        setattr(graph, _AFTER_LAST_CUT, values[later[0]])
+        XlaInfo(graph).after_last_cut = values[later[0]]
 
 
 def after_last_cut() -> list[tf.Tensor]:
     """Returns tensors of the last segment of a backward pass; none if it was not cut."""
-    return getattr(tf.compat.v1.get_default_graph(), _AFTER_LAST_CUT, [])
+    return XlaInfo.after_last_cut.get(tf.compat.v1.get_default_graph(), [])
 
 
 def identity(tensor: tf.Tensor) -> tf.Tensor:

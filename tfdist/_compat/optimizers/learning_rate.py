@@ -9,6 +9,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import innermost, leaves
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import local_buffers, read_number, unwrap
 from tfdist.errors import UnsupportedError
 
@@ -24,7 +25,7 @@ def rate_variable(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
         )
     variable = unwrap(_rate(optimizer))
     # A legacy optimizer may return the variable that `ScaledRate` shows to callbacks.
-    return getattr(variable, "tfdist_base", variable)
+    return VariableInfo.base.get(variable, variable)
 
 
 def has_schedule(optimizer: keras.optimizers.Optimizer) -> bool:

@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import leaves, nested
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     copies,
     fill,
@@ -77,7 +78,7 @@ def slots_of(optimizer: keras.optimizers.Optimizer) -> list[tuple[tf.Variable, t
     for slot in optimizer_variables(optimizer):
         if id(slot) in unsharded:
             continue
-        variable = factors.get(id(slot), getattr(slot, "tfdist_slot_of", None))
+        variable = factors.get(id(slot), VariableInfo(slot).slot_of)
         if variable is not None:
             pairs.append((slot, variable))
     return pairs
@@ -89,8 +90,7 @@ def _factors(optimizer: keras.optimizers.Optimizer) -> dict[int, tf.Variable]:
     Keras reveals the variable only through the `_v` slot at the same index.
     """
     variables = [
-        getattr(unwrap(slot), "tfdist_slot_of", None)
-        for slot in getattr(optimizer, "_v", None) or []
+        VariableInfo(unwrap(slot)).slot_of for slot in getattr(optimizer, "_v", None) or []
     ]
     factors = {}
     for name in ("_r", "_c"):
@@ -119,14 +119,14 @@ def check_slots(optimizer: keras.optimizers.Optimizer) -> None:
 
 def accumulators_of(optimizer: keras.optimizers.Optimizer) -> list[tf.Variable]:
     """Returns the variables in which an optimizer, or one inside it, accumulates gradients."""
-    tfdist_slots: list[tf.Variable] = []
+    own_slots: list[tf.Variable] = []
     keras_slots: list[tf.Variable] = []
     for inner in nested(optimizer):
         if hasattr(inner, "accumulates"):
-            tfdist_slots.extend(inner.slots("accumulated"))
+            own_slots.extend(inner.slots("accumulated"))
         for slot in getattr(inner, "_accumulated_gradients", None) or []:
             keras_slots.append(unwrap(slot))
-    return tfdist_slots + keras_slots
+    return own_slots + keras_slots
 
 
 def _unsharded_ids(optimizer: keras.optimizers.Optimizer) -> set[int]:

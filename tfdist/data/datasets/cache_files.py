@@ -30,6 +30,7 @@ from tfdist.data.datasets.cache_claims import (
     warn_of_other_job_size,
 )
 from tfdist.data.datasets.chain import is_repeatable, sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
@@ -85,7 +86,7 @@ def patch_cache(patch: Patch) -> None:
             return create(self, filename, name)
 
         cached = create(self, file if _can_share(file) else _claim_rank_file(file, self), name)
-        cached.tfdist_requested_file = file
+        DatasetInfo(cached).requested_file = file
         return cached
 
     patch.set(tf.data.Dataset, "cache", cache)
@@ -98,23 +99,23 @@ def is_cache(dataset: tf.data.Dataset) -> bool:
 
 def is_redirected(dataset: tf.data.Dataset) -> bool:
     """Returns whether a dataset is a cache that must be rebuilt with another file."""
-    return hasattr(dataset, "tfdist_redirected_file")
+    return DatasetInfo.redirected_file.is_set(dataset)
 
 
 def requested_file(cache: tf.data.Dataset) -> str:
     """Returns the file that the script has named; empty for a cache in memory."""
-    return getattr(cache, "tfdist_requested_file", _initial_file(cache))
+    return DatasetInfo.requested_file.get(cache, _initial_file(cache))
 
 
 def current_file(cache: tf.data.Dataset) -> str:
     """Returns the file that this rank uses; empty for a cache in memory."""
-    return getattr(cache, "tfdist_redirected_file", _initial_file(cache))
+    return DatasetInfo.redirected_file.get(cache, _initial_file(cache))
 
 
 def copy_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset, file: str) -> tf.data.Dataset:
     """Returns a replacement for a user's cache that uses exactly this file."""
     copy = type(cache)(upstream, file)
-    copy.tfdist_requested_file = requested_file(cache)
+    DatasetInfo(copy).requested_file = requested_file(cache)
     return copy
 
 
@@ -123,11 +124,11 @@ def avoid_shared_write(cache: tf.data.Dataset) -> None:
     file = requested_file(cache)
     if not _groups or not file or current_file(cache) != file:
         return
-    has_chosen_file = hasattr(cache, "tfdist_requested_file")
+    has_chosen_file = DatasetInfo.requested_file.is_set(cache)
     if has_chosen_file and _is_complete(file):
         return
 
-    cache.tfdist_requested_file = file
+    DatasetInfo(cache).requested_file = file
     if not _can_share(file):
         redirect(cache, _claim_rank_file(file, cache))
 
@@ -147,7 +148,7 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
         when rank 0 alone has filled the cache.
     """
     file = requested_file(cache)
-    cache.tfdist_requested_file = file
+    DatasetInfo(cache).requested_file = file
     rank_file = f"{file}.rank{rank}"
     is_on_every_host = on_all_ranks(_is_complete(file))
     if not is_on_every_host and current_file(cache) == file and _is_complete(rank_file):
@@ -176,9 +177,9 @@ def _can_keep_requested_file(cache: tf.data.Dataset, rank: int) -> bool:
 def redirect(cache: tf.data.Dataset, file: str) -> None:
     """Sets the file that later passes over a cache use."""
     if file != _initial_file(cache):
-        cache.tfdist_redirected_file = file
+        DatasetInfo(cache).redirected_file = file
     elif is_redirected(cache):
-        del cache.tfdist_redirected_file
+        del DatasetInfo(cache).redirected_file
 
 
 def _initial_file(cache: tf.data.Dataset) -> str:

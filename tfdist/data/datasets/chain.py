@@ -16,6 +16,7 @@ from tensorflow.python.data.util import structure
 from tensorflow.python.framework import config
 
 from tfdist.data.batches import with_unknown_batch_size
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.datasets.resources import graph_of, original_of, resource_of
 from tfdist.data.fingerprint import fingerprint_of
@@ -56,8 +57,8 @@ def sources(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
 def ramp_of(dataset: tf.data.Dataset) -> Ramp | None:
     """Returns the changeable batch size of a pipeline that uses `tfdist.data.rampable`."""
     for source in sources(dataset):
-        if hasattr(source, "tfdist_ramp"):
-            return source.tfdist_ramp
+        if DatasetInfo.ramp.is_set(source):
+            return DatasetInfo(source).ramp
     return None
 
 
@@ -135,16 +136,16 @@ def is_unordered(dataset: tf.data.Dataset) -> bool:
     """Returns whether a transformation was given `deterministic=False`."""
     if "ParallelInterleave" not in type(dataset).__name__:
         return getattr(dataset, "_deterministic", None) == "false"
-    if not hasattr(dataset, "tfdist_is_unordered"):
+    if not DatasetInfo.is_unordered.is_set(dataset):
         # Only its graph has the argument. Its input, such as file names, is small enough to
         # serialize.
         nodes = [
             node for node in graph_of(dataset).node if node.op.startswith("ParallelInterleave")
         ]
-        dataset.tfdist_is_unordered = any(
+        DatasetInfo(dataset).is_unordered = any(
             node.attr["deterministic"].s == b"false" for node in nodes
         )
-    return bool(dataset.tfdist_is_unordered)
+    return bool(DatasetInfo(dataset).is_unordered)
 
 
 def is_repeatable(dataset: tf.data.Dataset) -> bool:
@@ -242,9 +243,9 @@ def read_chain(
 
 def kind_of(dataset: tf.data.Dataset) -> str:
     """Names the last transformation of a dataset, such as "map"."""
-    if hasattr(dataset, "tfdist_ramp"):
+    if DatasetInfo.ramp.is_set(dataset):
         return "rampable"
-    if hasattr(dataset, "tfdist_original"):
+    if DatasetInfo.original.is_set(dataset):
         return "shuffle"  # a copy of the user's
     name = re.sub(r"(Dataset)?(V\d)?$", "", type(dataset).__name__.lstrip("_"))
     name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
@@ -296,7 +297,7 @@ def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> str:
         retraced = retraced_for_shards(dataset)
     except Exception as error:  # the user's function needs the batch size that it was written for
         return f"does not accept a shard of a batch ({type(error).__name__})"
-    if retraced is not dataset and retraced.tfdist_has_changed:
+    if retraced is not dataset and DatasetInfo(retraced).has_changed:
         return "uses Python values that have changed since `map` was called"
     return why_not_per_sample(retraced._map_func.function.graph, may_draw=may_draw)
 
@@ -335,16 +336,16 @@ def retraced_for_shards(dataset: tf.data.Dataset) -> tf.data.Dataset:
     spec = tf.nest.map_structure(with_unknown_batch_size, batches.element_spec)
     if spec == batches.element_spec:
         return dataset
-    if not hasattr(dataset, "tfdist_retraced"):
+    if not DatasetInfo.retraced.is_set(dataset):
         any_batches = tf.data.experimental.from_variant(
             tf.data.experimental.to_variant(batches), spec
         )
         retraced = any_batches.map(dataset._map_func._func)
         # The script may since have rebound a name that the function reads, as a loop does.
         current = batches.map(dataset._map_func._func)
-        retraced.tfdist_has_changed = _computation(current) != _computation(dataset)
-        dataset.tfdist_retraced = retraced
-    return dataset.tfdist_retraced
+        DatasetInfo(retraced).has_changed = _computation(current) != _computation(dataset)
+        DatasetInfo(dataset).retraced = retraced
+    return DatasetInfo(dataset).retraced
 
 
 def _element_bytes(spec: object) -> int | None:
@@ -404,8 +405,8 @@ def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
         facts["cores"] = os.cpu_count()
     facts.update(_source_facts(source_arrays(dataset)))
     for source in chain:
-        if hasattr(source, "tfdist_facts"):
-            facts.update(source.tfdist_facts)
+        if DatasetInfo.facts.is_set(source):
+            facts.update(DatasetInfo(source).facts)
             break
 
     shards = [

@@ -7,9 +7,8 @@ from tensorflow.python.data.ops import iterator_ops
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.dataset_info import DatasetInfo, IteratorInfo
 from tfdist.data.datasets.resources import graph_of, original_of
-
-_COUNT = "tfdist_iterated"
 
 
 @patch(
@@ -25,9 +24,9 @@ def count_iterators(patch: Patch) -> None:
         shuffles = shuffles_of(self)
         before = {id(shuffle): times_shuffled(shuffle) for shuffle in shuffles}
         for shuffle in shuffles:
-            setattr(shuffle, _COUNT, getattr(shuffle, _COUNT, 0) + 1)
+            DatasetInfo(shuffle).iterated = DatasetInfo(shuffle).iterated + 1
         iterator = create(self)
-        iterator.tfdist_counts_before = before
+        IteratorInfo(iterator).counts_before = before
         return iterator
 
     patch.set(tf.data.Dataset, "__iter__", create_and_count)
@@ -51,7 +50,7 @@ def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
 
 def times_shuffled(shuffle: tf.data.Dataset) -> int:
     """Returns how many iterators were created over a user's shuffle and its rebuilt versions."""
-    return getattr(shuffle, _COUNT, 0)
+    return DatasetInfo(shuffle).iterated
 
 
 def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:

@@ -9,6 +9,7 @@ from tensorflow.python.data.util import nest
 
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.chain import batch_size_of
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.fast_map import wrap_variant
 from tfdist.data.datasets.resources import original_of, resource_of
 from tfdist.data.sharding_plan import Node
@@ -49,7 +50,7 @@ def _shuffle(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dat
         **dataset._flat_structure,
     )
     shuffled = wrap_variant(variant, dataset.element_spec, dataset)
-    shuffled.tfdist_original = original
+    DatasetInfo(shuffled).original = original
     return shuffled
 
 
@@ -105,7 +106,7 @@ class Batching:
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
         """Batches samples that are not mapped yet, and all have one shape."""
         if self._kind == "rampable":
-            return self._original.tfdist_ramp.batch(samples)
+            return DatasetInfo(self._original).ramp.batch(samples)
         return samples.batch(self.size, self.drops_remainder)
 
     def local_batches(

@@ -9,12 +9,14 @@ import tensorflow as tf
 from google.protobuf.message import DecodeError
 from tensorflow.core.framework import graph_pb2
 
+from tfdist.data.datasets.dataset_info import DatasetInfo
+
 _IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
 
 
 def original_of(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Returns the user's shuffle, if this is a rebuilt one; otherwise the dataset itself."""
-    return getattr(dataset, "tfdist_original", dataset)
+    return DatasetInfo.original.get(dataset, dataset)
 
 
 def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
@@ -35,9 +37,9 @@ def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
     original = original_of(dataset)
     if not tf.executing_eagerly():
         return None
-    if not hasattr(original, "tfdist_resource"):
-        original.tfdist_resource = _read_handle(original)
-    return original.tfdist_resource
+    if not DatasetInfo.resource.is_set(original):
+        DatasetInfo(original).resource = _read_handle(original)
+    return DatasetInfo(original).resource
 
 
 def _read_handle(dataset: tf.data.Dataset) -> tf.Tensor | None:

@@ -21,6 +21,7 @@ from tfdist.data.datasets.cache_files import (
     should_share,
 )
 from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, reapply, remap
@@ -175,7 +176,7 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
 
     def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
         # The next `fit` finds them filled.
-        replacements = vars(cache).setdefault("tfdist_shard_caches", {})
+        replacements = DatasetInfo(cache).shard_caches
         if suffix not in replacements:
             file = requested_file(cache)
             replacements[suffix] = copy_cache(cache, upstream, file + suffix if file else "")
@@ -198,7 +199,7 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
         return dataset
     caches = list(filter(is_redirected, sources(dataset)))
     files = tuple(map(current_file, caches))
-    versions = vars(dataset).setdefault("tfdist_rewritten", {})
+    versions = DatasetInfo(dataset).rewritten
     if files not in versions:
         versions[files] = _rebuild(read_chain(dataset), _needs_rewrite, _same_cache)
     rebuilt = versions[files]

@@ -23,6 +23,7 @@ from tfdist.data.batches import (
 )
 from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_and_arrays
 from tfdist.data.datasets.chain import call_mapped, is_parallel, is_random_map, retraced_for_shards
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
 from tfdist.data.datasets.rebuild import Batching, no_autograph, reapply, remap
 from tfdist.data.diagnosis import NUMBER_BITS
@@ -46,7 +47,7 @@ def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
 
     def cached(*arguments: Any) -> _Built:
         *others, plan = arguments
-        cache = plan.node.dataset.__dict__.setdefault("tfdist_built", {})
+        cache = DatasetInfo(plan.node.dataset).built
         key = (build.__name__, *others, *(subplan.scope for subplan in plan.walk()))
         if key not in cache:
             cache[key] = build(*arguments)

@@ -17,6 +17,7 @@ from tfdist.comm.process_group import EVEN, group_of
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, Padding, with_unknown_batch_size
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.dataset_info import IteratorInfo
 from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
 from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
 from tfdist.data.fingerprint import numbered_checksum
@@ -143,7 +144,7 @@ class SplitDataset(RankDataset):
         elements = _Elements(steps, source.share, self._strategy)
         source.current[0] = weakref.proxy(elements)
         in_graph = iter(source.dataset)
-        in_graph.tfdist_counts_before = getattr(pipeline, "tfdist_counts_before", {})
+        IteratorInfo(in_graph).counts_before = IteratorInfo.counts_before.get(pipeline, {})
         return _SplitIterator(in_graph, elements, self._strategy, source.padding)
 
 

@@ -33,6 +33,7 @@ from tfdist.data.datasets.chain import (
     sources,
     why_not_for_shards,
 )
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.map_analysis import reasons_not_pure
 from tfdist.data.sharding_plan import BATCHES, Node
@@ -139,7 +140,7 @@ class _Splitter:
 
     def _batch_size(self) -> int:
         if self._batch.kind == "rampable":
-            return int(self._batch.dataset.tfdist_ramp.size.numpy())
+            return int(DatasetInfo(self._batch.dataset).ramp.size.numpy())
         return Batching(self._batch).size or 0
 
     def _can_make_shards(self) -> bool:
@@ -156,7 +157,7 @@ class _Splitter:
 
     def _split(self, node: Node, selection: _Selection) -> _Part:
         """Builds a share once, so that the next `fit` continues its caches and shuffles."""
-        parts = vars(node.dataset).setdefault("tfdist_shares", {})
+        parts = DatasetInfo(node.dataset).shares
         key = self._key(node, selection)
         if key not in parts:
             parts[key] = self._build(node, selection)
@@ -230,7 +231,7 @@ class _Splitter:
         node = self._batch
         if batching.size is None and (selection.is_positional or not self._makes_shards):
             raise CannotSplitError("what follows `rampable` needs whole batches")
-        size = batching.size or node.dataset.tfdist_ramp.first
+        size = batching.size or DatasetInfo(node.dataset).ramp.first
         runs = sizes_by_rank(size, self._world) if self._makes_shards else [size] * self._world.size
         of_samples = dataclasses.replace(
             selection,

@@ -14,6 +14,7 @@ from tfdist.cluster.world import World
 from tfdist.data.batches import local_batch_size
 from tfdist.data.datasets.cache_files import copy_cache, requested_file
 from tfdist.data.datasets.chain import call_mapped, call_traced, operations, retraced_for_shards
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
 from tfdist.data.sharding_plan import Node
@@ -136,7 +137,9 @@ def batch_shards(node: Node, samples: tf.data.Dataset, world: World) -> tf.data.
         return local_batch_size(size, world.parts, world.num_replicas)
 
     if node.kind == "rampable":
-        return node.dataset.tfdist_ramp.batch(samples, lambda size: tf.maximum(local_size(size), 1))
+        return DatasetInfo(node.dataset).ramp.batch(
+            samples, lambda size: tf.maximum(local_size(size), 1)
+        )
     return batch(node, samples, local_size(Batching(node).size))
 
 

@@ -18,6 +18,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of
 from tfdist.data.batch_order import BatchOrder
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
@@ -58,7 +59,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             super().__init__(distribute_strategy, **arguments)
         self.torch_input.attach(self.data_adapter)
 
-        reread = getattr(arguments.get("x"), "tfdist_reread", None)
+        reread = DatasetInfo(arguments.get("x")).reread
         self._distributed_dataset: tf.data.Dataset = for_elastic_steps(
             self._distributed_dataset, distribute_strategy, reread
         )

@@ -15,6 +15,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.older_keras import check_input
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.grain_batches import GrainBatches, read_grain
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.data.split.loader import OwnLoader
@@ -181,8 +182,8 @@ def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:
 
     dataset = tf.data.Dataset.from_generator(read, output_signature=signature)
     dataset = dataset.prefetch(tf.data.AUTOTUNE)
-    dataset.tfdist_facts = batches.facts
-    dataset.tfdist_reread = shards.reread
+    DatasetInfo(dataset).facts = batches.facts
+    DatasetInfo(dataset).reread = shards.reread
     return dataset
 
 

@@ -14,7 +14,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.step.context import StepContext
+from tfdist.step.context import JitInfo, StepContext
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import (
     caller_repeats_step,
@@ -56,8 +56,8 @@ def patch_jit_compile(patch: Patch) -> None:
             return
         # With several replicas, Keras 3.16 runs any step uncompiled, so True must not raise.
         world = group_of(self.distribute_strategy).global_world
-        vars(self)["tfdist_jit_is_auto"] = world.has_other_replicas
-        vars(self)["tfdist_may_precompile"] = bool(value)
+        JitInfo(self).jit_is_auto = world.has_other_replicas
+        JitInfo(self).may_precompile = bool(value)
         if value and supports_jit(self):
             self._jit_compile = True
         else:
@@ -71,13 +71,13 @@ def patch_jit_compile(patch: Patch) -> None:
         if is_ours(self.distribute_strategy):
             # Keras skips the setter for an unchanged value, as True is on GPUs. Such a step may
             # fall back as under "auto", which programs rely on; until it does, it is repeatable.
-            vars(self)["tfdist_may_precompile"] = arguments.get("jit_compile") is True
+            JitInfo(self).may_precompile = arguments.get("jit_compile") is True
         if (
             is_ours(self.distribute_strategy)
             and arguments.get("jit_compile", "auto") == "auto"
             and self.jit_compile
         ):
-            vars(self)["tfdist_jit_is_auto"] = True
+            JitInfo(self).jit_is_auto = True
             # Keep "auto", so that the model may still fall back after it is saved and loaded.
             self._compile_config.config["jit_compile"] = "auto"
 
@@ -141,7 +141,7 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
             self._jit_compile = True
 
         # A model that was never compiled lacks the attribute.
-        is_auto = vars(self).get("tfdist_jit_is_auto", True)
+        is_auto = JitInfo(self).jit_is_auto
         jit: Jit = "auto" if is_auto else True
         function = getattr(self, name)
         if kind == "predict" and is_auto and hasattr(function, "python_function"):

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call, is_running, is_trained_on
 from tfdist._compat.keras_version import keras
 from tfdist.data.datasets.chain import kind_of, read_chain, sources
+from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.iteration_count import reshuffles_of
 from tfdist.data.datasets.rewrites import apply_to
 from tfdist.data.sharding_plan import Node
@@ -87,7 +88,7 @@ def _without_repeat(node: Node) -> tf.data.Dataset | None:
     if node.kind == "repeat":
         return inputs[0]
     if node.kind == "rampable":
-        return rampable(inputs[0], node.dataset.tfdist_ramp.first)
+        return rampable(inputs[0], DatasetInfo(node.dataset).ramp.first)
     return None if node.kind in ("skip", "take", "shard") else apply_to(node, inputs)
 
 

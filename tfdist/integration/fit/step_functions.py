@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Hashable, Iterator
 
 from tfdist._compat.calls import Call
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size, takes_arrays
@@ -26,6 +27,12 @@ class _Functions:
 
     def __reduce__(self) -> tuple[type, tuple[Hashable]]:
         return _Functions, (self.last_kind,)
+
+
+class _ModelInfo(Record):
+    """A model's step functions, by the name of Keras's attribute."""
+
+    step_functions = Field[dict[str, _Functions]](factory=dict)
 
 
 @contextlib.contextmanager
@@ -46,7 +53,7 @@ def step_function_for(call: Call) -> Iterator[None]:
     kind: Hashable = is_per_rank(call.arguments.get("x"))
     if is_partitioned and not kind:
         kind = (nominal_size(call) == 1, takes_arrays(call), declared_sizes(call))
-    functions = vars(model).setdefault(f"tfdist_{name}s", _Functions(kind))
+    functions = _ModelInfo(model).step_functions.setdefault(name, _Functions(kind))
     # `compile`, callbacks and recovery discard only the function in use.
     was_replaced = functions.by_kind.get(functions.last_kind) is not getattr(model, name)
     if was_replaced or call.method == "fit" or runner_of(strategy).inputs.shards_may_change:

@@ -31,7 +31,9 @@ def patch_batch_normalization(patch: Patch) -> None:
     def keras_3_moments(self: keras.layers.Layer, inputs: tf.Tensor, mask: tf.Tensor) -> Moments:
         if not _is_per_replica(self):
             return original(self, inputs, mask)
-        return _local_moments(inputs, self._reduction_axes, mask, keep_dims=False)
+        axes = list(range(len(inputs.shape)))
+        del axes[self.axis]
+        return _local_moments(inputs, axes, mask, keep_dims=False)
 
     def keras_2_moments(
         self: keras.layers.Layer,

@@ -13,8 +13,14 @@ from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
-# Whether the step has used ragged tensors; a replica's thread lives for one step.
-_thread = threading.local()
+
+class _ReplicaState(threading.local):
+    """The state of one replica, whose thread lives for one step."""
+
+    has_ragged: bool = False
+
+
+_thread = _ReplicaState()
 
 
 @patch(
@@ -88,11 +94,7 @@ def patch_batch_shapes(patch: Patch) -> None:
     ) -> tf.Tensor:
         # The mask of a ragged tensor must match its padded width; any other mask matches a width
         # that the step chose.
-        is_of_ragged = (
-            getattr(_thread, "has_ragged", False)
-            and maxlen is None
-            and isinstance(lengths, tf.Tensor)
-        )
+        is_of_ragged = _thread.has_ragged and maxlen is None and isinstance(lengths, tf.Tensor)
         if is_of_ragged and _is_in_step() and _can_communicate(lengths):
             maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
         return sequence_mask(lengths, maxlen, *args, **kwargs)

@@ -13,7 +13,7 @@ from tfdist import per_replica
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.model_code import has_user_code
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.patches import Patch, patch
+from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist._compat.variables import unwrap
 from tfdist.graph.user_code import is_library_module
 from tfdist.step.global_batch.optimizer_call import defer_update
@@ -195,10 +195,10 @@ def patch_optimizers() -> None:
         if (
             method is not None
             and (name in vars(cls) or cls in bases)
-            and not hasattr(method, "tfdist_corrects")
+            and not WrapperInfo(method).is_patched
         ):
             wrapped = functools.wraps(method)(wrap(method))
-            wrapped.tfdist_corrects = True  # type: ignore[attr-defined]
+            WrapperInfo(wrapped).is_patched = True
             patch_gradients.set(cls, name, wrapped)
 
 

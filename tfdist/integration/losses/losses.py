@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tfdist import per_replica
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.patches import Patch, patch
+from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist.graph.user_code import is_keras_module
 from tfdist.integration.losses.scaling import loss_state, relative_weight
 from tfdist.step.global_batch.tracing import is_tracing_globally
@@ -52,7 +52,7 @@ def patch_custom_losses(model: keras.Model) -> None:
         owner = next((cls for cls in type(loss).__mro__ if "__call__" in vars(cls)), None)
         if owner is None or not isinstance(loss, keras.losses.Loss):
             continue
-        if not hasattr(owner.__call__, "tfdist_wraps") and not is_keras_module(owner.__module__):
+        if not WrapperInfo(owner.__call__).is_patched and not is_keras_module(owner.__module__):
             patch_losses.set(owner, "__call__", _analyzed(_on_global_batch(owner.__call__)))
 
 
@@ -86,7 +86,7 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
 
         return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, (rest, named)))
 
-    call.tfdist_wraps = original  # type: ignore[attr-defined]
+    WrapperInfo(call).is_patched = True
     return call
 
 
@@ -167,7 +167,7 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
                 return original(self, *batch)
 
         if not why_global_batch(self, y_true, y_pred):
-            filtered = getattr(loss_state, "filtered", None)
+            filtered = loss_state.filtered
             loss_state.has_divisor = False
             result = computed(y_true, y_pred, sample_weight)
             if result.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
@@ -179,7 +179,7 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
             return result
         return _contribution(self, loss_of_global_batch(computed, y_true, y_pred, sample_weight))
 
-    call.tfdist_wraps = original  # type: ignore[attr-defined]
+    WrapperInfo(call).is_patched = True
     return call
 
 

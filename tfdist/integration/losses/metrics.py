@@ -17,6 +17,7 @@ import inspect
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from typing import Literal
 
 import numpy as np
 import tensorflow as tf
@@ -24,7 +25,7 @@ import tensorflow as tf
 from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
-from tfdist._compat.patches import Patch, patch
+from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist._compat.variables import unwrap
 from tfdist.graph.user_code import is_library_module
 from tfdist.integration.losses.additive import is_additive
@@ -38,7 +39,16 @@ from tfdist.step.replicas import (
 )
 
 Update = Callable[..., object]
-_thread = threading.local()  # flags of a replica, which is a thread
+
+
+class _ReplicaState(threading.local):
+    """The state of one replica, which is a thread."""
+
+    follows_outputs: bool = False
+    is_updating: bool = False
+
+
+_thread = _ReplicaState()
 # The proof traces a metric's update once more, which each replica and each retraced step would
 # repeat.
 _is_additive: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
@@ -75,13 +85,13 @@ def _patch_class(cls: type) -> None:
     method = inspect.getattr_static(cls, "update_state")
     is_container = cls.__module__.endswith("compile_utils") and is_library_module(cls.__module__)
     is_abstract = method is keras.metrics.Metric.update_state
-    if not is_container and not is_abstract and not hasattr(method, "tfdist_distributes"):
+    if not is_container and not is_abstract and not WrapperInfo(method).is_patched:
         patch_metrics.set(cls, "update_state", _distributing(method))
 
 
 @contextlib.contextmanager
-def _flag(name: str) -> Iterator[None]:
-    before = getattr(_thread, name, False)
+def _flag(name: Literal["follows_outputs", "is_updating"]) -> Iterator[None]:
+    before = getattr(_thread, name)
     setattr(_thread, name, True)
     try:
         yield
@@ -105,7 +115,7 @@ def _weighting_scalars(original: Update) -> Update:
         self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None
     ) -> object:
         if in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
-            if getattr(_thread, "follows_outputs", False):
+            if _thread.follows_outputs:
                 # Keras counts samples only if the batch size is static.
                 count = step_context().sample_count()
                 sample_weight = tf.where(
@@ -130,18 +140,14 @@ def _distributing(original: Update) -> Update:
         if function is not original and not tf.executing_eagerly():
             status = type(status)(type(status.status).ENABLED)
         converted = autograph.tf_convert(function, status, convert_by_default=False)
-        if (
-            getattr(_thread, "is_updating", False)
-            or not in_replica()
-            or step_context().step is None
-        ):
+        if _thread.is_updating or not in_replica() or step_context().step is None:
             return converted(self, *args, **kwargs)
         with _flag("is_updating"):
             return _update(self, functools.partial(converted, self), args, kwargs)
 
     # Keras 2 converts `update_state` by AutoGraph: the user's code must be converted, and ours not.
     update_state.autograph_info__ = None  # type: ignore[attr-defined]
-    update_state.tfdist_distributes = True  # type: ignore[attr-defined]
+    WrapperInfo(update_state).is_patched = True
     update_state.__signature__ = inspect.signature(function)  # type: ignore[attr-defined]
     return update_state
 

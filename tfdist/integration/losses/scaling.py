@@ -15,6 +15,7 @@ from tfdist._compat.call_stack import calling_function, calling_module
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.older_keras import sums_activity_penalties
 from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import is_ours
 from tfdist.graph.traversal import depends_on_samples
 from tfdist.graph.user_code import is_keras_module
@@ -24,8 +25,27 @@ from tfdist.integration.outside.losses import undistributed_outside_steps
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
 
-# Passes facts around Keras's code within a replica, which is a thread.
-loss_state = threading.local()
+
+class _LayerInfo(Record):
+    """The losses that a layer has added, by replica."""
+
+    losses = Field[dict[int | None, list[tf.Tensor]]](factory=dict)
+
+
+class _PenaltyInfo(Record):
+    """The penalty of an activity regularizer."""
+
+    is_sum = Field[bool](False)
+
+
+class _LossState(threading.local):
+    """What passes around Keras's loss functions within a replica, which is a thread."""
+
+    filtered: tf.Tensor | None = None
+    has_divisor: bool = False
+
+
+loss_state = _LossState()
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
@@ -106,7 +126,7 @@ def _labeling_penalties(add_loss: Callable[..., None]) -> Callable[..., None]:
         is_penalty = calling_function() == "__call__" and is_keras_module(calling_module())
         if is_penalty and isinstance(loss, tf.Tensor):
             if sums_activity_penalties():
-                loss.tfdist_is_sum = True
+                _PenaltyInfo(loss).is_sum = True
             elif current is not None and current.replica.has_static_sizes:
                 per_replica.label_mean(loss)
         add_loss(self, loss)
@@ -122,7 +142,7 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
         result = aggregate(self, loss)
         if not in_replica() or corrector() is not None:
             return result
-        if hasattr(loss, "tfdist_is_sum"):  # an activity penalty of an older Keras
+        if _PenaltyInfo(loss).is_sum:  # an activity penalty of an older Keras
             share = tf.cast(step_context().batch_share(), result.dtype)
             return tf.math.divide_no_nan(result, share)
         shape = tf.convert_to_tensor(loss).shape
@@ -152,12 +172,12 @@ class _PerReplicaLosses:
     def __get__(self, layer: keras.layers.Layer, owner: object = None) -> object:
         if layer is None:
             return self
-        losses_by_replica = vars(layer).setdefault("tfdist_losses", {})
+        losses_by_replica = _LayerInfo(layer).losses
         return losses_by_replica.setdefault(self._replica(), [])
 
     def __set__(self, layer: keras.layers.Layer, losses: Iterable[tf.Tensor]) -> None:
         vars(layer).setdefault("_losses", [])  # what the layer uses once the patch is undone
-        vars(layer).setdefault("tfdist_losses", {})[self._replica()] = list(losses)
+        _LayerInfo(layer).losses[self._replica()] = list(losses)
 
     @staticmethod
     def _replica() -> int | None:

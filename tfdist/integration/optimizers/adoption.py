@@ -13,8 +13,15 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
+from tfdist.attached import Field, Record
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError
+
+
+class _NadamInfo(Record):
+    """The position in Nadam's schedule before the first replica's update."""
+
+    counter = Field[int]()
 
 
 def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
@@ -100,8 +107,8 @@ def patch_nadam(patch: Patch) -> None:
             return
         copy = devices.index(variable.device)
         if copy == 0:
-            self.tfdist_counter = self._u_product_counter
-        self._u_product_counter = self.tfdist_counter
+            _NadamInfo(self).counter = self._u_product_counter
+        self._u_product_counter = _NadamInfo(self).counter
         # Bypasses Keras's attribute tracking, which would add it to checkpoints.
         attributes["_u_product"] = product.values[copy]
         try:

@@ -18,7 +18,16 @@ from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.step.components import Pairs
 
 _METRIC_METHODS = {"compute_metrics", "get_metrics_result"}
-_thread = threading.local()  # a replica is a thread
+
+
+class _ReplicaState(threading.local):
+    """The state of one replica, which is a thread."""
+
+    optimizer: keras.optimizers.Optimizer | None = None
+    updates: list[Pairs]
+
+
+_thread = _ReplicaState()
 
 
 @patch("Keras 3 updates metrics after the weights, which would take a second all-reduce.")
@@ -32,7 +41,7 @@ def patch_update_order(patch: Patch) -> None:
     @functools.wraps(plain_apply)
     def apply_gradients(self: keras.optimizers.Optimizer, grads_and_vars: Pairs) -> object:
         # The user's `call` or `compute_loss` may take a step too, and read its result.
-        if getattr(_thread, "optimizer", None) is not self or not is_keras_module(calling_module()):
+        if _thread.optimizer is not self or not is_keras_module(calling_module()):
             return plain_apply(self, grads_and_vars)
         _thread.updates.append(list(grads_and_vars))
         return None

@@ -11,6 +11,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
@@ -173,7 +174,7 @@ def patch_keras_3_optimizers(patch: Patch) -> None:
             original(self, grads, trainable_variables)
             return
         _check_overwriting(self)
-        unwrap(self._iterations).tfdist_counts_steps = True
+        VariableInfo(unwrap(self._iterations)).counts_steps = True
         if self.gradient_accumulation_steps and accumulates_reduced(self, strategy):
             if is_given_reduced(self):
                 reduced = grads

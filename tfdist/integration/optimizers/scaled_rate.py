@@ -30,6 +30,7 @@ from tfdist._compat.optimizers.learning_rate import (
 )
 from tfdist._compat.optimizers.nested import innermost
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import read_number, unwrap, write_number
 from tfdist.comm.tensors import host_variable
 from tfdist.errors import UnsupportedError
@@ -124,7 +125,7 @@ class ScaledRate:
             self._view = host_variable(0.0, self.variable.dtype)
             if KERAS_3:
                 self._view = keras.Variable(self._view, trainable=False, name="learning_rate")
-            unwrap(self._view).tfdist_base = self.variable
+            VariableInfo(unwrap(self._view)).base = self.variable
         self._in_view = self.value()
         write_number(self._view, self._in_view)
         return self._view

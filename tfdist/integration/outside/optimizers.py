@@ -13,6 +13,7 @@ from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import optimizer_variables, unwrap
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UsageError
@@ -28,6 +29,12 @@ from tfdist.integration.outside.primary import (
 from tfdist.state.placement import Owned, placement_of
 from tfdist.step.global_batch.mesh import variable_of
 from tfdist.step.runner import runner_of
+
+
+class _OptimizerInfo(Record):
+    """Whether an optimizer was first used in a distributed step; None if it is unused."""
+
+    is_in_step = Field[bool | None](None)
 
 
 @patch("In a strategy's scope, Keras's optimizers work only inside of replicas.")
@@ -171,7 +178,10 @@ def _check_replica_state(
         accumulates = getattr(inner, "gradient_accumulation_steps", None)
         if not accumulates and not getattr(inner, "wants_local", False):
             continue
-        if vars(inner).setdefault("tfdist_is_in_step", is_in_step) != is_in_step:
+        info = _OptimizerInfo(inner)
+        if info.is_in_step is None:
+            info.is_in_step = is_in_step
+        if info.is_in_step != is_in_step:
             raise UsageError(
                 "This optimizer accumulates gradients on each replica, so it cannot serve both "
                 "distributed steps and an undistributed loop. Decorate the loop's step with "

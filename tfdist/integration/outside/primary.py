@@ -15,6 +15,7 @@ from tensorflow.python.saved_model.save_context import in_save_context
 
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import first_copy
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import is_ours
 
 # The variables that `on_primary` will mirror when it ends, by id.
@@ -25,6 +26,12 @@ _pending: contextvars.ContextVar[dict[int, tf.Variable] | None] = contextvars.Co
 _caller: contextvars.ContextVar[tf.Graph | None] = contextvars.ContextVar(
     "tfdist_caller", default=None
 )
+
+
+class _GraphInfo(Record):
+    """The variables whose other copies are stale after a graph has run, by id."""
+
+    pending = Field[dict[int, tf.Variable]](factory=dict)
 
 
 def is_outside_step(strategy: tf.distribute.Strategy) -> bool:
@@ -158,9 +165,7 @@ def _postponed() -> dict[int, tf.Variable]:
     if pending is not None:
         return pending
     graph = function_graph()
-    if not hasattr(graph, "tfdist_pending"):
-        graph.tfdist_pending = {}
-    return graph.tfdist_pending
+    return _GraphInfo(graph).pending
 
 
 @patch("An XLA function cannot write to other devices, and has no hook that runs after its calls.")
@@ -181,10 +186,9 @@ def patch_xla_functions(patch: Patch) -> None:
 
     @functools.wraps(call_trace)
     def call_and_mirror(self: ConcreteFunction, *args: object, **kwargs: object) -> object:
-        pending = getattr(self.graph, "tfdist_pending", None)
-        if pending is None:
+        if not _GraphInfo.pending.is_set(self.graph):
             return call_trace(self, *args, **kwargs)
-        with mirroring(list(pending.values())):
+        with mirroring(list(_GraphInfo(self.graph).pending.values())):
             return call_trace(self, *args, **kwargs)
 
     def needs_own_traces(self: XLAControlFlowContext) -> bool:

@@ -8,8 +8,15 @@ from tensorflow.python.saved_model import load
 from tensorflow.python.saved_model.save_context import in_save_context
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
 from tfdist.integration.outside.primary import is_outside_step, mirroring
 from tfdist.integration.variables import MirroredVariable, OnReadVariable
+
+
+class _GraphInfo(Record):
+    """The indices of the variables that a loaded function only reads."""
+
+    read_only = Field[set[int]]()
 
 
 @patch("Outside of replicas, TensorFlow gives a loaded function placeholders for its variables.")
@@ -44,7 +51,7 @@ def patch_loaded_functions(patch: Patch) -> None:
 
 def _read_only_inputs(graph: tf.Graph) -> set[int]:
     """Returns the indices of the variables among a function's inputs that it never writes."""
-    if not hasattr(graph, "tfdist_read_only"):
+    if not _GraphInfo.read_only.is_set(graph):
         indices = auto_control_deps_utils.get_read_only_resource_input_indices_graph(graph)
-        graph.tfdist_read_only = set(indices)
-    return graph.tfdist_read_only
+        _GraphInfo(graph).read_only = set(indices)
+    return _GraphInfo(graph).read_only

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call
 from tfdist._compat.older_keras import after_batch
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.tensors import Gradient
@@ -51,7 +52,7 @@ class Curvature:
 
         for block, variables in self._variables.items():
             for variable in variables:
-                unwrap(variable).tfdist_slot_of = weight_of(block.layer)
+                VariableInfo(unwrap(variable)).slot_of = weight_of(block.layer)
         self._steps = add_zeros([len(blocks)], "steps_of_layers") if blocks else None
         self.blocks = blocks
         self._owned = list[Block]()

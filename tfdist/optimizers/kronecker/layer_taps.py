@@ -14,13 +14,22 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variable_info import SubstituteInfo
 from tfdist._compat.variables import unwrap
+from tfdist.attached import Field, Record
 
 _T = TypeVar("_T")
 KINDS = (keras.layers.Dense, keras.layers.Conv2D, keras.layers.Embedding)
 _UNSUPPORTED = (keras.layers.Conv2DTranspose, keras.layers.DepthwiseConv2D)
 # Optimizers that are not built yet; process-wide, since the patched layers cannot know them.
 _unbuilt_readers: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+class _WeightInfo(Record):
+    """The K-FAC optimizers that follow the layer of a weight, and that layer's calls."""
+
+    readers = Field[weakref.WeakSet[object]](factory=weakref.WeakSet)
+    uses = Field[dict[int, list["Use"]]](factory=dict)
 
 
 @dataclasses.dataclass(eq=False)
@@ -71,7 +80,7 @@ def layers_of(
             by_index[indices[id(weight)]] = layer
 
     for layer in by_index.values():
-        vars(weight_of(layer)).setdefault("tfdist_readers", weakref.WeakSet()).add(reader)
+        _WeightInfo(weight_of(layer)).readers.add(reader)
     return [by_index[index] for index in sorted(by_index)]
 
 
@@ -91,7 +100,7 @@ def weight_of(layer: keras.layers.Layer) -> tf.Variable:
         names = ("_kernel", "kernel")
     weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
     if not KERAS_3:
-        return getattr(weight, "tfdist_variable", weight)  # a pipeline substitutes tensors
+        return SubstituteInfo.variable.get(weight, weight)  # a pipeline substitutes tensors
     # `value` would be a copy in half precision within a call.
     return getattr(weight, "_value", None)
 
@@ -101,7 +110,7 @@ def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:
 
     Uses that the current graph cannot read are dropped.
     """
-    recorded = vars(weight_of(layer)).pop("tfdist_uses", {})
+    recorded = _WeightInfo.uses.pop(weight_of(layer), {})
     # Models are also called outside of replicas, when they are built.
     return [
         list(filter(_is_readable, recorded[replica]))
@@ -115,9 +124,9 @@ def _recording(call: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
         self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
     ) -> tf.Tensor:
         weight = weight_of(self)
-        if weight is None or not (_unbuilt_readers or vars(weight).get("tfdist_readers")):
+        if weight is None or not (_unbuilt_readers or _WeightInfo(weight).readers):
             if weight is not None:
-                vars(weight).pop("tfdist_uses", None)
+                _WeightInfo.uses.pop(weight, {})
             return call(self, inputs, *args, **kwargs)
         uses = _current_uses(weight)
         if isinstance(self, keras.layers.Embedding):
@@ -141,7 +150,7 @@ def _current_uses(weight: tf.Variable) -> list[Use]:
     replica = 0
     if context is not None:
         replica = int(tf.get_static_value(context.replica_id_in_sync_group) or 0)
-    recorded = vars(weight).setdefault("tfdist_uses", {})
+    recorded = _WeightInfo(weight).uses
     if recorded.get(replica):
         recorded[replica] = []
     return recorded.setdefault(replica, [])

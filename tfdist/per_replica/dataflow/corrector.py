@@ -29,12 +29,20 @@ from tfdist.per_replica.dataflow.sources import Sources
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 _Result = TypeVar("_Result")
 _SELECTIONS = frozenset(("GatherNd", "GatherV2", "Slice", "Split", "SplitV", "StridedSlice"))
-_thread = threading.local()  # each replica runs in a thread of its own
+
+
+class _ReplicaState(threading.local):
+    """The state of one replica, which is a thread."""
+
+    corrector: Corrector | None = None
+
+
+_thread = _ReplicaState()
 
 
 def current_corrector() -> Corrector | None:
     """Returns the corrector of this thread's step; None if there is none or it is paused."""
-    return getattr(_thread, "corrector", None)
+    return _thread.corrector
 
 
 @contextlib.contextmanager

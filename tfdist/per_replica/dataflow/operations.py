@@ -12,10 +12,16 @@ import tensorflow as tf
 from tensorflow.python.eager import context, execute, record
 from tensorflow.python.framework import op_def_registry
 
+from tfdist.attached import Field, Record
 from tfdist.per_replica.dataflow.dependence import Dependence
 
-_LABEL = "tfdist_dependence"
 _CUSTOM_GRADIENT_DEPTH = 8  # frames between `tf.custom_gradient` and the callback
+
+
+class _TensorInfo(Record):
+    """The label of a tensor."""
+
+    dependence = Field[Dependence | None](None)
 
 
 class Operation(Protocol):
@@ -118,12 +124,12 @@ def _is_in_custom_gradient() -> bool:
 
 def label(tensor: tf.Tensor, dependence: Dependence) -> None:
     """Declares how a tensor depends on the batch, so that the analysis does not look behind it."""
-    setattr(tensor, _LABEL, dependence)
+    _TensorInfo(tensor).dependence = dependence
 
 
 def label_of(tensor: tf.Tensor) -> Dependence | None:
     """What `label` has declared of a tensor."""
-    return vars(tensor).get(_LABEL)
+    return _TensorInfo(tensor).dependence
 
 
 def can_replay(operation: Operation) -> bool:

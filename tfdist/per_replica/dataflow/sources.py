@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import tensorflow as tf
 
+from tfdist.attached import Field, Record
 from tfdist.graph.traversal import called_graphs
 from tfdist.per_replica.dataflow.assumptions import ARGUMENT
 from tfdist.per_replica.dataflow.dependence import Dependence, Form
@@ -15,6 +16,12 @@ from tfdist.per_replica.dataflow.operations import label, label_of, Operation, R
 
 _BACKWARD = re.compile(r"(^|/)(gradient_tape|gradients(_\d+)?)/")
 _STATE = Dependence(is_state=True)
+
+
+class _HandleInfo(Record):
+    """The handle of a variable's copy."""
+
+    is_summed = Field[bool](False)
 
 
 class Sources:
@@ -129,7 +136,7 @@ class Sources:
 
 def declare_metric_state(handle: tf.Tensor) -> None:
     """Marks a handle as a replica's copy of a variable that is summed over replicas on read."""
-    handle.tfdist_is_summed = True
+    _HandleInfo(handle).is_summed = True
 
 
 def accesses_metric_state(op: tf.Operation) -> bool:
@@ -139,4 +146,4 @@ def accesses_metric_state(op: tf.Operation) -> bool:
 
 def is_metric_state(handle: tf.Tensor) -> bool:
     """Whether `declare_metric_state` was called for a handle."""
-    return hasattr(handle, "tfdist_is_summed")
+    return _HandleInfo(handle).is_summed

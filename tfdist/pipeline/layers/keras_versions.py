@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.learning_rate import count_variable
+from tfdist._compat.variable_info import SubstituteInfo
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.pipeline.layers.graph import outputs_like
 from tfdist.pipeline.layers.group import LayerGroup
@@ -72,7 +73,7 @@ def _in_attributes(model: LayerGroup, weights: list[tf.Tensor]) -> Iterator[None
                 if hasattr(original, "_should_cast"):
                     weight = tf.cast(weight, layer.compute_dtype)
                 attributes[name] = weight
-                attributes[name].tfdist_variable = original
+                SubstituteInfo(attributes[name]).variable = original
         # In a wrapped function, `add_loss` appends to the tensors of earlier traces.
         if "_losses" in attributes:
             changed.append((attributes, "_losses", attributes["_losses"]))

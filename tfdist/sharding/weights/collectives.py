@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist.attached import Field, Record
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import is_worth_compressing, run_steps
 from tfdist.comm.reducers.oversized import slice_along
@@ -13,6 +14,12 @@ from tfdist.plans.buckets import message_spans
 from tfdist.plans.shards import ShardLayout
 from tfdist.step.context import StepContext
 from tfdist.xla.scopes import Outside, outside_xla
+
+
+class _GraphInfo(Record):
+    """The result of a graph's latest collective, which the next one waits for."""
+
+    last_message = Field[list[tf.Tensor]](factory=list)
 
 
 class ShardCollectives:
@@ -65,7 +72,7 @@ class ShardCollectives:
 
     def last_message(self) -> list[tf.Tensor]:
         """Returns the result of the current graph's latest collective, if there is one."""
-        return getattr(tf.compat.v1.get_default_graph(), "tfdist_last_message", [])
+        return _GraphInfo(tf.compat.v1.get_default_graph()).last_message
 
     def all_gather(self, shard: tf.Tensor, layout: ShardLayout, shape: Sequence[int]) -> tf.Tensor:
         """Returns the full tensor, of which each rank passes its shard."""
@@ -201,7 +208,7 @@ class ShardCollectives:
         if self._context.step is not None and self.is_global:
             self._context.step.record_reduction([tensor])
         result = self._group.in_order(send)
-        result.graph.tfdist_last_message = [result]
+        _GraphInfo(result.graph).last_message = [result]
         return result
 
 

@@ -9,6 +9,7 @@ from typing import cast, TypeVar
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variable_info import StageInfo, VariableInfo
 from tfdist._compat.variables import model_variables, training_variables_of, unwrap
 from tfdist.plans.pipelines import pipelines_of
 from tfdist.sharding.store import ShardStore
@@ -55,7 +56,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
 
     def on_variable_created(self, variable: tf.Variable) -> None:
         # Statistics stay unsharded: each replica of a stage writes its own, and they are averaged.
-        if variable.trainable or placement_of(variable.tfdist_slot_of).is_sharded:
+        if variable.trainable or placement_of(VariableInfo(variable).slot_of).is_sharded:
             super().on_variable_created(variable)
 
     def on_pipeline_created(self, source: keras.Model, copied: keras.Model) -> None:
@@ -65,7 +66,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
         for variable in map(unwrap, model_variables(copied)):
             placement = placement_of(variable)
             if isinstance(placement, ShardedPlacement):
-                placement.stage, *others = variable.tfdist_stage_ranks
+                placement.stage, *others = StageInfo(variable).stage_ranks
                 if others:  # tied: the stages that share it all-reduce its whole gradient
                     set_placement([variable, placement.variable()], REPLICATED)
                     placement.release()
@@ -169,5 +170,5 @@ class StageWeightSharding(WeightSharding, StageWeights):
 def _stage_of(sharded: ShardedPlacement) -> int:
     if not sharded.is_slot:
         return sharded.stage
-    weight = cast(tf.Variable, sharded.variable()).tfdist_slot_of
+    weight = VariableInfo(cast(tf.Variable, sharded.variable())).slot_of
     return cast(ShardedPlacement, placement_of(weight)).stage

@@ -14,12 +14,26 @@ from tensorflow.python.eager import record
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable, UninitializedVariable
 from tensorflow.python.saved_model.save_context import in_save_context
 
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import fill, first_copy, read_copy
+from tfdist.attached import Field, Record
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.shards import ShardLayout
 from tfdist.state.placement import Placement, set_placement
 from tfdist.xla.scopes import is_compiled
+
+
+class _GraphInfo(Record):
+    """For each sharded variable that a graph uses, whether it does so within a step."""
+
+    sharded_uses = Field[dict[int, bool]](factory=dict)
+
+
+class HandleInfo(Record):
+    """The placement behind the handle of a sharded variable."""
+
+    sharded = Field["ShardedPlacement"]()
 
 
 class Store(Protocol):
@@ -70,7 +84,7 @@ class ShardedPlacement(Placement):
         self.name = variable.name
         self.shape = tuple(variable.shape)
         self.dtype = variable.dtype
-        self.is_slot = variable.tfdist_slot_of is not None
+        self.is_slot = VariableInfo(variable).slot_of is not None
         self.device = copy.device
 
         self.arrange(store.num_shards, store.shard_index)
@@ -90,7 +104,7 @@ class ShardedPlacement(Placement):
         self.assign(read_copy(copy))
 
         copy._distributed_container = self.variable  # or TensorFlow would ask the handle for it
-        copy.handle.tfdist_sharded = self
+        HandleInfo(copy.handle).sharded = self
         copy.__class__ = _Intercepted
         variable.__class__ = _Mirrored
         set_placement([variable], self)
@@ -198,7 +212,7 @@ class ShardedPlacement(Placement):
         variable: tf.Variable = self.variable()
         first_copy(variable).__class__ = ResourceVariable
         variable.__class__ = MirroredVariable
-        del self.handle.tfdist_sharded
+        del HandleInfo(self.handle).sharded
         self.is_released = True
 
     def set_shard(self, values: np.ndarray | tf.Tensor) -> None:
@@ -273,8 +287,7 @@ class ShardedPlacement(Placement):
         graph = tf.compat.v1.get_default_graph()
         while graph.outer_graph.building_function:
             graph = graph.outer_graph
-        graph.tfdist_sharded_uses = getattr(graph, "tfdist_sharded_uses", {})
-        if graph.tfdist_sharded_uses.setdefault(self.order, in_step) != in_step:
+        if _GraphInfo(graph).sharded_uses.setdefault(self.order, in_step) != in_step:
             raise UnsupportedStepError(
                 "One tf.function cannot use a sharded variable both inside and outside of "
                 "`strategy.run`. Move that code into the step, or into a function of its own.",
@@ -331,7 +344,7 @@ class _Intercepted(ResourceVariable):
 
     @property
     def handle(self) -> tf.Tensor:
-        sharded: ShardedPlacement = self._handle.tfdist_sharded
+        sharded: ShardedPlacement = HandleInfo(self._handle).sharded
         if tf.executing_eagerly():
             sharded.materialize()
         elif tf.inside_function() and not sharded.store.is_in_step and not in_save_context():
@@ -350,14 +363,14 @@ class _Intercepted(ResourceVariable):
         return f"<tf.Variable {self.name!r} shape={self.shape} dtype={self.dtype.name}, sharded>"
 
     def _is_off_device(self) -> bool:
-        return tf.executing_eagerly() and not self._handle.tfdist_sharded.is_on_device
+        return tf.executing_eagerly() and not HandleInfo(self._handle).sharded.is_on_device
 
     def is_initialized(self, name: str | None = None) -> tf.Tensor:
         return tf.constant(True)
 
     def _read_variable_op(self, no_copy: bool = False) -> tf.Tensor:
         if tf.executing_eagerly() and not record.could_possibly_record():
-            return self._handle.tfdist_sharded.read()
+            return HandleInfo(self._handle).sharded.read()
         return super()._read_variable_op(no_copy)
 
     def assign(
@@ -369,7 +382,7 @@ class _Intercepted(ResourceVariable):
     ) -> object:
         if not self._is_off_device():
             return super().assign(value, use_locking, name, read_value)
-        self._handle.tfdist_sharded.assign(tf.convert_to_tensor(value, self.dtype))
+        HandleInfo(self._handle).sharded.assign(tf.convert_to_tensor(value, self.dtype))
         return self if read_value else None
 
     def assign_add(self, delta: object, *args: object, **kwargs: object) -> object:

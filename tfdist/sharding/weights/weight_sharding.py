@@ -15,6 +15,7 @@ from tensorflow.python.framework import func_graph
 
 from tfdist._compat.calls import Call, current_call, is_running
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     first_copy,
     model_variables,
@@ -22,6 +23,7 @@ from tfdist._compat.variables import (
     unwrap,
     variable_path,
 )
+from tfdist.attached import Field, Record
 from tfdist.cluster.notice import notice
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.reducers.reducer_state import ReducerState, VARIABLE_NAME
@@ -35,7 +37,7 @@ from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_gradient
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.variable import ShardedPlacement
+from tfdist.sharding.weights.variable import HandleInfo, ShardedPlacement
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.state.store import Recoverable
 from tfdist.step.features import optimizer_features
@@ -46,6 +48,12 @@ from tfdist.xla.compiler import structured_like
 
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
+
+
+class _GraphInfo(Record):
+    """Keeps alive the traced graph that a graph was rebuilt from."""
+
+    source = Field[tf.Graph]()
 
 
 class WeightSharding(Weights, Recoverable):
@@ -234,7 +242,7 @@ class WeightSharding(Weights, Recoverable):
         graph_state()  # the traced graph shares it
         graph = func_graph.func_graph_from_py_func("tfdist_replicated_step", traced, (), {})
         # The traced graph must stay alive: it owns the Python functions that operations call.
-        tf.compat.v1.get_default_graph().tfdist_source = graph
+        _GraphInfo(tf.compat.v1.get_default_graph()).source = graph
         return graph
 
     def _partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
@@ -297,8 +305,8 @@ class WeightSharding(Weights, Recoverable):
         return prepare
 
     def _register(self, captured: Sequence[tf.Tensor]) -> list[ShardedPlacement]:
-        handles = [tensor for tensor in captured if hasattr(tensor, "tfdist_sharded")]
-        candidates = [handle.tfdist_sharded for handle in handles]
+        handles = [tensor for tensor in captured if HandleInfo.sharded.is_set(tensor)]
+        candidates = [HandleInfo(handle).sharded for handle in handles]
         candidates.sort(key=lambda sharded: sharded.order)
         used = sharded_among(sharded.variable() for sharded in candidates)
         for sharded in used:
@@ -344,7 +352,7 @@ class TableSharding(WeightSharding):
             and variable_path(variable).rpartition("/")[2] == "embeddings"
         )
         is_large_table = is_table and size_bytes(variable) >= shards.MIN_TABLE_BYTES
-        if is_large_table or placement_of(variable.tfdist_slot_of).is_sharded:
+        if is_large_table or placement_of(VariableInfo(variable).slot_of).is_sharded:
             self._shard(variable)
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
+from tfdist.attached import Field, Record
 from tfdist.data.batches import first_rows, is_batched
 from tfdist.data.dummy_samples import can_copy, DummySamples, is_numeric
 from tfdist.spmd.builder import build
@@ -22,6 +23,12 @@ from tfdist.step.step import Step
 from tfdist.xla.scopes import is_compiled, outside_xla
 
 _ONE_SAMPLE = "its batch has only one sample"
+
+
+class _GraphInfo(Record):
+    """Keeps alive the global traces that a graph was built from."""
+
+    traces = Field[list[tf.Graph]](factory=list)
 
 
 class PartitionedStep:
@@ -146,7 +153,7 @@ class PartitionedStep:
 
         # The traced graph owns the Python functions that operations call.
         current = tf.compat.v1.get_default_graph()
-        current.tfdist_traces = [*getattr(current, "tfdist_traces", ()), self.trace.graph]
+        _GraphInfo(current).traces.append(self.trace.graph)
         results = build(self.plan, [*inputs, *self._captures(len(mesh.devices))], resharder)
         self._publish()
         self._step.written = self._published

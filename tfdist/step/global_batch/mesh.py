@@ -7,12 +7,19 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.distribute.values import PerReplica, SyncOnReadVariable
 
+from tfdist.attached import Field, Record
 from tfdist.data.batches import shard_bounds
 from tfdist.spmd.program import Locals
 from tfdist.spmd.resharding import Number, on_host
 from tfdist.step.context import StepContext
 from tfdist.step.outputs import AllReduce
 from tfdist.step.step import Step
+
+
+class _HandleInfo(Record):
+    """The distributed variable that a handle belongs to."""
+
+    copy_of = Field[weakref.ref[tf.Variable] | None](None)
 
 
 class GroupMesh:
@@ -120,10 +127,10 @@ def register_copies(variable: tf.Variable) -> None:
     TensorFlow's own reference is missing for variables that a `tf.function` has created.
     """
     for copy in variable.values:
-        copy.handle.tfdist_copy_of = weakref.ref(variable)
+        _HandleInfo(copy.handle).copy_of = weakref.ref(variable)
 
 
 def variable_of(handle: tf.Tensor) -> tf.Variable | None:
     """Returns the distributed variable of which a captured tensor is a copy's handle, if any."""
-    reference = getattr(handle, "tfdist_copy_of", None)
+    reference = _HandleInfo(handle).copy_of
     return None if reference is None else reference()

@@ -12,14 +12,19 @@ from tensorflow.python.framework import func_graph
 
 from tfdist._compat.call_stack import calling_module
 from tfdist._compat.variables import unwrap
+from tfdist.attached import Field, Record
 from tfdist.data.batches import is_batched
 from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.op_seeds import record_merge_call
 from tfdist.step.mode import Reason
 from tfdist.step.replicas import as_one_process
 
-_IS_GLOBAL = "tfdist_is_global"
-_REPLICA_USE = "tfdist_replica_use"
+
+class _GraphInfo(Record):
+    """Whether a graph is a global trace, and which calls in it are meant for replicas."""
+
+    is_global = Field[bool](False)
+    replica_use = Field[set[Reason]](factory=set)
 
 
 @dataclasses.dataclass
@@ -51,7 +56,7 @@ def is_mode_stated() -> bool:
 
 def is_at_top_level() -> bool:
     """Returns whether that code is outside of any loop, branch or nested function."""
-    return hasattr(tf.compat.v1.get_default_graph(), _IS_GLOBAL)
+    return _GraphInfo(tf.compat.v1.get_default_graph()).is_global
 
 
 def record_replica_use(reason: Reason) -> None:
@@ -61,14 +66,14 @@ def record_replica_use(reason: Reason) -> None:
     """
     if is_tracing_globally():
         graph = tf.compat.v1.get_default_graph()
-        setattr(graph, _REPLICA_USE, replica_uses([graph]) | {reason})
+        _GraphInfo(graph).replica_use = replica_uses([graph]) | {reason}
 
 
 def replica_uses(graphs: Sequence[tf.Graph]) -> set[Reason]:
     """Returns the reasons that `record_replica_use` has recorded in some graphs."""
     reasons: set[Reason] = set()
     for graph in graphs:
-        reasons |= getattr(graph, _REPLICA_USE, set())
+        reasons |= _GraphInfo(graph).replica_use
     return reasons
 
 
@@ -102,7 +107,7 @@ def trace_globally(
     """
     strategy = tf.distribute.get_strategy()
     graph = func_graph.FuncGraph("tfdist_global_step")
-    setattr(graph, _IS_GLOBAL, True)
+    _GraphInfo(graph).is_global = True
     remaining = iter(sizes or ())
 
     def placeholder(value: object) -> object:
@@ -154,13 +159,14 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     """The replica context of the global trace: variables are their first copies."""
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
-        super().__init__(strategy, strategy.extended._get_replica_id_in_sync_group(0))
+        self._first_replica = strategy.extended.group.global_world.first_replica
+        super().__init__(strategy, self._first_replica)
 
     @property
     def replica_id_in_sync_group(self) -> tf.Tensor:
         _record_if_user(Reason.READS_REPLICA_ID)
         # TensorFlow asks too, to write summaries on replica 0 only.
-        return tf.constant(self._replica_id_in_sync_group)
+        return tf.constant(self._first_replica)
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variable_info import StageInfo
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.checkpoint_file import Shard
@@ -69,6 +70,8 @@ class StageState:
 
     def _prefix(self, model: keras.Model) -> str:
         cut = zlib.crc32(
-            str([unwrap(weight).tfdist_stage_ranks for weight in model.trainable_weights]).encode()
+            str(
+                [StageInfo(unwrap(weight)).stage_ranks for weight in model.trainable_weights]
+            ).encode()
         )
         return f"stage {self._group.rank % self._group.ranks_per_model} of cut {cut:08x} "

@@ -1,0 +1,83 @@
+"""Typed records of the attributes that tfdist attaches to objects of TensorFlow and Keras.
+
+State is attached where it must live as long as its object, which is often not hashable. A record
+declares such attributes, and is a view of them: it stores nothing itself.
+
+Example:
+    >>> class CounterInfo(Record):
+    ...     count = Field[int](0)
+    >>> layer = keras.layers.Dense(1)
+    >>> CounterInfo(layer).count += 1
+    >>> CounterInfo(layer).count, layer.tfdist_count
+    (1, 1)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import EllipsisType
+from typing import Generic, overload, TypeVar
+
+_Value = TypeVar("_Value")
+
+
+class Record:
+    """A view of the attributes of one object. Subclasses declare each as a `Field`."""
+
+    def __init__(self, target: object) -> None:
+        self.target = target
+
+
+class Field(Generic[_Value]):
+    """An attribute that is stored on the record's object, with the prefix `tfdist_`.
+
+    Args:
+        default: Its value while it is not set. Without one, reading it then raises an error.
+        factory: Creates and sets a mutable value when it is first read.
+    """
+
+    def __init__(
+        self, default: _Value | EllipsisType = ..., *, factory: Callable[[], _Value] | None = None
+    ) -> None:
+        self._default = default
+        self._factory = factory
+
+    def __set_name__(self, owner: type[Record], name: str) -> None:
+        self._name = f"tfdist_{name}"
+
+    @overload
+    def __get__(self, record: None, owner: type[Record]) -> Field[_Value]: ...
+
+    @overload
+    def __get__(self, record: Record, owner: type[Record]) -> _Value: ...
+
+    def __get__(self, record: Record | None, owner: type[Record]) -> object:
+        if record is None:
+            return self
+        if self._factory is not None:
+            # Keras would track a container that is assigned, so it is stored directly.
+            attributes = vars(record.target)
+            if self._name not in attributes:
+                attributes[self._name] = self._factory()
+            return attributes[self._name]
+        if self._default is ...:
+            return getattr(record.target, self._name)
+        return getattr(record.target, self._name, self._default)
+
+    def __set__(self, record: Record, value: _Value) -> None:
+        setattr(record.target, self._name, value)
+
+    def __delete__(self, record: Record) -> None:
+        delattr(record.target, self._name)
+
+    def is_set(self, target: object) -> bool:
+        """Returns whether an object has the attribute."""
+        return hasattr(target, self._name)
+
+    def get(self, target: object, default: _Value) -> _Value:
+        """Returns the attribute of an object, or a default that depends on the object."""
+        return getattr(target, self._name, default)
+
+    def pop(self, target: object, default: _Value) -> _Value:
+        """Removes and returns the attribute of an object."""
+        return vars(target).pop(self._name, default)
