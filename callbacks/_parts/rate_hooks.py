@@ -26,7 +26,20 @@ def _product_of_list(callbacks: keras.callbacks.CallbackList) -> RateProduct | N
     return product if product.params is getattr(callbacks, "params", None) else None
 
 
-@patch("`fit` has no hook before or after all callbacks, so their order would decide the rate.")
+@patch(
+    "`fit` has no hook before or after all callbacks, so their order would decide the rate.",
+    targets={
+        "keras.callbacks.CallbackList": [
+            "on_epoch_begin",
+            "on_train_batch_begin",
+            "on_train_batch_end",
+            "on_epoch_end",
+        ],
+        "keras.callbacks.LearningRateScheduler": ["on_epoch_end"],
+        "keras.callbacks.ReduceLROnPlateau": ["on_epoch_end"],
+        "keras.callbacks.TensorBoard": ["on_epoch_end"],
+    },
+)
 def patch_rate_hooks(patch: Patch) -> None:
     """Keeps the factors out of the optimizer's state whenever callbacks run."""
     callbacks = keras.callbacks

@@ -45,7 +45,8 @@ class Case:
         on_two_hosts: Whether the ranks claim to be on two hosts, since only traffic between hosts
             is compressed.
         tolerance: Of the relative error of each result.
-        uses_host: Whether docs/reference/gpu_runtime.md says that tensors of this feature pass through host memory.
+        uses_host: Whether docs/reference/gpu_runtime.md says that tensors of this feature
+            pass through host memory.
         host_bytes: The sizes of other tensors than gradients that it says are copied to the host.
         compiles: Whether plain Keras can compile the model.
         draws_noise: Whether the reference must be compiled alike, since XLA draws other numbers.

@@ -2,7 +2,6 @@
 next strategy.
 """
 
-import importlib
 import inspect
 import sys
 
@@ -14,7 +13,7 @@ import tensorflow as tf
 import tfdist
 from tests.harness import Layout, on_ranks
 from tests.references import plain_reference
-from tests.steps import KERAS_3, X, Y
+from tests.steps import X, Y
 from tests.training import dense
 from tfdist._compat import patches
 
@@ -89,15 +88,6 @@ def is_of_tfdist(value):
 def undo_all():
     for patch in reversed(patches.PATCHES):
         patch.undo()
-
-
-def test_every_patch_has_a_reason():
-    importlib.import_module("tfdist.strategy.hierarchical")
-    importlib.import_module(f"tfdist.integration.fit.epochs_keras_{3 if KERAS_3 else 2}")
-    assert {"patch_model_methods", "patch_losses", "patch_epoch_iterator"} <= {
-        patch.name for patch in patches.PATCHES
-    }
-    assert [patch.name for patch in patches.PATCHES if not patch.reason] == []
 
 
 @pytest.mark.slow

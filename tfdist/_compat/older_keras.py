@@ -73,8 +73,6 @@ def patch_older_keras() -> None:
     """Installs the patches that this release of Keras needs; call it before all other patches."""
     if keras_3_before("3.10"):
         _patch_metric_variables()
-    if keras_3_before("3.12"):
-        _patch_step_wrapper()
     if keras_3_before("3.16"):
         _patch_batch_reads()
 
@@ -84,7 +82,10 @@ def _is_ours(strategy: tf.distribute.Strategy) -> bool:
     return hasattr(strategy.extended, "group")
 
 
-@patch("Before Keras 3.10 metric state is mirrored, so each update would be a collective.")
+@patch(
+    "Before Keras 3.10 metric state is mirrored, so each update would be a collective.",
+    targets={"keras.metrics.Metric": ["add_variable"], "keras.Variable": ["_initialize"]},
+)
 def _patch_metric_variables(patch: Patch) -> None:
     """Creates the variables of metrics as sync-on-read."""
     add = keras.metrics.Metric.add_variable
@@ -116,25 +117,18 @@ def _syncing_on_read() -> contextlib.AbstractContextManager[None]:
     return tf.variable_creator_scope(create)
 
 
-@patch("Before Keras 3.12 no method receives the function of one step, which tfdist has to wrap.")
-def _patch_step_wrapper(patch: Patch) -> None:
+def _wrap_step(model: keras.Model, run_steps: FunctionType) -> None:
     """Passes the function of one step through `_autoconvert_optionals`, as Keras 3.12 does."""
-    make = keras.Model._make_function
-
-    def make_function(self: keras.Model, step_function: Callable[..., object]) -> FunctionType:
-        function = make(self, step_function)
-        # Keras's loops over steps all share this variable.
-        cell = function.__closure__[function.__code__.co_freevars.index("one_step_on_data")]
-        cell.cell_contents = self._autoconvert_optionals(cell.cell_contents)
-        return function
-
-    patch.set(keras.Model, "_autoconvert_optionals", lambda _, step: step)
-    patch.set(keras.Model, "_make_function", make_function)
+    # Keras's loops over steps all share this variable.
+    cells = dict(zip(run_steps.__code__.co_freevars, run_steps.__closure__ or (), strict=True))
+    cell = cells["one_step_on_data"]
+    cell.cell_contents = model._autoconvert_optionals(cell.cell_contents)
 
 
 @patch(
     "Before Keras 3.16 a step reads its batch inside the graph, so it can neither be traced for "
-    "the size of a batch nor be repeated without XLA."
+    "the size of a batch nor be repeated without XLA. Before 3.12 no method can wrap it.",
+    targets={"keras.Model": ["_make_function", "_autoconvert_optionals"]},
 )
 def _patch_batch_reads(patch: Patch) -> None:
     """Reads the batch of a single step before calling its graph, as Keras 3.16 does."""
@@ -144,6 +138,8 @@ def _patch_batch_reads(patch: Patch) -> None:
         self: keras.Model, step_function: Callable[..., object]
     ) -> Callable[[object], object]:
         run_steps = make(self, step_function)
+        if keras_3_before("3.12"):
+            _wrap_step(self, run_steps)
         if not _is_ours(self.distribute_strategy):
             return run_steps
 
@@ -157,6 +153,8 @@ def _patch_batch_reads(patch: Patch) -> None:
 
         return function
 
+    if keras_3_before("3.12"):
+        patch.set(keras.Model, "_autoconvert_optionals", lambda _, step: step)
     patch.set(keras.Model, "_make_function", make_function)
 
 

@@ -1,15 +1,19 @@
 """The registry of patches to Keras, TensorFlow and Python.
 
-Each patch has a reason, is installed once, and can be undone.
+Each patch declares its reason and targets, is installed once, and can be undone. After a change,
+run `python -m tools.patches` for the manual, and see tests/compat/test_patch_targets.py.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeAlias
 
 from tfdist.attached import Field, Record
 
+Targets: TypeAlias = Mapping[str, Sequence[str]]
+"""Attribute names, by the path of their module or class; a class includes its subclasses."""
 _ABSENT = object()
 
 
@@ -25,11 +29,16 @@ class Patch:
     Attributes:
         name: The name of the function that installs the patch.
         reason: Why no public hook will do.
+        targets: What it replaces, in any supported version of Keras or TensorFlow. Only a
+            temporary patch, which is not registered, has none.
     """
 
-    def __init__(self, install: Callable[[Patch], None], reason: str) -> None:
+    def __init__(
+        self, install: Callable[[Patch], None], reason: str, targets: Targets | None = None
+    ) -> None:
         self.name = install.__name__
         self.reason = reason
+        self.targets = targets or {}
         self._install = install
         self._originals: list[tuple[object, str, object]] = []
         self._is_installed = False
@@ -78,13 +87,13 @@ PATCHES: list[Patch] = []
 _replaced: list[tuple[Patch, object, str]] = []
 
 
-def patch(reason: str) -> Callable[[Callable[[Patch], None]], Patch]:
+def patch(reason: str, *, targets: Targets) -> Callable[[Callable[[Patch], None]], Patch]:
     """Registers a function that replaces attributes by `Patch.set`.
 
     Example:
         >>> class Library:
         ...     answer = 1
-        >>> @patch("The library has no argument for its answer.")
+        >>> @patch("The library has no argument for its answer.", targets={"Library": ["answer"]})
         ... def patch_answer(patch):
         ...     patch.set(Library, "answer", 2)
         >>> patch_answer()
@@ -96,7 +105,7 @@ def patch(reason: str) -> Callable[[Callable[[Patch], None]], Patch]:
     """
 
     def register(install: Callable[[Patch], None]) -> Patch:
-        PATCHES.append(Patch(install, reason))
+        PATCHES.append(Patch(install, reason, targets))
         return PATCHES[-1]
 
     return register

@@ -60,7 +60,11 @@ def _other_package() -> str | None:
 
 @patch(
     "A custom training loop could use an unpatched optimizer of the other Keras package, which "
-    "no hook would notice."
+    "no hook would notice.",
+    targets={
+        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
+        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
+    },
 )
 def _patch_other_optimizers(patch: Patch) -> None:
     optimizers = sys.modules[str(_other_package())].optimizers

@@ -462,7 +462,8 @@ class Coordinator:
 
 @patch(
     "Exit handlers are not told whether an exception ends the process, and a failed rank must "
-    "report that to the others."
+    "report that to the others.",
+    targets={"sys": ["excepthook"]},
 )
 def patch_excepthook(patch: Patch) -> None:
     """Records an uncaught exception in every coordinator."""

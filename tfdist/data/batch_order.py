@@ -14,7 +14,8 @@ _random = types.SimpleNamespace(Random=random.Random, shuffle=random.shuffle)
 
 @patch(
     "Keras 3.15 shuffles the batches of a PyDataset with Python's global generator, and offers "
-    "no way to restore the order."
+    "no way to restore the order.",
+    targets={"keras.src.trainers.data_adapters.py_dataset_adapter": ["random"]},
 )
 def _patch_batch_shuffle(patch: Patch) -> None:
     patch.set(keras_module("src.trainers.data_adapters.py_dataset_adapter"), "random", _random)

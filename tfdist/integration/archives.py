@@ -11,7 +11,8 @@ from tfdist.step.runner import runner_of
 
 @patch(
     "Keras 3 holds a whole `.keras` file in memory if the weights would fit; it counts neither "
-    "optimizer state nor other ranks."
+    "optimizer state nor other ranks.",
+    targets={"keras.src.saving.saving_lib": ["is_memory_sufficient"]},
 )
 def patch_archives(patch: Patch) -> None:
     """Has Keras write and read the variables through a temporary file, one at a time."""

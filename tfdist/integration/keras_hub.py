@@ -28,7 +28,20 @@ _Write = Callable[[str], object]
 
 @patch(
     "KerasHub writes in place: one rank would truncate a file that another already loads, or "
-    "fail on HDF5's file lock."
+    "fail on HDF5's file lock.",
+    targets={
+        "keras_hub.models.Backbone": [
+            "save_to_preset",
+            "export_to_transformers",
+            "save_lora_weights",
+        ],
+        "keras_hub.models.Task": ["save_to_preset", "export_to_transformers"],
+        "keras_hub.models.Preprocessor": ["save_to_preset", "export_to_transformers"],
+        "keras_hub.tokenizers.Tokenizer": ["save_to_preset", "export_to_transformers"],
+        "keras_hub.layers.AudioConverter": ["save_to_preset"],
+        "keras_hub.layers.ImageConverter": ["save_to_preset"],
+        "keras_hub.layers.VideoConverter": ["save_to_preset"],
+    },
 )
 def patch_keras_hub(patch: Patch) -> None:
     """Replaces each file of a preset, an export or LoRA weights atomically."""

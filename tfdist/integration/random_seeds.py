@@ -44,7 +44,12 @@ def seed_offset() -> int:
 
 @patch(
     "Keras 3 gives all replicas the same seeds, and creates a global generator for each replica "
-    "thread."
+    "thread.",
+    targets={
+        "keras.src.backend.common.global_state": ["set_global_attribute"],
+        "keras.src.random.seed_generator": ["global_seed_generator"],
+        "keras.random.SeedGenerator": ["next"],
+    },
 )
 def patch_seeds(patch: Patch) -> None:
     """Offsets Keras 3's seeds, as for dropout, and shares one global generator per model."""
@@ -92,7 +97,13 @@ def patch_seeds(patch: Patch) -> None:
     patch.set(keras.random.SeedGenerator, "next", next_seed)
 
 
-@patch("Ranks share the global seed, so `tf.random` would draw the same numbers on every replica.")
+@patch(
+    "Ranks share the global seed, so `tf.random` would draw the same numbers on every replica.",
+    targets={
+        "tensorflow.python.framework.random_seed": ["get_seed"],
+        "tensorflow.python.ops.stateful_random_ops": ["get_replica_id"],
+    },
+)
 def patch_op_seeds(patch: Patch) -> None:
     """Offsets the seeds of TensorFlow's random ops."""
     original = random_seed.get_seed
@@ -118,7 +129,8 @@ def patch_op_seeds(patch: Patch) -> None:
 
 @patch(
     "A random constant that a layer draws in `build` is never broadcast, so it must not use the "
-    "replica's stream."
+    "replica's stream.",
+    targets={"keras.layers.Layer": ["_maybe_build"]},
 )
 def patch_layer_build(patch: Patch) -> None:
     """Builds layers as one process does."""

@@ -124,7 +124,10 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
     return tf.transpose(shard.drop_dummy(tf.transpose(tensor, order)), order)
 
 
-@patch("MirroredStrategy has no hook for the class of its replica context.")
+@patch(
+    "MirroredStrategy has no hook for the class of its replica context.",
+    targets={"tensorflow.python.distribute.mirrored_run": ["_MirroredReplicaContext"]},
+)
 def patch_replica_context(patch: Patch) -> None:
     """Installs `ReplicaContext`, which changes nothing under other strategies."""
     patch.set(mirrored_run, "_MirroredReplicaContext", ReplicaContext)

@@ -33,7 +33,13 @@ _KERAS_2_WRITERS = {
 
 @patch(
     "Keras writes in place: ranks that save to one path would collide, and a crash would destroy "
-    "the previous file."
+    "the previous file.",
+    targets={
+        "keras.src.saving.saving_lib": ["save_model", "save_weights_only"],
+        "keras.src.legacy.saving.legacy_h5_format": ["save_model_to_hdf5"],
+        "keras.src.saving.legacy.hdf5_format": ["save_model_to_hdf5"],
+        "keras.src.saving.legacy.save": ["save_weights"],
+    },
 )
 def patch_model_saving(patch: Patch) -> None:
     """Saves the models of our strategy atomically."""
@@ -46,7 +52,11 @@ def patch_model_saving(patch: Patch) -> None:
 
 @patch(
     "`keras.utils.get_file` downloads and extracts in place, so another rank could read a "
-    "partial file."
+    "partial file.",
+    targets={
+        "keras.src.utils.file_utils": ["urlretrieve", "extract_archive"],
+        "keras.src.utils.data_utils": ["urlretrieve", "_extract_archive"],
+    },
 )
 def patch_downloads(patch: Patch) -> None:
     """Downloads and extracts atomically."""
@@ -82,7 +92,14 @@ def coordinate_checkpoint_saving(control: ControlPlane) -> None:
 
 @patch(
     "`tf.train.Checkpoint` writes on all ranks; in a shared directory, each would move the "
-    "others' unfinished files."
+    "others' unfinished files.",
+    targets={
+        "tensorflow.python.checkpoint.checkpoint.TrackableSaver": ["save"],
+        "tensorflow.python.checkpoint.checkpoint_management": [
+            "update_checkpoint_state_internal",
+            "_delete_file_if_exists",
+        ],
+    },
 )
 def patch_checkpoint_saving(patch: Patch) -> None:
     """Saves checkpoints atomically, including those of `CheckpointManager`.

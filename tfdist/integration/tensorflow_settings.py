@@ -108,7 +108,16 @@ def _share_seed(seed: int) -> None:
 
 @patch(
     "On an empty shard, oneDNN's convolutions return a wrong shape, and its max pooling gradient "
-    "aborts the process."
+    "aborts the process.",
+    targets={
+        "tensorflow.python.ops.gen_nn_ops": [
+            "conv2d",
+            "conv3d",
+            "depthwise_conv2d_native",
+            "max_pool",
+            "max_pool3d",
+        ]
+    },
 )
 def patch_onednn_ops(patch: Patch) -> None:
     """Keeps empty batches away from oneDNN's convolutions and max pooling.

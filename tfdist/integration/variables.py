@@ -158,8 +158,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
 
     def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
         # TensorFlow would divide a restored sum among the copies too.
+        own_name = self.name.partition(":")[0]
         return {
-            key: lambda name=self.name.partition(":")[0]: _OnReadSaveable(self, name)
+            key: lambda name=own_name: _OnReadSaveable(self, name)
             for key in super()._gather_saveables_for_checkpoint()
         }
 

@@ -97,7 +97,14 @@ def storage_of(copy: tf.Variable) -> tf.Variable:
     return copy.on_host if isinstance(copy, _Offloaded) and tf.executing_eagerly() else copy
 
 
-@patch("A function that was traced earlier uses a variable's handle without asking the variable.")
+@patch(
+    "A function that was traced earlier uses a variable's handle without asking the variable.",
+    targets={
+        "tensorflow.python.eager.polymorphic_function.concrete_function.ConcreteFunction": [
+            "_call_flat"
+        ]
+    },
+)
 def _patch_function_calls(patch: Patch) -> None:
     original = ConcreteFunction._call_flat
 

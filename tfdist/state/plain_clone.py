@@ -70,7 +70,11 @@ def plain_clone_of(pipeline: keras.Model) -> PlainClone | None:
 
 @patch(
     "Setting `trainable` to the value that it has leaves no trace, but did change what a "
-    "pipeline trained up to 1.0.0."
+    "pipeline trained up to 1.0.0.",
+    targets={
+        "keras.layers.Layer": ["__setattr__", "_set_trainable_state"],
+        "keras.Variable": ["__setattr__"],
+    },
 )
 def patch_trainable(patch: Patch) -> None:
     """Applies a script's assignments to the recorded flags too."""

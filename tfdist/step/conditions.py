@@ -41,7 +41,10 @@ class _Condition:
     is_agreed: bool = False
 
 
-@patch("The predicate of a `tf.cond` cannot be reached from its branches while they are traced.")
+@patch(
+    "The predicate of a `tf.cond` cannot be reached from its branches while they are traced.",
+    targets={"tensorflow.python.ops.cond_v2": ["cond_v2"]},
+)
 def patch_cond(patch: Patch) -> None:
     """Records the open conditions of each replica."""
     original = cond_v2.cond_v2

@@ -65,7 +65,10 @@ def creating_shards() -> Iterator[None]:
         _is_per_rank.reset(token)
 
 
-@patch("Ranks that fill the same cache file collide on its lock file, also outside of `fit`.")
+@patch(
+    "Ranks that fill the same cache file collide on its lock file, also outside of `fit`.",
+    targets={"tf.data.Dataset": ["cache"]},
+)
 def patch_cache(patch: Patch) -> None:
     """Makes `Dataset.cache` use this rank's file, unless all ranks can share the named one."""
     create = tf.data.Dataset.cache

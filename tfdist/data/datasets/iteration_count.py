@@ -13,7 +13,8 @@ from tfdist.data.datasets.resources import graph_of, original_of
 
 @patch(
     "Each iterator reshuffles a dataset, also one that the user creates to look at a batch, and "
-    "tf.data does not count them."
+    "tf.data does not count them.",
+    targets={"tf.data.Dataset": ["__iter__"]},
 )
 def count_iterators(patch: Patch) -> None:
     """Makes shuffles count the iterators that are created over them."""

@@ -86,7 +86,11 @@ def _redirect_if_possible(dataset: tf.data.Dataset, cache: tf.data.Dataset, file
 
 @patch(
     "What a cache holds depends on who fills it, so the script must read it as `fit` does: in "
-    "order, and from this rank's file."
+    "order, and from this rank's file.",
+    targets={
+        "tf.data.Dataset": ["__iter__", "reduce", "get_single_element"],
+        "tf.data.DatasetSpec": ["_to_components"],
+    },
 )
 def redirect_cached_reads(patch: Patch) -> None:
     """Makes the script's own loops over a cached dataset read the rewritten one."""

@@ -82,7 +82,8 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
 
 @patch(
     "`fit` calls its step through the dispatch of `tf.function`, and has no hook for how it is "
-    "called."
+    "called.",
+    targets={"keras.Model": ["_autoconvert_optionals"]},
 )
 def patch_direct_calls(patch: Patch) -> None:
     """Wraps the function of one step where Keras wraps it itself."""

@@ -210,7 +210,10 @@ class DatasetAdapter(data_adapter.DatasetAdapter):
         super()._validate_args(y, sample_weights, 1 if may_end else steps, *args)
 
 
-@patch("`fit` has no hook for its data handler, and treats every distributed dataset as endless.")
+@patch(
+    "`fit` has no hook for its data handler, and treats every distributed dataset as endless.",
+    targets={"keras.src.engine.data_adapter": ["DataHandler", "ALL_ADAPTER_CLS"]},
+)
 def patch_epoch_iterator(patch: Patch) -> None:
     """Installs `Epochs` and `DatasetAdapter`."""
     adapters = [

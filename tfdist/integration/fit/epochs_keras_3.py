@@ -217,7 +217,13 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         return int(getattr(self._distributed_dataset, "iterators_made", 0))
 
 
-@patch("`fit` has no hook for its epoch iterator, and builds a model by consuming a batch.")
+@patch(
+    "`fit` has no hook for its epoch iterator, and builds a model by consuming a batch.",
+    targets={
+        "keras.src.backend.tensorflow.trainer": ["TFEpochIterator"],
+        "keras.Model": ["_maybe_symbolic_build"],
+    },
+)
 def patch_epoch_iterator(patch: Patch) -> None:
     """Installs `Epochs`, and builds models from the shapes of a batch."""
     patch.set(trainer, "TFEpochIterator", Epochs)

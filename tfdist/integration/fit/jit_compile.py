@@ -37,7 +37,17 @@ def requested_jit() -> Jit:
 
 @patch(
     "Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, "
-    "collectives included."
+    "collectives included.",
+    targets={
+        "keras.Model": [
+            "compile",
+            "_resolve_auto_jit_compile",
+            "jit_compile",
+            "make_train_function",
+            "make_test_function",
+            "make_predict_function",
+        ]
+    },
 )
 def patch_jit_compile(patch: Patch) -> None:
     """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist._compat.calls import Call, METHODS, record_callbacks, within
+from tfdist._compat.calls import Call, METHODS, within
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.backends.local import LocalControlPlane
@@ -17,49 +17,39 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
-from tfdist.integration.fit.start_progress import patch_start_progress, reporting_start
+from tfdist.integration.fit.callback_hooks import patch_callback_list
+from tfdist.integration.fit.start_progress import reporting_start
 from tfdist.integration.fit.step_functions import step_function_for
-from tfdist.integration.fit.stop_hooks import patch_stopping
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.integration.optimizers.scaled_rate import applying_rate
 from tfdist.integration.trackers.mlflow_runs import autolog_suspended
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopper_of
-from tfdist.state.callback_states import opening_logs_last
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
 
 
 @patch(
     "tf.distribute tells a strategy neither the model nor the arguments of the method that runs, "
-    "and Keras has no hook for it."
+    "and Keras has no hook for it.",
+    targets={
+        "keras.Model": [
+            "fit",
+            "evaluate",
+            "predict",
+            "train_on_batch",
+            "test_on_batch",
+            "predict_on_batch",
+        ]
+    },
 )
 def patch_model_methods(patch: Patch) -> None:
     """Lets `current_call` know what runs, with its callbacks and its epoch iterator."""
     with autolog_suspended():
         for name in METHODS:
             patch.set(keras.Model, name, _wrapped(getattr(keras.Model, name)))
-    create = keras.callbacks.CallbackList.__init__
-
-    @functools.wraps(create)
-    def create_and_note(
-        self: keras.callbacks.CallbackList, *args: object, **kwargs: object
-    ) -> None:
-        create(self, *args, **kwargs)
-        record_callbacks(self)
-
-    begin_training = keras.callbacks.CallbackList.on_train_begin
-
-    @functools.wraps(begin_training)
-    def on_train_begin(self: keras.callbacks.CallbackList, logs: object = None) -> None:
-        with opening_logs_last(self.callbacks, logs):
-            begin_training(self, logs)
-
-    patch.set(keras.callbacks.CallbackList, "__init__", create_and_note)
-    patch.set(keras.callbacks.CallbackList, "on_train_begin", on_train_begin)
-    patch_stopping()
-    patch_start_progress()
+    patch_callback_list()
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
     else:

@@ -11,7 +11,11 @@ from tfdist.comm.process_group import is_ours
 
 @patch(
     "Keras interleaves the predictions of workers, while our shards are consecutive parts of the "
-    "batch."
+    "batch.",
+    targets={
+        "keras.src.backend.tensorflow.trainer": ["_multi_worker_concat", "concat"],
+        "keras.src.engine.training": ["_multi_worker_concat", "concat"],
+    },
 )
 def patch_predictions(patch: Patch) -> None:
     """Replaces Keras's concatenation by an all-gather."""

@@ -73,7 +73,14 @@ def _is_writer(callback: keras.callbacks.Callback) -> bool:
     return _written_elsewhere.get(id(callback), "") != shared_path(callback) or is_rank_zero()
 
 
-@patch("Keras's callbacks assume that no other process creates, writes or deletes their files.")
+@patch(
+    "Keras's callbacks assume that no other process creates, writes or deletes their files.",
+    targets={
+        "keras.callbacks.CSVLogger": ["on_train_begin"],
+        "keras.src.utils.file_utils": ["makedirs", "rmtree"],
+        "keras.callbacks.OrbaxCheckpoint": ["_save_checkpoint"],
+    },
+)
 def patch_shared_files(patch: Patch) -> None:
     """Makes them follow the table above."""
     open_log = _CSV.on_train_begin

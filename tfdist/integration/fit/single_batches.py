@@ -30,7 +30,8 @@ class _StepFunctions:
 
 @patch(
     "Keras 3 uses one trace for a whole batch, which the step has to shard, and for a dataset's "
-    "shard of the same shape."
+    "shard of the same shape.",
+    targets={"keras.Model": ["make_train_function", "make_test_function", "make_predict_function"]},
 )
 def patch_single_batches(patch: Patch) -> None:
     """Has Keras create each step function twice; only what is called is traced."""

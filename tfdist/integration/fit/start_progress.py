@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import functools
 import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.launch import timeout_s
 from tfdist.cluster.notice import notice
 
@@ -97,37 +95,21 @@ def start_phase(phase: str) -> Iterator[None]:
         progress.phase = outer
 
 
-@patch("`fit` tells only its callbacks how far it is, and one more would slow down every step.")
-def patch_start_progress(patch: Patch) -> None:
-    """Follows `fit` to the end of its first step."""
-
-    def before(name: str, action: Callable[[StartProgress, keras.Model], None]) -> None:
-        method = getattr(keras.callbacks.CallbackList, name)
-
-        @functools.wraps(method)
-        def hook(self: keras.callbacks.CallbackList, *args: object, **kwargs: object) -> None:
-            progress = _current.get()
-            if progress is not None:
-                action(progress, getattr(self, "model", None))
-            method(self, *args, **kwargs)
-
-        patch.set(keras.callbacks.CallbackList, name, hook)
-
-    before("on_train_begin", _begin_callbacks)
-    before("on_train_batch_begin", _begin_step)
-    before("on_train_batch_end", _finish)
-    before("on_epoch_end", _finish)  # a federated client may have no step
+def begin_callbacks() -> None:
+    """Records that `fit` has reached its callbacks."""
+    if progress := _current.get():
+        progress.phase = "running callbacks and opening the input"
 
 
-def _begin_callbacks(progress: StartProgress, _: keras.Model) -> None:
-    progress.phase = "running callbacks and opening the input"
+def begin_step(model: keras.Model | None) -> None:
+    """Records that `fit` has reached a step."""
+    if progress := _current.get():
+        action = "compiling and running" if getattr(model, "jit_compile", False) else "running"
+        progress.phase = f"{action} the first step"
 
 
-def _begin_step(progress: StartProgress, model: keras.Model) -> None:
-    action = "compiling and running" if getattr(model, "jit_compile", False) else "running"
-    progress.phase = f"{action} the first step"
-
-
-def _finish(progress: StartProgress, _: keras.Model) -> None:
-    _current.set(None)
-    progress.finish()
+def finish() -> None:
+    """Ends the reports, unless they have ended."""
+    if progress := _current.get():
+        _current.set(None)
+        progress.finish()

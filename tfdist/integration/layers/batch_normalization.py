@@ -20,7 +20,11 @@ Moments = tuple[tf.Tensor, tf.Tensor]
 
 @patch(
     "On the global batch every batch normalization would be synchronized, and on replicas only "
-    "those that were created so."
+    "those that were created so.",
+    targets={
+        "keras.layers.BatchNormalization": ["call", "_moments"],
+        "tf.compat.v1.nn": ["fused_batch_norm"],
+    },
 )
 def patch_batch_normalization(patch: Patch) -> None:
     """Synchronizes a layer if it is `synchronized`, or the strategy has `sync_batch_norm`."""

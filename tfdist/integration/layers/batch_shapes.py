@@ -25,7 +25,8 @@ _thread = _ReplicaState()
 
 @patch(
     "These ops pad to the longest sample of the shard, where one process pads to that of the "
-    "global batch."
+    "global batch.",
+    targets={"tf.RaggedTensor": ["to_tensor", "to_sparse", "row_lengths"], "tf": ["sequence_mask"]},
 )
 def patch_batch_shapes(patch: Patch) -> None:
     """Pads to the longest sample of all replicas, inside Keras's steps."""

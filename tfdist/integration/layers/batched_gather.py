@@ -14,7 +14,13 @@ from tfdist.spmd.signature import Layout
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
 
 
-@patch("TensorFlow scatters this gradient by positions in the batch, which no rule can shard.")
+@patch(
+    "TensorFlow scatters this gradient by positions in the batch, which no rule can shard.",
+    targets={
+        "tensorflow.python.ops.gen_nn_ops": ["top_kv2"],
+        "tensorflow.python.ops.array_grad": ["_BatchGatherGrad"],
+    },
+)
 def patch_batched_gather(patch: Patch) -> None:
     """Leaves the scatter to each replica, which counts positions within its own shard."""
     original = array_grad._BatchGatherGrad

@@ -12,7 +12,10 @@ from tfdist.step.global_batch.per_sample import call_per_sample
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
 
 
-@patch("These functions loop over the samples, or index them by position, which no rule can shard.")
+@patch(
+    "These functions loop over the samples, or index them by position, which no rule can shard.",
+    targets={"tf": ["map_fn", "vectorized_map"], "tf.nn": ["ctc_loss"]},
+)
 def patch_per_sample_functions(patch: Patch) -> None:
     """Runs `tf.map_fn`, `tf.vectorized_map` and the dense CTC loss on each replica's shard."""
     patch.set(tf, "map_fn", _on_shards(tf.map_fn, "elems"))

@@ -38,7 +38,14 @@ _UNKNOWN_LOOKUPS = (
 
 @patch(
     "A custom step calls tapes and optimizers itself, and neither has a hook for correcting its "
-    "gradients."
+    "gradients.",
+    targets={
+        "tf.GradientTape": ["gradient"],
+        "tf": ["gradients"],
+        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
+        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
+        "keras.mixed_precision.LossScaleOptimizer": ["apply_gradients"],
+    },
 )
 def patch_gradients(patch: Patch) -> None:
     """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""

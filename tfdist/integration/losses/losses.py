@@ -29,7 +29,8 @@ from tfdist.step.replicas import (
 
 @patch(
     "Keras assumes that all shards are equal in size and that a loss is a mean over independent "
-    "samples."
+    "samples.",
+    targets={"keras.losses.Loss": ["__call__"]},
 )
 def patch_losses(patch: Patch) -> None:
     """Gives losses what they need of the other replicas' samples.

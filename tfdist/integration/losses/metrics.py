@@ -56,7 +56,8 @@ _is_additive: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionar
 
 @patch(
     "Metric state is summed over replicas, which is right only for sums over samples; Keras has "
-    "no hook around updates."
+    "no hook around updates.",
+    targets={"keras.metrics.Metric": ["update_state", "__init_subclass__"]},
 )
 def patch_metrics(patch: Patch) -> None:
     """Wraps `update_state` of all metric classes, also of those that are defined later."""

@@ -62,7 +62,19 @@ def relative_weight(divisor: tf.Tensor) -> tf.Tensor:
 
 @patch(
     "Keras's reductions divide by the number of replicas, which is wrong for unequal shards, "
-    "masks and sample weights."
+    "masks and sample weights.",
+    targets={
+        "keras.layers.Layer": ["_losses", "add_loss"],
+        "keras.src.trainers.compile_utils.CompileLoss": ["call"],
+        "keras.Model": ["_aggregate_additional_loss"],
+        "keras.src.losses.loss": [
+            "reduce_weighted_values",
+            "scale_loss_for_distribution",
+            "unscale_loss_for_distribution",
+        ],
+        "keras.losses.Loss": ["_get_reduction"],
+        "keras.src.utils.losses_utils": ["apply_valid_mask", "scale_loss_for_distribution"],
+    },
 )
 def patch_loss_reductions(patch: Patch) -> None:
     """Weights each replica's loss by its share of the samples, the mask or the sample weights."""
@@ -233,7 +245,8 @@ def _by_share(
 
 @patch(
     "TensorFlow's loss functions for replicas assume equal shards, and refuse to run in a "
-    "strategy's scope outside of replicas."
+    "strategy's scope outside of replicas.",
+    targets={"tf.nn": ["compute_average_loss", "scale_regularization_loss"]},
 )
 def patch_average_loss(patch: Patch) -> None:
     """Weights all samples of the global batch equally."""

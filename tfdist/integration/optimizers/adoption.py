@@ -89,7 +89,8 @@ class _ReplicaSpec(dict[str, object]):
 
 @patch(
     "Keras 2's Nadam counts its schedule in a Python number, so the copies of a weight diverge "
-    "under any strategy."
+    "under any strategy.",
+    targets={"keras.optimizers.Nadam": ["update_step"]},
 )
 def patch_nadam(patch: Patch) -> None:
     """Gives each copy of a weight the same counter, and its own device's copy of the schedule."""
@@ -121,7 +122,8 @@ def patch_nadam(patch: Patch) -> None:
 
 @patch(
     "`assign_add` copies a buffer that a rollback snapshot still holds; `assign(variable + "
-    "value)` reuses that of `value`."
+    "value)` reuses that of `value`.",
+    targets={"keras.optimizers.Optimizer": ["assign_add", "assign_sub"]},
 )
 def patch_out_of_place_updates(patch: Patch) -> None:
     """Makes Keras 3's optimizers update out of place, so that a snapshot needs no copy."""

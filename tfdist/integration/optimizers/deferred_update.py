@@ -30,7 +30,10 @@ class _ReplicaState(threading.local):
 _thread = _ReplicaState()
 
 
-@patch("Keras 3 updates metrics after the weights, which would take a second all-reduce.")
+@patch(
+    "Keras 3 updates metrics after the weights, which would take a second all-reduce.",
+    targets={"keras.Model": ["train_step"], "keras.optimizers.Optimizer": ["apply_gradients"]},
+)
 def patch_update_order(patch: Patch) -> None:
     """Defers the optimizer's call in Keras's own `train_step` until that has returned."""
     plain_step = keras.Model.train_step

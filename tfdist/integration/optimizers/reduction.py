@@ -135,7 +135,15 @@ def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> P
 
 @patch(
     "Keras 3 hides which all-reduces are of gradients, clips before it reduces, and accumulates "
-    "in a replica's tf.cond."
+    "in a replica's tf.cond.",
+    targets={
+        "keras.optimizers.Optimizer": [
+            "_backend_apply_gradients",
+            "_all_reduce_sum_gradients",
+            "_clip_gradients",
+            "_overwrite_variables_directly_with_gradients",
+        ]
+    },
 )
 def patch_keras_3_optimizers(patch: Patch) -> None:
     """Reduces gradients to their variables, as Keras 2 does, and clips them afterwards.

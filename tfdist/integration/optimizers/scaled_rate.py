@@ -213,7 +213,13 @@ def _assign(variable: object, value: object, assign_base: Callable[[], None]) ->
         rate.release()
 
 
-@patch("An optimizer has one learning rate, which it both applies and saves.")
+@patch(
+    "An optimizer has one learning rate, which it both applies and saves.",
+    targets={
+        "keras.optimizers.Optimizer": ["learning_rate"],
+        "keras.optimizers.legacy.Optimizer": ["_get_hyper", "_set_hyper", "_decayed_lr"],
+    },
+)
 def patch_learning_rate(patch: Patch) -> None:
     """Makes `optimizer.learning_rate` follow the table above."""
     original = keras.optimizers.Optimizer.learning_rate

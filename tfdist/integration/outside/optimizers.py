@@ -37,7 +37,16 @@ class _OptimizerInfo(Record):
     is_in_step = Field[bool | None](None)
 
 
-@patch("In a strategy's scope, Keras's optimizers work only inside of replicas.")
+@patch(
+    "In a strategy's scope, Keras's optimizers work only inside of replicas.",
+    targets={
+        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
+        "keras.optimizers.LossScaleOptimizer": ["apply"],
+        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
+        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizer": ["apply_gradients"],
+        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizerV3": ["apply_gradients"],
+    },
+)
 def patch_undistributed_updates(patch: Patch) -> None:
     """Lets Keras's optimizers apply gradients outside of steps."""
     if KERAS_3:

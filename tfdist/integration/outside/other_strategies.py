@@ -25,7 +25,18 @@ def leftover_strategy_error(strategy: tf.distribute.Strategy) -> UsageError:
     )
 
 
-@patch("TensorFlow's errors for mixed strategies do not say which one to delete.")
+@patch(
+    "TensorFlow's errors for mixed strategies do not say which one to delete.",
+    targets={
+        "tensorflow.python.distribute.distribute_lib": [
+            "_wrong_strategy_scope",
+            "_assert_strategy",
+        ],
+        "tensorflow.python.distribute.collective_all_reduce_strategy.CollectiveAllReduceStrategy": [
+            "__init__"
+        ],
+    },
+)
 def patch_mixed_strategies(patch: Patch) -> None:
     """Raises a `UsageError` where TensorFlow would refuse another strategy beside ours."""
     raise_wrong_scope = distribute_lib._wrong_strategy_scope

@@ -109,7 +109,12 @@ def update_primary(
     return result if group else (result,)
 
 
-@patch("Within an update of the default strategy, distributed variables cannot choose a copy.")
+@patch(
+    "Within an update of the default strategy, distributed variables cannot choose a copy.",
+    targets={
+        "tensorflow.python.distribute.distribute_lib._DefaultDistributionExtended": ["_update"]
+    },
+)
 def _patch_default_updates(patch: Patch) -> None:
     cls = distribute_lib._DefaultDistributionExtended
     original = cls._update
@@ -168,7 +173,18 @@ def _postponed() -> dict[int, tf.Variable]:
     return _GraphInfo(graph).pending
 
 
-@patch("An XLA function cannot write to other devices, and has no hook that runs after its calls.")
+@patch(
+    "An XLA function cannot write to other devices, and has no hook that runs after its calls.",
+    targets={
+        "tensorflow.python.eager.polymorphic_function.polymorphic_function.Function": ["__call__"],
+        "tensorflow.python.eager.polymorphic_function.concrete_function.ConcreteFunction": [
+            "_call_flat"
+        ],
+        "tensorflow.python.ops.control_flow_ops.XLAControlFlowContext": [
+            "RequiresUniqueFunctionRetracing"
+        ],
+    },
+)
 def patch_xla_functions(patch: Patch) -> None:
     """Mirrors the variables that a script's XLA function has written, after each of its calls."""
     call_function = Function.__call__

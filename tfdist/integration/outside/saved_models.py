@@ -19,7 +19,10 @@ class _GraphInfo(Record):
     read_only = Field[set[int]]()
 
 
-@patch("Outside of replicas, TensorFlow gives a loaded function placeholders for its variables.")
+@patch(
+    "Outside of replicas, TensorFlow gives a loaded function placeholders for its variables.",
+    targets={"tensorflow.python.saved_model.load._WrapperFunction": ["_call_flat"]},
+)
 def patch_loaded_functions(patch: Patch) -> None:
     """Calls loaded functions on the primary copies of their variables."""
     call = load._WrapperFunction._call_flat

@@ -41,7 +41,17 @@ _SYNCHRONOUS_FORMS = {
 _REGISTRY_WRITES = ("copy_", "delete_", "rename_", "set_", "transition_", "update_")
 
 
-@patch("MLflow knows no ranks: each would record a run, and register a version of the model.")
+@patch(
+    "MLflow knows no ranks: each would record a run, and register a version of the model.",
+    targets={
+        "mlflow.tracking._tracking_service.registry.TrackingStoreRegistry": ["get_store"],
+        "mlflow.tracking._model_registry.client.ModelRegistryClient": [
+            "create_registered_model",
+            "create_model_version",
+        ],
+        "mlflow.MlflowClient": ["*registered_model*", "*model_version*"],
+    },
+)
 def patch_mlflow(patch: Patch) -> None:
     """Routes the calls of MLflow's tracking stores, and leaves its model registry to rank 0."""
     if is_rank_zero():

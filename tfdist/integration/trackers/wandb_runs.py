@@ -8,7 +8,10 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
 
 
-@patch("`wandb.init` would start a run on each rank, and W&B's callbacks refuse to exist without.")
+@patch(
+    "`wandb.init` would start a run on each rank, and W&B's callbacks refuse to exist without.",
+    targets={"wandb": ["init"]},
+)
 def patch_wandb(patch: Patch) -> None:
     """Gives other ranks a disabled run, which has the config and ignores what is logged."""
     wandb = importlib.import_module("wandb")
@@ -33,7 +36,13 @@ def _requested_mode(arguments: dict[str, object]) -> object:
     return arguments.get("mode") or mode or os.environ.get("WANDB_MODE")
 
 
-@patch("W&B's callbacks would log the same metrics and model from each rank that has a run.")
+@patch(
+    "W&B's callbacks would log the same metrics and model from each rank that has a run.",
+    targets={
+        "wandb.integration.keras.WandbMetricsLogger": ["on_epoch_end", "on_batch_end"],
+        "wandb.integration.keras.WandbModelCheckpoint": ["_log_ckpt_as_artifact"],
+    },
+)
 def patch_wandb_callbacks(patch: Patch) -> None:
     """Logs metrics and uploads checkpoints on rank 0. All ranks save, as sharding requires."""
     callbacks = importlib.import_module("wandb.integration.keras")

@@ -46,7 +46,12 @@ class Use:
 
 @patch(
     "Keras has no hook for the inputs and output gradients of a layer, and training asks only "
-    "for the gradients of variables."
+    "for the gradients of variables.",
+    targets={
+        "keras.layers.Dense": ["call"],
+        "keras.layers.Conv2D": ["call"],
+        "keras.layers.Embedding": ["call"],
+    },
 )
 def patch_layer_calls(patch: Patch) -> None:
     """Wraps `call` of the supported layers to record uses, in `fit` and in custom loops."""

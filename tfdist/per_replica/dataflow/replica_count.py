@@ -130,7 +130,10 @@ def replica_count(read: CountRead) -> int:
     return _track(read.replicas, read, read.replicas)  # type: ignore[return-value]
 
 
-@patch("`__tf_tensor__` is not told which dtype is preferred.")
+@patch(
+    "`__tf_tensor__` is not told which dtype is preferred.",
+    targets={"tensorflow.python.framework.constant_op": ["_constant_impl"]},
+)
 def _label_constants(patch: Patch) -> None:
     """Labels the number of replicas in the function behind `tf.constant` and all conversions."""
     original = constant_op._constant_impl
