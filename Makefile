@@ -47,7 +47,7 @@ help: ## Show this list
 train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
-test: ## Test every feature once, from wheels alone; STACK=current (default), horovod, oldest, addons, hub, next, or pair with TF=2.19 KERAS=3.10
+test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, or pair with TF=2.19 KERAS=3.10
 	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
 test-all: ## Run every test, resuming after those that passed; PARTS="current gpu hub oldest addons" selects
@@ -121,7 +121,7 @@ gpu-pair: $(PAIR)-gpu/ready
 # ---- make test-all PARTS=...
 
 all-current: .venv/tested
-	$(ALLOCATOR) .venv/bin/$(PYTEST) $(RECORD)
+	TFDIST_TEST_ALL_RULES=1 $(ALLOCATOR) .venv/bin/$(PYTEST) $(RECORD)
 
 all-gpu: .venv-gpu/tested .venv-hub/ready
 	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "not keras_hub and not tensorflow_defaults" $(RECORD)
@@ -185,7 +185,7 @@ system-site: docs
 
 # Kill training at 24 moments, on three layouts, and interrupt random callbacks 100 times; about 12 minutes.
 soak-checkpoint: .venv/tested
-	.venv/bin/python tests/killing.py
+	.venv/bin/python tests/support/killing.py
 	TFDIST_TEST_INTERRUPTIONS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/callbacks/test_interruptions.py -k random
 
 # Kill, hold up and join ranks at 80 random moments, and compare what comes out; about 10 minutes.

@@ -3,7 +3,7 @@
     sudo python benchmarks/compression.py               # about 10 minutes
     sudo python benchmarks/compression.py --rounds 1
 
-Two test hosts on this machine (network namespaces, tests/netlab.py) at 100 Mbit/s, two replicas
+Two test hosts on this machine (network namespaces) at 100 Mbit/s, two replicas
 each, ResNet-50's 161 gradients, 102.2 MB, over MPI. A step is their sum, and with DGC at 99.9 % the
 update of the weights too. The sides take turns. Prints medians and bytes that leave a host. Writes
 results/compression.json and .png.

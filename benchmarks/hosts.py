@@ -1,4 +1,4 @@
-"""What the benchmarks between test hosts share; see tests/netlab.py."""
+"""What the benchmarks between test hosts share; see tests/support/netlab.py."""
 
 import json
 import os
@@ -9,7 +9,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent.parent))
 
 import common
 
-from tests.netlab import Lab, why_not
+from tests.support.netlab import Lab, why_not
 
 
 def make_lab(hosts: int = 2, rate_mbit: float | None = None) -> Lab:

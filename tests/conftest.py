@@ -10,8 +10,16 @@ import pytest
 
 from tests.levels.markers import MARKERS, resolve_markers
 from tests.levels.recording import Recorder
-from tests.rank import ALLOWED_WARNINGS, collect_seldom
-from tests.references import FOLDER
+from tests.support.rank import ALLOWED_WARNINGS, collect_seldom
+from tests.support.references import FOLDER
+
+# Only then does a failed `assert` in a shared check show its values.
+pytest.register_assert_rewrite(
+    *(
+        f"tests.support.{path.parent.name}"
+        for path in pathlib.Path(__file__).parent.glob("support/*/__init__.py")
+    )
+)
 
 
 def pytest_addoption(parser):

@@ -4,7 +4,7 @@ import pathlib
 
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.compatibility import check_compatible, CONFLICTS, Feature, markdown_table
 from tfdist.errors import IncompatibleFeaturesError
 

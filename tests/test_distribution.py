@@ -13,7 +13,7 @@ import zipfile
 import pytest
 
 import tfdist
-from tests.harness import launch_environ
+from tests.support.harness import launch_environ
 
 ROOT = pathlib.Path(__file__).parent.parent
 # What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.

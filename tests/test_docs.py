@@ -10,8 +10,8 @@ import tensorflow as tf
 from typer.testing import CliRunner
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.steps import reports_of
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import reports_of
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cli.app import app
 from tfdist.errors import RankMismatchError

@@ -12,9 +12,9 @@ import numpy as np
 import psutil
 import pytest
 
-from tests.harness import Layout, RanksFailed, ROOT, run_on_ranks
-from tests.preloaded import preloaded, Process
-from tests.rank import this_rank
+from tests.support.harness import Layout, RanksFailed, ROOT, run_on_ranks
+from tests.support.preloaded import preloaded, Process
+from tests.support.rank import this_rank
 
 LAUNCHERS = pytest.mark.parametrize("launcher", ["mpi", "horovod", "tensorflow"])
 
@@ -122,7 +122,11 @@ def test_ranks_share_neither_folder_nor_random_numbers(launcher, tmp_path):
 
 def test_a_process_that_nobody_waits_for_is_ended(tmp_path):
     process = Process(
-        preloaded(), "tests.preloaded:execute", ["sleep", "600"], tmp_path / "log", dict(os.environ)
+        preloaded(),
+        "tests.support.preloaded:execute",
+        ["sleep", "600"],
+        tmp_path / "log",
+        dict(os.environ),
     )
     with pytest.raises(TimeoutError, match=r"did not end within 0\.1 s"):
         process.wait(0.1)

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.counting import logged_lines
-from tests.harness import Layout, on_ranks, ROOT
+from tests.support.harness import Layout, on_ranks, ROOT
 
 
 def write_records(imagenet, images, folder):

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.harness import Layout, on_ranks, ROOT
+from tests.support.harness import Layout, on_ranks, ROOT
 
 
 @pytest.mark.slow

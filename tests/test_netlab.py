@@ -11,9 +11,9 @@ import sys
 import numpy as np
 import pytest
 
-from tests.forked import forked
-from tests.harness import launch_environ, ROOT, skip_unless_installed
-from tests.netlab import Lab, why_not
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, ROOT, skip_unless_installed
+from tests.support.netlab import Lab, why_not
 
 WHY_NOT = why_not()
 pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
@@ -75,7 +75,7 @@ def test_nothing_is_left_behind():
 def test_nothing_is_left_behind_by_a_program_that_is_ended():
     program = (
         "import time\n"
-        "from tests.netlab import Lab\n"
+        "from tests.support.netlab import Lab\n"
         "with Lab(1) as lab:\n"
         "    print(lab.hosts[0], flush=True)\n"
         "    time.sleep(60)"

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.plain_process import Placeholder
-from tests.references import compute_without_tfdist, plain_reference
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.plain_process import Placeholder
+from tests.support.references import compute_without_tfdist, plain_reference
+from tests.support.training import assert_equal_on_all_ranks
 
 
 def rectify():

@@ -7,7 +7,7 @@ from unittest import mock
 
 from gpu_cost_parts.cases import Case, Side, SIDES, WORKLOADS
 from tests.gpu.emulator import control
-from tests.rank import this_rank
+from tests.support.rank import this_rank
 
 
 def main(address: str) -> None:

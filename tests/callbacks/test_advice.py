@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tests.callbacks.probes import build, fit, push, samples, X
 from tests.data.counting import text_files
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3

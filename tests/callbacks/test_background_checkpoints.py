@@ -15,20 +15,20 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.test_checkpoint_and_resume import (
+from tests.state import faults
+from tests.state.stored import at_epoch, files, load
+from tests.support.callbacks.background_checkpoints import preempted
+from tests.support.callbacks.checkpoint_and_resume import (
     assert_same_weights,
     model_of,
-    Noise,
     run,
     sgd,
     shuffled,
     Stop,
 )
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.state import faults
-from tests.state.stored import at_epoch, files, load
-from tests.state.test_checkpoint_storage import part_of
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.state.checkpoint_storage import part_of
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import CheckpointAndResume
@@ -41,35 +41,6 @@ from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.storage import Folder, storage_at
 from tfdist.step.runner import runner_of
 from tfdist.sync import LocalSGD
-
-
-def preempted(folder, moments, **kwargs):
-    """Compares an undisturbed run with one that is preempted after each of these numbers of steps
-    and epochs' ends of a start.
-    """
-    uninterrupted, expected = run(f"{folder}/whole", 3, Noise(), **kwargs)
-    left = []
-
-    def count(*args, **kwargs):
-        left.pop()
-        if not left:
-            callbacks_of(CheckpointAndResume)[0].on_preemption()
-            raise InterruptedError
-
-    for moment in moments:
-        left += range(moment)
-        with pytest.raises(InterruptedError):
-            run(
-                f"{folder}/parts",
-                3,
-                Noise(),
-                keras.callbacks.LambdaCallback(on_train_batch_end=count, on_epoch_end=count),
-                **kwargs,
-            )
-    parts, history = run(f"{folder}/parts", 3, Noise(), **kwargs)
-    assert_same_weights(parts, uninterrupted)
-    assert history.epoch == [1, 2]
-    np.testing.assert_allclose(history.history["loss"], expected.history["loss"][1:], rtol=1e-6)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from tests.callbacks.probes import (
     samples,
     weight,
 )
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3

@@ -1,5 +1,4 @@
 import logging
-import os
 import pathlib
 
 import keras
@@ -7,11 +6,22 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks, skip_unless_installed
-from tests.killing import start, weights_differ
 from tests.state.stored import files, flip_a_bit, load, pack, save
-from tests.training import assert_equal_on_all_ranks, mlp, some_data
+from tests.support.callbacks.checkpoint_and_resume import (
+    assert_same_weights,
+    crashed,
+    model_of,
+    Noise,
+    run,
+    sgd,
+    shared_folder,
+    shuffled,
+    Stop,
+)
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks, skip_unless_installed
+from tests.support.killing import start, weights_differ
+from tests.support.training import assert_equal_on_all_ranks, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import (
@@ -25,59 +35,6 @@ from tfdist.data import rampable
 from tfdist.errors import CheckpointError, InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GradientAccumulation, LARS
-
-
-class Noise(keras.callbacks.Callback):
-    """Draws from the global generators, and counts."""
-
-    def __init__(self):
-        super().__init__()
-        self.drawn = []
-
-    def on_epoch_begin(self, epoch, logs=None):
-        self.drawn.append(float(np.random.rand()))
-
-    def get_state(self):
-        return {"drawn": self.drawn}
-
-    def set_state(self, state):
-        self.drawn = list(state["drawn"])
-
-
-def sgd():
-    return keras.optimizers.SGD(0.1, momentum=0.9)
-
-
-def model_of(optimizer, strategy=None, dropout=False):
-    keras.utils.set_random_seed(1)
-    with (strategy or HierarchicalStrategy()).scope():
-        model = mlp()
-        if dropout:
-            model = keras.Sequential([keras.Input((6,)), keras.layers.Dropout(0.3), *model.layers])
-        model.compile(optimizer(), "mse")
-    return model
-
-
-def run(folder, epochs, *others, optimizer=sgd, data=None, strategy=None, settings=None, **kwargs):
-    """What one start of a script does: a new model, trained from whatever is in the folder."""
-    model = model_of(optimizer, strategy, **kwargs)
-    x = (
-        data()
-        if data
-        else {"x": some_data()[0], "y": some_data()[1], "batch_size": 12, "shuffle": False}
-    )
-    history = model.fit(
-        **x,
-        epochs=epochs,
-        verbose=0,
-        callbacks=[CheckpointAndResume(folder, **(settings or {})), *others],
-    )
-    return model, history
-
-
-def assert_same_weights(first, second):
-    for mine, other in zip(first.get_weights(), second.get_weights(), strict=True):
-        np.testing.assert_array_equal(mine, other)
 
 
 @pytest.mark.slow
@@ -96,11 +53,6 @@ def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path
             callbacks=[CheckpointAndResume(tmp_path)],
         )
     assert history.epoch == [1]
-
-
-def shuffled(batch_size=12):
-    dataset = tf.data.Dataset.from_tensor_slices(some_data()).shuffle(48, seed=5).batch(batch_size)
-    return {"x": dataset, "shuffle": False}
 
 
 def shuffled_arrays():
@@ -198,36 +150,6 @@ def test_a_batch_stays_grown_where_its_callback_stands_first(tmp_path):
         )
 
     assert batch_sizes(tmp_path, 3) + batch_sizes(tmp_path, 4) == [4, 4, 8, 16]
-
-
-class Stop(keras.callbacks.Callback):
-    """Ends a run before a step, as a crash does."""
-
-    def __init__(self, epoch, step):
-        super().__init__()
-        self.position = (epoch, step)
-        self.epoch = 0
-
-    def on_epoch_begin(self, epoch, logs=None):
-        self.epoch = epoch
-
-    def on_train_batch_begin(self, batch, logs=None):
-        if (self.epoch, batch) == self.position:
-            raise InterruptedError
-
-    def get_state(self):
-        return {}
-
-    def set_state(self, state):
-        pass
-
-
-def crashed(folder, epochs, positions, make, **kwargs):
-    """What the last start of a script does that has crashed before, at these positions."""
-    for position in positions:
-        with pytest.raises(InterruptedError):
-            run(folder, epochs, *make(), Stop(*position), **kwargs)
-    return run(folder, epochs, *make(), **kwargs)
 
 
 @pytest.mark.slow
@@ -466,11 +388,6 @@ def test_the_folder_must_be_local_or_a_bucket():
     with refused(InvalidArgumentError, directory="ftp://bucket/run"):
         CheckpointAndResume("ftp://bucket/run")
     assert CheckpointAndResume("~/run").directory == pathlib.Path.home() / "run"
-
-
-def shared_folder(strategy, name):
-    """A folder that all ranks know."""
-    return pathlib.Path(os.getcwd()) / name
 
 
 @pytest.mark.essential

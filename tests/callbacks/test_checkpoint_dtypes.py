@@ -11,10 +11,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.state.stored import at_epoch, load, save
-from tests.training import some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import some_data
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import unpack

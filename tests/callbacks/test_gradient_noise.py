@@ -3,10 +3,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import tfdist_reference
-from tests.training import assert_same_training, mlp, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import tfdist_reference
+from tests.support.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import GradientNoise

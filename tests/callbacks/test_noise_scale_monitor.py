@@ -3,10 +3,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.training import dense, mlp, some_data
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import dense, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import BatchSizeRamp, NoiseScaleMonitor
 from tfdist.data import rampable

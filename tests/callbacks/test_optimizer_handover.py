@@ -7,8 +7,8 @@ import tensorflow as tf
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.errors import refused
-from tests.training import mlp, some_data
+from tests.support.errors import refused
+from tests.support.training import mlp, some_data
 from tfdist._compat.optimizers.slots import reset_moments
 from tfdist.callbacks import LearningRateWarmup, OptimizerHandover, OptimizerRestart
 from tfdist.errors import InvalidArgumentError, UnsupportedError

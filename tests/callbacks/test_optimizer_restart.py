@@ -2,9 +2,9 @@ import keras
 import numpy as np
 import pytest
 
-from tests.errors import refused
-from tests.training import mlp, some_data
-from tests.versions import has_working_muon
+from tests.support.errors import refused
+from tests.support.training import mlp, some_data
+from tests.support.versions import has_working_muon
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerRestart
 from tfdist.errors import InvalidArgumentError, UnsupportedError

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.references import plain_reference
+from tests.support.errors import refused
+from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import (
     CosineAnnealing,

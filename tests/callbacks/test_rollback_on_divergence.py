@@ -3,9 +3,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks, mlp, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CosineAnnealing, LearningRateWarmup, RollbackOnDivergence
 from tfdist.callbacks.rollback_on_divergence import Divergence

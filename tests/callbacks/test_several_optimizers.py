@@ -10,8 +10,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
 from tfdist.errors import UnsupportedError
 from tfdist.optimizers import GlobalClip

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from tests.callbacks.snapshot import snapshot
-from tests.callbacks.test_background_checkpoints import preempted
-from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, sgd, shuffled
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_over_ranks import over
-from tests.training import some_data
+from tests.support.callbacks.background_checkpoints import preempted
+from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run, sgd, shuffled
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.over_ranks import over
+from tests.support.training import some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.optimizers import GradientAccumulation

@@ -6,10 +6,10 @@ import pytest
 import tensorflow as tf
 
 from tests.callbacks.probes import build, fit, interrupt_at, Interrupted, moves, samples, X
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import mlp, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import mlp, some_data
 from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3

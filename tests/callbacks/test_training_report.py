@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.harness import Layout, on_ranks
-from tests.training import mlp, some_data
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import LearningRateWarmup, TrainingReport
 from tfdist.callbacks._parts.report_writers import panels_of

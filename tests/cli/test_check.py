@@ -8,9 +8,9 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from tests.cli.test_findings import answer, facts
-from tests.forked import forked
-from tests.harness import launch_environ, skip_unless_installed
+from tests.support.cli.findings import answer, facts
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli import check as check_module
 from tfdist.cli.app import app
 from tfdist.cli.facts import Facts, read_packages, read_result, Trial, try_launcher

@@ -12,10 +12,10 @@ import time
 import psutil
 import pytest
 
-from tests.cli.test_run import TFDIST
-from tests.cli.test_signals import is_alive, JOBS, logs, wait_until
-from tests.harness import launch_environ, skip_elastic_on_keras_2, skip_unless_installed
 from tests.preemption.jobs import started
+from tests.support.cli.run import TFDIST
+from tests.support.cli.signals import is_alive, JOBS, logs, wait_until
+from tests.support.harness import launch_environ, skip_elastic_on_keras_2, skip_unless_installed
 
 SCRIPT = """
 import os, sys, time

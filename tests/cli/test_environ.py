@@ -5,12 +5,11 @@ import subprocess
 
 import pytest
 
-from tests.cli.test_run import run
-from tests.errors import refused
+from tests.support.cli.environ import AWKWARD
+from tests.support.cli.run import run
+from tests.support.errors import refused
 from tfdist.cli.environ import export_line, forwarded_environ, read_exports, with_exports
 from tfdist.errors import InvalidArgumentError
-
-AWKWARD = ' it\'s "$HOME" `pwd` $1 \\n * ; a=b café\n\nlast\n'
 
 
 def test_names_and_prefixes():

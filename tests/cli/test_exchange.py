@@ -1,6 +1,6 @@
 import pytest
 
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.cli.sources.costs import measure_exchange
 from tfdist.comm.backends.communicator import create_communicator
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.cli.test_run import run
-from tests.errors import refused
+from tests.support.cli.run import run
+from tests.support.errors import refused
 from tfdist.cli.host_pool import discover
 from tfdist.cli.hosts import own_user, read_hostfile, read_hosts
 from tfdist.cli.start import Job, ssh_command

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.cluster.platform_variables import generic, LOOPBACK_HOSTS, PLATFORMS, srun_pmix, tfjob
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cli.app import app
 from tfdist.cli.node import as_node, read_node
 from tfdist.cli.run import inherited_environ, job_command

@@ -4,22 +4,15 @@ import tempfile
 
 import numpy as np
 import pytest
-from typer.testing import CliRunner
 
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.harness import Layout, on_ranks
-from tfdist.cli.app import app
+from tests.support.cli.plan import NETWORK, run
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.cli.sources.gradients import gradient_bytes, gradient_shapes
 from tfdist.cli.sources.network import find_network
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.p2p import measure
-
-NETWORK = {
-    "inside": {"latency_s": 1e-5, "bytes_per_s": 1e10},
-    "across": {"latency_s": 1e-4, "bytes_per_s": 1e8},
-    "add_bytes_per_s": 1e10,
-}
 
 
 @pytest.fixture
@@ -27,10 +20,6 @@ def files(tmp_path):
     (tmp_path / "network.json").write_text(json.dumps(NETWORK))
     (tmp_path / "model.json").write_text(json.dumps([4000, 8_000_000, 400]))
     return tmp_path
-
-
-def run(*argv):
-    return CliRunner().invoke(app, [str(argument) for argument in argv])
 
 
 def test_a_table(files):

@@ -3,9 +3,9 @@ import json
 import keras
 import pytest
 
-from tests.cli.test_plan import NETWORK, run
-from tests.errors import refused
-from tests.plans.test_memory import dense, options
+from tests.support.cli.plan import NETWORK, run
+from tests.support.errors import refused
+from tests.support.plans.memory import dense, options
 from tfdist.cli.sources.tensors import layers_of
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.memory import Size, weights_of

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from tests.harness import launch_environ
+from tests.support.harness import launch_environ
 from tfdist.cli.follow import _failure_summary
 from tfdist.cli.member.roster import Roster
 from tfdist.cli.output import encode_failure, Output

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from tests.cli.stand_ins import host_list, measure_start, start
-from tests.cli.test_signals import wait_until
+from tests.support.cli.signals import wait_until
 from tfdist.cli.agent import EXIT_MARKER, EXIT_RECORD
 from tfdist.cli.hosts import read_hosts
 from tfdist.cli.remote import split_output

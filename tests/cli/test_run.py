@@ -8,11 +8,11 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from tests.harness import launch_environ, skip_unless_installed
+from tests.support.cli.run import run, TFDIST
+from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli.app import app
 from tfdist.cluster.uncaught import NOTICE
 
-TFDIST = [sys.executable, "-c", "from tfdist.cli import main; main()"]
 SCRIPT = """
 import os, sys
 from tfdist.cluster.launch import read_launch
@@ -23,10 +23,6 @@ else:
     lines = ["of rank 1", "Rank 1 has waited 60 s for other ranks"]
     print(*lines, sep="\\n", file=sys.stderr, flush=True)
 """
-
-
-def run(*argv):
-    return CliRunner().invoke(app, ["run", *argv])
 
 
 def run_two_ranks(folder, launcher, *arguments):

@@ -10,7 +10,7 @@ import tensorflow as tf
 from typer.testing import CliRunner
 
 import tfdist
-from tests.harness import launch_environ, Layout, on_ranks
+from tests.support.harness import launch_environ, Layout, on_ranks
 from tfdist.cli.app import app
 from tfdist.cli.selftest import command, equality, models, step_cost
 from tfdist.cli.selftest.results import FEATURES, MODELS

@@ -5,14 +5,14 @@ machine.
 import contextlib
 import signal
 import subprocess
-import time
 from unittest import mock
 
 import psutil
 import pytest
 
-from tests.cli.test_run import TFDIST
-from tests.harness import launch_environ, skip_unless_installed
+from tests.support.cli.run import TFDIST
+from tests.support.cli.signals import is_alive, JOBS, logs, wait_until
+from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli.follow import _signal_ranks
 from tfdist.cli.output import encode_event, Output
 from tfdist.cli.start import Job
@@ -35,30 +35,6 @@ signal.signal(signal.SIGUSR1, lambda *_: print("USR1", file=log))
 print(os.getpid(), file=log)
 time.sleep(90)
 """
-JOBS = {
-    "mpi": "mpirun",
-    "mpi-elastic": "mpirun --min-np 1",
-    "horovod": "horovodrun",
-    "tensorflow": "tensorflow --all-output",
-    "tensorflow-ssh": "tensorflow -H b,c",
-}
-
-
-def wait_until(condition):
-    end_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
-
-
-def logs(folder):
-    return [file.read_text().split() for file in sorted(folder.glob("[01].log"))]
-
-
-def is_alive(process):
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return process.status() != psutil.STATUS_ZOMBIE
-    return False
 
 
 @pytest.fixture(params=JOBS)

@@ -12,11 +12,11 @@ import sys
 import psutil
 import pytest
 
-from tests.cli.test_environ import AWKWARD
-from tests.cli.test_run import TFDIST
-from tests.cli.test_signals import is_alive, wait_until
-from tests.harness import launch_environ, skip_unless_installed
-from tests.netlab import Lab, SSH_PORT, SSHD, why_not
+from tests.support.cli.environ import AWKWARD
+from tests.support.cli.run import TFDIST
+from tests.support.cli.signals import is_alive, wait_until
+from tests.support.harness import launch_environ, skip_unless_installed
+from tests.support.netlab import Lab, SSH_PORT, SSHD, why_not
 
 WHY_NOT = why_not() if SSHD.exists() else "openssh-server is not installed"
 pytestmark = [

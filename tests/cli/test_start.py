@@ -1,6 +1,6 @@
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cli.environ import forwarded_environ
 from tfdist.cli.hosts import read_hostfile
 from tfdist.cli.start import choose_launcher, command, Job

@@ -6,8 +6,8 @@ import textwrap
 import pytest
 from typer.testing import CliRunner
 
-from tests.forked import forked
-from tests.harness import launch_environ
+from tests.support.forked import forked
+from tests.support.harness import launch_environ
 from tfdist.cli.app import app
 from tfdist.cli.verify import command
 

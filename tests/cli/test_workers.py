@@ -14,8 +14,8 @@ import keras
 import psutil
 import pytest
 
-from tests.forked import forked
-from tests.harness import launch_environ, ROOT
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, ROOT
 from tfdist.cli.remote import agent_command
 from tfdist.cli.start import Job
 from tfdist.cli.workers import _rank_hosts, peer_names, rank_command, Workers

@@ -10,8 +10,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.forked import forked
+from tests.support.errors import refused
+from tests.support.forked import forked
 from tfdist.cluster import devices, driver
 from tfdist.cluster.devices import (
     claim_gpus,

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.launch import Launch, read_launch
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.tcp.ports import free_ports

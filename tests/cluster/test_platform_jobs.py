@@ -14,10 +14,10 @@ import pytest
 
 from tests.cluster import platform_variables as variables
 from tests.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS
-from tests.forked import forked
-from tests.harness import launch_environ
-from tests.netlab import Lab, why_not
-from tests.references import plain_reference
+from tests.support.forked import forked
+from tests.support.harness import launch_environ
+from tests.support.netlab import Lab, why_not
+from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import COLLECTIVES, KEY, START_TIMEOUT
 from tfdist.cluster.platforms import INDEPENDENT

@@ -4,7 +4,7 @@ import threading
 import pytest
 
 import tfdist
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, UsageError
 
 

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.slurm import expand_counts, expand_nodes, read_addresses, read_allocation
 from tfdist.errors import InvalidArgumentError
 

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.topology import device_share, Topology
 from tfdist.errors import InvalidArgumentError
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.comm import coordinator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.local import LocalControlPlane

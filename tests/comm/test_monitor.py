@@ -8,8 +8,8 @@ import keras
 import numpy as np
 import pytest
 
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
-from tests.errors import refused
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
+from tests.support.errors import refused
 from tfdist.cluster.launch import STALL_TIMEOUT
 from tfdist.comm.backends.local import LocalControlPlane
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane

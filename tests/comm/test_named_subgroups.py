@@ -7,7 +7,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.comm.named_subgroup import all_ranks
 from tfdist.comm.reducers.reducer_state import ReducerState
 

@@ -4,7 +4,7 @@ import json
 import pathlib
 import zipfile
 
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 
 FIXTURES = pathlib.Path(__file__).parent / "fixtures"

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.harness import Layout, on_ranks
-from tests.references import alone, plain_reference, tfdist_reference
-from tests.training import assert_same_training, mlp, some_data, train
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import alone, plain_reference, tfdist_reference
+from tests.support.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import LearningRateScaling

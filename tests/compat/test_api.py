@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 import tfdist.collectives
 from tests.compat import public_api
 from tests.compat.releases import archive, RELEASES, unpack
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist._compat.deprecated import MOVED_MODULES, RENAMED_ARGUMENTS
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import OptimizerHandover, OptimizerRestart, PolynomialDecay
@@ -81,6 +81,8 @@ def test_nothing_public_is_missing(release):
     commands = public_api.options()
     problems = []
     for name, before in api.items():
+        if name == "tfdist.distribute":  # it took `*args, **kwargs`, and passed them on
+            before = api["tfdist.HierarchicalStrategy"]
         problems += differences(
             name,
             before,

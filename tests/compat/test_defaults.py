@@ -5,10 +5,10 @@ import enum
 import keras
 import pytest
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit, fit_plain
-from tests.training import some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit, fit_plain
+from tests.support.training import some_data
 from tfdist.cli.start import Job
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer

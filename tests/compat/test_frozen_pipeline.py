@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tests.compat import cases, frozen_pipeline
 from tests.compat.releases import unpack
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import CheckpointError
 from tfdist.optimizers import GlobalClip

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.cli.test_run import run
+from tests.support.cli.run import run
 from tfdist.cli.hosts import read_hostfile
 from tfdist.cluster.launch import read_launch
 

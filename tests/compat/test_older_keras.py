@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import dense
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import dense
 from tfdist._compat.older_keras import check_input
 from tfdist.callbacks import step_time
 from tfdist.errors import UnsupportedError

@@ -13,9 +13,9 @@ import pathlib
 import keras
 import pytest
 
-from tests.harness import Layout, on_ranks
-from tests.references import compute_without_tfdist
-from tests.versions import keras_3_before
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import compute_without_tfdist
+from tests.support.versions import keras_3_before
 from tools import patches as page
 
 STORED = pathlib.Path(__file__).with_name("patch_signatures.json")

@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 
 ROOT = pathlib.Path(__file__).parents[2]

@@ -4,8 +4,8 @@ import numpy as np
 
 import tfdist
 from tests.compat.random_streams import draw
-from tests.harness import Layout, on_ranks
-from tests.steps import KERAS_3, reports_of
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import KERAS_3, reports_of
 
 # By seed: what random_streams.py prints with 1.1.0 and Keras 3.
 RELEASED = {

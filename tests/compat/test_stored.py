@@ -14,7 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.compat import cases, feature_cases
 from tests.compat.releases import archive, RELEASES, unpack
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import FORMAT
 

@@ -16,10 +16,10 @@ import tensorflow as tf
 
 import tfdist
 from tests.compat.tf_keras_steps import check_steps
-from tests.errors import refused
-from tests.harness import Layout, on_ranks, run_on_ranks
-from tests.preloaded import LEGACY_KERAS
-from tests.references import plain_reference, tfdist_reference
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks, run_on_ranks
+from tests.support.preloaded import LEGACY_KERAS
+from tests.support.references import plain_reference, tfdist_reference
 from tfdist._compat.versions import name_stack
 from tfdist.errors import InvalidArgumentError, LaunchError
 

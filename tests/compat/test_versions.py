@@ -9,8 +9,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist._compat.versions import check_versions, name_stack, STACKS
 from tfdist.errors import LaunchError
 from tfdist.strategy import assembly

@@ -5,10 +5,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.comm.reducers.test_reducers import place_ranks, sum_over_replicas
 from tests.compression.rounding import RoundingCompressor
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.comm.reducers.reducers import place_ranks, sum_over_replicas
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.compression import COMPRESSORS
 from tfdist.errors import InvalidArgumentError
 

@@ -3,7 +3,7 @@ import tensorflow as tf
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.data.batches import count_samples, divides_evenly, shard_bounds, take_shard, take_shards
 from tfdist.errors import UnsupportedError
 

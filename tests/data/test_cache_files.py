@@ -11,9 +11,9 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.random_chains import identity_model
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
-from tests.steps import logged
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.steps import logged
 from tfdist.data.datasets import cache_claims
 
 Dataset = tf.data.Dataset

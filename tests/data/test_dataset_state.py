@@ -12,7 +12,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.chains import files, images
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets import chain

@@ -14,9 +14,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.errors import RankMismatchError
 
 KERAS_3 = not keras.__version__.startswith("2.")

@@ -1,9 +1,5 @@
-"""A batch of an elastic job gives the right shards for any ranks.
+"""A batch of an elastic job gives the right shards for any ranks."""
 
-`TFDIST_ALL_LAYOUTS=1` reads all datasets, not just a few.
-"""
-
-import os
 import types
 
 import numpy as np
@@ -11,7 +7,7 @@ import pytest
 import tensorflow as tf
 
 from tests.data.chains import CHAINS
-from tests.data.test_sharded_map import _join, batches_of
+from tests.support.data.sharded_map import _join, batches_of
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets.elastic_input import _MappedInput, _PartialReads
@@ -49,10 +45,7 @@ def check_shards(source, group, expected):
 
 
 @pytest.mark.slow(except_for=["cache of batches"])
-@pytest.mark.parametrize(
-    "chain",
-    SHARDED if os.environ.get("TFDIST_ALL_LAYOUTS") else sorted({"augment", *SHARDED[::12]}),
-)
+@pytest.mark.parametrize("chain", sorted({"augment", *SHARDED}))
 def test_datasets(chain):
     make = CHAINS[chain][0]
     group = create_group()

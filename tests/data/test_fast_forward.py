@@ -10,9 +10,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.callbacks.test_checkpoint_and_resume import Stop
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
+from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.launch import JOINING

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World

@@ -14,10 +14,10 @@ import tensorflow as tf
 from tensorflow.python.eager import context as eager_context
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import assert_same_training, dense, init, Trained
-from tests.versions import keras_3_before
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import assert_same_training, dense, init, Trained
+from tests.support.versions import keras_3_before
 
 L = keras.layers
 SAMPLES, BATCH, EPOCHS = 20, 8, 2  # the last batch has 4 samples

@@ -12,8 +12,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.errors import UnsupportedError
 
 Dataset = tf.data.Dataset

@@ -9,12 +9,13 @@ import keras
 import numpy as np
 import pytest
 
-from tests.callbacks.test_checkpoint_and_resume import crashed, run, shared_folder
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import some_data
-from tests.versions import needs_keras
+from tests.support.callbacks.checkpoint_and_resume import crashed, run, shared_folder
+from tests.support.data.python_inputs import fails_on_all_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import some_data
+from tests.support.versions import needs_keras
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -113,13 +114,6 @@ def test_rows_must_return_the_requested_slice():
     with refused(UnsupportedError, index=0, start=1, stop=2) as caught:
         ShardReader(data, World(0, Topology(("a", "b"), (1, 1)))).probe()
     assert "returned" not in caught.value.received
-
-
-def fails_on_all_ranks(model, data, cause, **kwargs):
-    """Ranks that read different data say so, and why."""
-    with pytest.raises(Exception, match="All ranks must read the same samples") as caught:
-        model.fit(data, verbose=0, **kwargs)
-    assert cause in str(caught.value), str(caught.value)
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ import pytest
 
 import tfdist
 from tests.data.random_chains import identity_model, run_plain_scripts, run_script
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.errors import RankMismatchError
 
 NUM_SCRIPTS = int(os.environ.get("TFDIST_TEST_CHAINS", "20")) // 2

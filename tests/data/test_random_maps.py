@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.test_sharded_map import batches_of, joined_batches
-from tests.harness import Layout, on_ranks
+from tests.support.data.sharded_map import batches_of, joined_batches
+from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets.global_input import GlobalInput

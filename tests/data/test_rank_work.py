@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.data.test_sharded_map import joined_batches
+from tests.support.data.sharded_map import joined_batches
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets.chain import kind_of, sources

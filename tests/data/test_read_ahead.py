@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import mlp, some_data, TOLERANCE, train
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import mlp, some_data, TOLERANCE, train
 from tfdist.data.datasets import iterator
 
 

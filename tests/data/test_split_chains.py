@@ -23,7 +23,7 @@ from tests.data.counting import (
     parse,
     text_files,
 )
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 
 Dataset = tf.data.Dataset
 CHAINS = int(os.environ.get("TFDIST_TEST_CHAINS", "4"))  # for each layout

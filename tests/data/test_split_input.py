@@ -25,9 +25,9 @@ from tests.data.counting import (
     parse,
     text_files,
 )
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.errors import IncompatibleFeaturesError
 
 Dataset = tf.data.Dataset

@@ -10,12 +10,19 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.callbacks.test_interruptions import assert_same_result, Interrupt, KERAS_3, Script, X, Y
-from tests.data.test_python_inputs import fails_on_all_ranks
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import assert_equal_on_all_ranks
+from tests.support.callbacks.interruptions import (
+    assert_same_result,
+    Interrupt,
+    KERAS_3,
+    Script,
+    X,
+    Y,
+)
+from tests.support.data.python_inputs import fails_on_all_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import UnsupportedError
 from tfdist.sync import FederatedAveraging

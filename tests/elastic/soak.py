@@ -5,7 +5,7 @@ make soak-elastic
 python tests/elastic/soak.py --events 60 --seed 0
 python tests/elastic/soak.py --events 60 --seed 0 --engine horovod
 
-As root, ranks run on three test hosts (tests/netlab.py), and over TCP cables are pulled too:
+As root, ranks run on three test hosts, and over TCP cables are pulled too:
 Horovod needs 10 s to notice that.
 """
 
@@ -28,8 +28,8 @@ import psutil
 ROOT = pathlib.Path(__file__).parent.parent.parent
 sys.path.insert(0, str(ROOT))
 
-from tests.netlab import Lab, why_not  # noqa: E402
-from tests.preloaded import PYTHONPATH  # noqa: E402
+from tests.support.netlab import Lab, why_not  # noqa: E402
+from tests.support.preloaded import PYTHONPATH  # noqa: E402
 
 STARTS_WITHIN_S = 180.0
 HANGS_AFTER_S = 30.0

@@ -5,8 +5,8 @@ import subprocess
 import keras
 import pytest
 
-from tests.forked import forked
-from tests.harness import launch_environ
+from tests.support.forked import forked
+from tests.support.harness import launch_environ
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)

@@ -10,10 +10,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.elastic.test_fit import Death, Slow, train_long
-from tests.forked import forked
-from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
-from tests.references import plain_reference, plain_server, SERVER
+from tests.support.elastic.fit import Death, Slow, train_long
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, Layout, on_ranks, skip_unless_installed
+from tests.support.references import plain_reference, plain_server, SERVER
 from tfdist.comm.backends.communicator import create_communicator
 
 if keras.__version__ < "3":
@@ -50,7 +50,7 @@ def test_horovod_ends_at_once_where_nobody_is_lost():
 
 MPI_SCRIPT = """
 import numpy as np, tfdist
-from tests.elastic.test_fit import Death, train_long
+from tests.support.elastic.fit import Death, train_long
 strategy = tfdist.distribute(elastic=True)
 found = train_long([Death({0: 15, 2: 30}.get(strategy.rank, 999), "callback")], epochs=10)
 assert strategy.size == 2
@@ -90,9 +90,9 @@ def test_mpi_continues_with_the_remaining_ranks(tmp_path):
 
 
 COMPRESSING_SCRIPT = """
-from tests.elastic.test_features import assert_close, distribute, Rows, train_on_rows
-from tests.elastic.test_fit import Death
-from tests.references import plain_reference
+from tests.support.elastic.features import assert_close, distribute, Rows, train_on_rows
+from tests.support.elastic.fit import Death
+from tests.support.references import plain_reference
 expected = plain_reference("elastic rows", lambda: train_on_rows(Rows()))
 strategy = distribute(elastic=True, compression="fp16")
 death = Death(4 if strategy.rank == 1 else 99, "callback")

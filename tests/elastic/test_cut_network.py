@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from tests.forked import forked
-from tests.harness import ROOT
-from tests.netlab import Lab, why_not
+from tests.support.forked import forked
+from tests.support.harness import ROOT
+from tests.support.netlab import Lab, why_not
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 

@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.elastic.test_fit import some_rows
-from tests.forked import forked
-from tests.harness import launch_environ, Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.elastic.fit import some_rows
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.callbacks import TrainingReport
 from tfdist.cluster.launch import LEFT_OUT, TOO_FEW
 

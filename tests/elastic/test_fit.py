@@ -2,7 +2,6 @@
 
 import os
 import pathlib
-import signal
 import time
 
 import keras
@@ -12,15 +11,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.elastic.fit import Death, Rates, Slow, some_rows, train_long
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.callbacks import BatchSizeRamp, LearningRateScaling
 from tfdist.cluster.launch import JOINING
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.data import rampable
-
-if keras.__version__ < "3":
-    pytest.skip("elastic training needs Keras 3", allow_module_level=True)
 
 PLACES = {
     0: (2, "forward"),
@@ -33,48 +30,6 @@ PLACES = {
 """Which rank dies in which step, and where in it; rank 2 is left."""
 STEPS = 6
 EPOCHS = 3
-
-
-class Death(keras.callbacks.Callback):
-    """Kills this rank at its training position."""
-
-    def __init__(self, step, phase):
-        super().__init__()
-        self.step = step
-        self.phase = phase
-        self.steps = 0
-
-    def check(self, phase):
-        if phase == self.phase and self.steps >= self.step:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    def in_graph(self, phase):
-        tf.numpy_function(lambda: self.check(phase), [], [])
-
-    def on_train_batch_end(self, batch, logs=None):
-        self.steps += 1
-        self.check("callback")
-
-    def on_test_batch_end(self, batch, logs=None):
-        self.check("evaluate")
-
-
-def some_rows(count):
-    x = np.random.default_rng(0).normal(size=(count, 8)).astype("float32")
-    return x, (x.sum(1, keepdims=True) > 0).astype("float32")
-
-
-class Rates(keras.callbacks.Callback):
-    """Changes the rate when epochs and steps begin."""
-
-    def change(self, factor):
-        self.model.optimizer.learning_rate = float(self.model.optimizer.learning_rate) * factor
-
-    def on_epoch_begin(self, epoch, logs=None):
-        self.change(0.95)
-
-    def on_train_batch_begin(self, batch, logs=None):
-        self.change(0.999)
 
 
 def train(death=None):
@@ -171,39 +126,6 @@ def test_a_rank_that_finishes_first_does_not_count_as_lost():
     last = 2 * len(sent)
     assert model.evaluate(x, y, verbose=0) == expected
     assert (strategy.size, len(sent)) == (3, last)
-
-
-class Slow(keras.callbacks.Callback):
-    """Gives others the time to join."""
-
-    def __init__(self, most=3):
-        super().__init__()
-        self.most = most
-
-    def on_train_batch_end(self, batch, logs=None):
-        if self.model.distribute_strategy.size < self.most:
-            time.sleep(0.5)
-
-
-def train_long(callbacks=(), epochs=24):
-    """The same data, shuffled, in short epochs, during which others have time to join."""
-    keras.utils.set_random_seed(1)
-    x, y = some_rows(90)
-    model = keras.Sequential(
-        [keras.Input((8,)), keras.layers.Dense(4, activation="tanh"), keras.layers.Dense(1)]
-    )
-    model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "mse", metrics=["mae"])
-    history = model.fit(
-        x,
-        y,
-        batch_size=20,
-        epochs=epochs,
-        validation_data=(x[:30], y[:30]),
-        validation_freq=3,
-        verbose=0,
-        callbacks=[Rates(), *callbacks],
-    )
-    return [*model.get_weights(), *(np.array(values) for values in history.history.values())]
 
 
 @pytest.mark.slow

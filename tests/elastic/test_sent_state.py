@@ -15,7 +15,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.launch import STATE_REFUSED
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS

@@ -13,9 +13,9 @@ import tensorflow as tf
 
 from tests.gpu import GPUS
 from tests.gpu.emulator.control import is_active
-from tests.harness import launch_environ, run_on_ranks
-from tests.preloaded import LEGACY_KERAS, preloaded, Process
-from tests.rank import this_rank
+from tests.support.harness import launch_environ, run_on_ranks
+from tests.support.preloaded import LEGACY_KERAS, preloaded, Process
+from tests.support.rank import this_rank
 
 TIMEOUT_S = 270
 _FOLDER = "TFDIST_TEST_CALL"

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tests.gpu import tracing
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.gpu.test_features import layout_of
+from tests.support.gpu.features import layout_of
 
 pytestmark = pytest.mark.slow
 

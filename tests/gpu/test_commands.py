@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 from examples.digits import load_images
-from tests import netlab
 from tests.gpu.__main__ import HARDWARE_OVERRIDES
 from tests.gpu.emulator.control import is_active
 from tests.gpu.launch import needs_emulator, visible_gpus
 from tests.gpu.training import assert_close, assert_equal_replicas
-from tests.harness import launch_environ, skip_unless_installed
-from tests.references import cached
+from tests.support import netlab
+from tests.support.harness import launch_environ, skip_unless_installed
+from tests.support.references import cached
 from tfdist.cli.selftest.results import CHECKS, MODELS
 
 TIMEOUT_S = 900

@@ -14,8 +14,8 @@ import tensorflow as tf
 import tfdist
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus, visible_gpus
-from tests.harness import Layout, RanksFailed
-from tests.strategy import test_tensorflow_cluster as on_cpus
+from tests.support.harness import Layout, RanksFailed
+from tests.support.strategy.tensorflow_cluster import check_survivor_exits
 from tfdist.cluster.launch import XLA_COLLECTIVES
 from tfdist.comm.backends.device import watchdog
 from tfdist.xla.scopes import outside_xla
@@ -173,4 +173,4 @@ def test_a_step_that_tensorflow_aborts_is_not_applied():
 
 def test_a_killed_rank_ends_one_that_waits_in_nccl(tmp_path):
     with mock.patch.dict(os.environ, visible_gpus(2)):
-        on_cpus.test_a_killed_rank_ends_one_that_waits_in_a_collective(tmp_path, victim=0)
+        check_survivor_exits(tmp_path, victim=0)

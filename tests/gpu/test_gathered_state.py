@@ -11,9 +11,9 @@ import pytest
 import tensorflow as tf
 
 from tests.gpu.launch import in_plain_process, on_gpus
-from tests.gpu.test_features import layout_of
-from tests.harness import Layout
-from tests.preloaded import LEGACY_KERAS
+from tests.support.gpu.features import layout_of
+from tests.support.harness import Layout
+from tests.support.preloaded import LEGACY_KERAS
 
 pytestmark = pytest.mark.slow
 WIDTH = 64

@@ -7,12 +7,12 @@ import tensorflow as tf
 import tfdist
 from tests.gpu.cases import CASES
 from tests.gpu.launch import on_gpus
-from tests.gpu.test_features import layout_of
 from tests.gpu.training import distribute
 from tests.programs.small_steps import check_small_steps
-from tests.step.global_batch.test_custom_steps import check_masked_dataset
-from tests.step.global_batch.test_data_parallel import decorate, train
-from tests.steps import assert_as_one_process, reports_of, X
+from tests.support.gpu.features import layout_of
+from tests.support.step.global_batch.custom_steps import check_masked_dataset
+from tests.support.step.global_batch.data_parallel import decorate, train
+from tests.support.steps import assert_as_one_process, reports_of, X
 
 
 def check_on_rank(layout):

@@ -11,8 +11,8 @@ import tensorflow as tf
 import tfdist
 from tests.gpu import tracing
 from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus
-from tests.harness import Layout
-from tests.rank import this_rank
+from tests.support.harness import Layout
+from tests.support.rank import this_rank
 from tests.xla.programs import recording
 from tfdist.cluster.launch import XLA_COLLECTIVES
 from tfdist.errors import RankMismatchError

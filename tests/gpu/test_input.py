@@ -14,7 +14,7 @@ import tfdist
 from tests.data.counting import counting_model, features, fit, MAX_DRAW, parse, text_files
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.harness import Layout, ROOT
+from tests.support.harness import Layout, ROOT
 from tfdist.data.split import dataset as split_dataset
 from tfdist.step.runner import StepRunner
 

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from tests.gpu.launch import in_plain_process, on_gpus
-from tests.harness import Layout
-from tests.preloaded import LEGACY_KERAS
-from tests.references import cached
+from tests.support.harness import Layout
+from tests.support.preloaded import LEGACY_KERAS
+from tests.support.references import cached
 
 
 def fit(model, *data, **arguments):

@@ -14,7 +14,6 @@ import tensorflow as tf
 from tests.gpu.cases import CASES
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.gpu.test_features import layout_of, reference_values
 from tests.gpu.training import (
     assert_close,
     assert_equal_replicas,
@@ -22,7 +21,8 @@ from tests.gpu.training import (
     replica_weights,
     train,
 )
-from tests.rank import this_rank
+from tests.support.gpu.features import layout_of, reference_values
+from tests.support.rank import this_rank
 
 pytestmark = needs_emulator
 

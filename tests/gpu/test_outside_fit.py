@@ -4,10 +4,10 @@ import pytest
 
 from tests.gpu.cases import CASES
 from tests.gpu.launch import on_gpus
-from tests.gpu.test_features import layout_of
 from tests.gpu.training import distribute
 from tests.programs import outside_fit as programs
-from tests.rank import this_rank
+from tests.support.gpu.features import layout_of
+from tests.support.rank import this_rank
 
 
 def check_on_rank(layout):

@@ -18,8 +18,8 @@ import tfdist
 from tests.gpu import tracing
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.harness import Layout
-from tests.rank import this_rank
+from tests.support.harness import Layout
+from tests.support.rank import this_rank
 from tests.xla.programs import recording
 from tfdist.cluster.launch import NCCL_OVERLAP, XLA_COLLECTIVES
 from tfdist.graph.traversal import needed_operations

@@ -12,10 +12,10 @@ import tfdist
 from tests.gpu import tracing
 from tests.gpu.cases import Case
 from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus
-from tests.gpu.test_features import assert_gradients_stay_on_gpus
 from tests.gpu.training import BATCH, create_data, create_model, train
-from tests.harness import Layout
-from tests.rank import this_rank
+from tests.support.gpu.features import assert_gradients_stay_on_gpus
+from tests.support.harness import Layout
+from tests.support.rank import this_rank
 from tfdist.comm import local_devices
 
 TWO_PROCESSES = Layout(2, 1, "tensorflow")

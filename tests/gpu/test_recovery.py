@@ -14,7 +14,6 @@ import tensorflow as tf
 from tests.gpu import tracing
 from tests.gpu.cases import Case, CASES, options
 from tests.gpu.launch import in_plain_process, on_cpus, on_gpus
-from tests.gpu.test_features import assert_gradients_stay_on_gpus, layout_of, reference_values
 from tests.gpu.training import (
     assert_close,
     BATCH,
@@ -24,8 +23,9 @@ from tests.gpu.training import (
     flatten,
     train,
 )
-from tests.harness import Layout, skip_unless_installed
-from tests.rank import this_rank
+from tests.support.gpu.features import assert_gradients_stay_on_gpus, layout_of, reference_values
+from tests.support.harness import Layout, skip_unless_installed
+from tests.support.rank import this_rank
 
 
 def signal_before_step(rank, step, number):

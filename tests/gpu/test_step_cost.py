@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.gpu.launch import needs_emulator
-from tests.harness import ROOT
+from tests.support.harness import ROOT
 
 EXTRA_HOST_WAITS = {"1x2": 12, "2x1": 4, "segments": 12}  # 1x2 runs in segments too
 

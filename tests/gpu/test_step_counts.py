@@ -6,8 +6,8 @@ import pytest
 import tfdist
 from tests.gpu import step_counts
 from tests.gpu.launch import in_plain_process, needs_emulator, needs_xla_collectives, on_gpus
-from tests.harness import Layout
-from tests.references import cached
+from tests.support.harness import Layout
+from tests.support.references import cached
 from tfdist.cluster.launch import XLA_COLLECTIVES
 
 HEADER = (

@@ -3,9 +3,9 @@
 import pytest
 
 from tests.gpu.launch import on_gpus, visible_gpus
-from tests.harness import Layout
-from tests.preemption.test_stopping import check_each_hook
-from tests.scripts.test_whole_scripts import (
+from tests.support.harness import Layout
+from tests.support.preemption.stopping import check_each_hook
+from tests.support.scripts.whole_scripts import (
     check_keras_scripts,
     check_third_party_scripts,
     REPEATS,

@@ -5,12 +5,12 @@ import tensorflow as tf
 
 from tests.gpu.cases import CASES
 from tests.gpu.launch import on_gpus
-from tests.gpu.test_features import layout_of
 from tests.gpu.training import distribute
+from tests.support.gpu.features import layout_of
 
 
 def check_on_rank(layout):
-    from tests.xla import test_fallback as programs
+    from tests.support.xla import fallback as programs
     from tests.xla.programs import recording
 
     distribute(CASES["plain"], layout)

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tests.gpu import tracing
 from tests.gpu.cases import Reference
-from tests.rank import this_rank
+from tests.support.rank import this_rank
 
 BATCH = 8
 STEPS = 4  # of an epoch, with the short last batch

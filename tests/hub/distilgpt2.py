@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tests.hub.cases import distribute, fine_tune, for_one_process
 from tests.hub.launch import this_case
-from tests.references import cached, plain_reference
+from tests.support.references import cached, plain_reference
 
 PRESET = "hf://distilbert/distilgpt2"
 TEXTS = [

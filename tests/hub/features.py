@@ -9,7 +9,7 @@ import numpy as np
 from tests.hub import tiny
 from tests.hub.cases import distribute, fine_tune, for_one_process
 from tests.hub.launch import this_case
-from tests.references import plain_reference
+from tests.support.references import plain_reference
 from tfdist.comm.process_group import group_of
 
 

@@ -5,7 +5,7 @@ KerasHub, which is slow.
 import os
 import types
 
-from tests.harness import Layout, run_on_ranks
+from tests.support.harness import Layout, run_on_ranks
 
 _CASE = "TFDIST_TEST_CASE"
 

@@ -5,7 +5,7 @@ import keras_hub
 import numpy as np
 
 from tests.hub import tiny
-from tests.references import plain_reference
+from tests.support.references import plain_reference
 from tfdist.pipeline import PipelineModel
 
 TEXTS = ["the cat", "a", "that dog ran", "no"]

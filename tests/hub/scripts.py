@@ -10,10 +10,10 @@ import keras
 import keras_hub
 import numpy as np
 
-from tests.harness import ROOT
 from tests.hub import tiny
-from tests.rank import this_rank
-from tests.references import plain_reference
+from tests.support.harness import ROOT
+from tests.support.rank import this_rank
+from tests.support.references import plain_reference
 
 
 def tiny_preset():

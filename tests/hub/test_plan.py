@@ -9,7 +9,7 @@ def test_the_memory_of_a_causal_lm():
 
 def causal_lm():
     from tests.hub import tiny
-    from tests.plans.test_memory import options
+    from tests.support.plans.memory import options
     from tfdist.cli.sources.tensors import trace_layers
 
     model = tiny.causal_lm()

@@ -6,9 +6,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.steps import assert_as_one_process, logged
-from tests.training import dense, init
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import assert_as_one_process, logged
+from tests.support.training import dense, init
 
 # In batches of 6, the last leaves replicas without any.
 TEXTS = ["a", "b a", "a", "a b b a b", "b b b", "a", "a b"]

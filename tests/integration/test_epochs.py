@@ -8,9 +8,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import mlp, some_data, TOLERANCE
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import mlp, some_data, TOLERANCE
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.data.datasets.dataset import RankDataset
 

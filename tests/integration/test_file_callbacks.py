@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks, mlp, some_data
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist._compat.keras_version import KERAS_3
 
 

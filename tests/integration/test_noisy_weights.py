@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
 from tfdist.integration.variables import _is_random
 

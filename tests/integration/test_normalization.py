@@ -6,7 +6,7 @@ import keras
 import numpy as np
 import pytest
 
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
 from tfdist.pipeline import PipelineModel
 

@@ -3,9 +3,9 @@
 import keras
 import pytest
 
-from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, dense, mlp, some_data, train
-from tests.versions import has_working_muon
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_same_training, dense, mlp, some_data, train
+from tests.support.versions import has_working_muon
 from tfdist import HierarchicalStrategy
 
 # SGD and Adam are trained with their options, in the second test.

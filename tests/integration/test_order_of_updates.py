@@ -4,8 +4,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
 from tests.integration.order_of_updates import unordered, unordered_updates
+from tests.support.harness import Layout, on_ranks
 
 L = keras.layers
 

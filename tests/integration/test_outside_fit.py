@@ -9,10 +9,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks, run_on_ranks
 from tests.programs import outside_fit as programs
 from tests.programs.outside_fit import after_each_batch, check, create_model, fit, step_of, X, Y
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks, run_on_ranks
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.state.placement import is_sharded
 

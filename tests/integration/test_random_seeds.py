@@ -6,8 +6,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks
 
 KERAS_3 = not keras.__version__.startswith("2.")
 

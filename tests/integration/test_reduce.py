@@ -5,7 +5,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 
 LAYOUTS = (Layout(1, 2), Layout(2, 1, "mpi"), Layout(2, 2, "horovod"))
 

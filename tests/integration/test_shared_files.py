@@ -10,8 +10,8 @@ import pytest
 import tensorflow as tf
 
 from tests.callbacks.probes import build, fit, interrupt_at, Interrupted, weight
-from tests.harness import Layout, on_ranks
-from tests.references import compute_without_tfdist
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import compute_without_tfdist
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.mixed_precision import LossScaleOptimizer

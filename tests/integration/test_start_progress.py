@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit import start_progress
 from tfdist.integration.fit.start_progress import PROGRESS_AFTER, reporting_start

@@ -5,9 +5,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.steps import assert_as_one_process, KERAS_3, X, Y
-from tests.training import dense
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import assert_as_one_process, KERAS_3, X, Y
+from tests.support.training import dense
 
 
 class Centered(keras.losses.Loss):

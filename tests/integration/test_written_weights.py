@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.harness import Layout, on_ranks
 from tests.per_replica.per_replica import without_partitioning
-from tests.references import plain_reference
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
 from tfdist.step import runner

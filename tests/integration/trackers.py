@@ -18,7 +18,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks, ROOT
+from tests.support.harness import Layout, on_ranks, ROOT
 
 JOB = Layout(2, 1, "tensorflow")
 X = np.arange(32, dtype="float32").reshape(16, 2) / 32

@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
-from tests.harness import launch_environ, ROOT
 from tests.levels.faults import FAULTS
 from tests.levels.markers import set_marker
 from tests.levels.recording import read_branches
 from tests.levels.selection import choose
 from tests.start import branch_coverage
+from tests.support.harness import launch_environ, ROOT
 
 
 def test_both_sides_of_a_condition_are_branches():

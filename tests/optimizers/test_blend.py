@@ -3,11 +3,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
-from tests.references import tfdist_reference
-from tests.training import assert_same_training, mlp, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import tfdist_reference
+from tests.support.training import assert_same_training, mlp, some_data, train
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.learning_rate import rate_variable
 from tfdist._compat.optimizers.slots import reset_moments

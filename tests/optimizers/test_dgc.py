@@ -7,29 +7,15 @@ import tensorflow as tf
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.optimizers.dgc import gradients_of, make, SHAPE, state_of, step_under
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.optimizers import DGC, residuals
-
-SHAPE = (20, 30)
-
-
-def make(**kwargs):
-    return DGC(**{"learning_rate": 1.0, "rampup": (), "dense_below": 0, "sparsity": 0.9, **kwargs})
-
-
-def gradients_of(seed, steps, shape=SHAPE):
-    generator = np.random.default_rng(seed)
-    return [tf.constant(generator.normal(size=shape).astype("float32")) for _ in range(steps)]
-
-
-def state_of(optimizer, variable, name="residual"):
-    return optimizer.slot(name, variable).numpy().reshape(SHAPE)
 
 
 def twin(steps, m, rate, nesterov, chosen_of):
@@ -239,16 +225,6 @@ def test_clipping(kwargs, norm):
 def test_wrong_arguments(arguments):
     with refused(InvalidArgumentError, **arguments):
         DGC(**arguments)
-
-
-def step_under(strategy, optimizer, w):
-    """A traced step in which each replica has the gradient of its number."""
-
-    def replica(gradients):
-        number = tf.distribute.get_replica_context().replica_id_in_sync_group
-        optimizer.apply_gradients([(tf.gather(gradients, number), w)])
-
-    return tf.function(lambda gradients: strategy.run(replica, (gradients,)))
 
 
 def total_residual(strategy, optimizer, w):

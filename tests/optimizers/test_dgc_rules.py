@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
-from tests.optimizers.test_dgc import gradients_of, make, SHAPE, state_of, step_under
-from tests.training import (
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.optimizers.dgc import gradients_of, make, SHAPE, state_of, step_under
+from tests.support.training import (
     assert_equal_on_all_ranks,
     assert_same_training,
     mlp,

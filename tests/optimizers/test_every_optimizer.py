@@ -5,11 +5,17 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
-from tests.references import tfdist_reference
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import tfdist_reference
+from tests.support.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train,
+)
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist.errors import UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer

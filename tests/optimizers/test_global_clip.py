@@ -3,9 +3,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer

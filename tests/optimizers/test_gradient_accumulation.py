@@ -3,10 +3,16 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train,
+)
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import InvalidArgumentError

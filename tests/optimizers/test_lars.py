@@ -3,10 +3,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.common import apply, some_gradients, some_variables
-from tests.training import assert_equal_on_all_ranks, mlp, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks, mlp, some_data
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist._compat.variables import unwrap
 from tfdist.errors import InvalidArgumentError, UnsupportedError

@@ -3,9 +3,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import InvalidArgumentError, UnsupportedError

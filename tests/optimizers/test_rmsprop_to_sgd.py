@@ -3,8 +3,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
 from tests.optimizers.common import apply, some_gradients, some_variables
+from tests.support.errors import refused
 from tfdist.errors import InvalidArgumentError
 from tfdist.optimizers import RMSpropToSGD
 

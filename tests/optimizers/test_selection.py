@@ -4,7 +4,7 @@ import tensorflow as tf
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import UnsupportedError
 from tfdist.optimizers.selection import join, sample_of, select, select_padded, split
 

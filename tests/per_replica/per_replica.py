@@ -5,7 +5,7 @@ from unittest import mock
 
 import tensorflow as tf
 
-from tests import steps
+from tests.support import steps
 
 logged = functools.partial(steps.logged, name="tfdist.step.notices")
 

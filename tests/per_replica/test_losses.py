@@ -8,10 +8,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.per_replica.per_replica import logged, train_heads
-from tests.steps import (
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.per_replica.losses import contrastive, mixed_in_a_branch, Towers
+from tests.support.steps import (
     assert_as_one_process,
     BATCH,
     CHANGES,
@@ -22,7 +23,7 @@ from tests.steps import (
     X,
     Y,
 )
-from tests.training import dense
+from tests.support.training import dense
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 
 
@@ -103,16 +104,6 @@ def check_a_division_by_the_length_of_one_sample():
     )
 
 
-def contrastive(y, p, layer):
-    return tf.reduce_mean(tf.reduce_logsumexp(tf.matmul(p, y, transpose_b=True), 1))
-
-
-def mixed_in_a_branch(y, p, layer):
-    return tf.cond(
-        layer.bias[0] < 9, lambda: tf.reduce_mean(errors(y, p)) + tf.reduce_sum(p), lambda: 0.0
-    )
-
-
 def check_a_loss_that_no_scale_corrects_is_refused():
     for loss, compiled in (
         (contrastive, {}),
@@ -165,11 +156,6 @@ class Penalized(keras.layers.Layer):
         self.add_loss(0.01 * tf.reduce_sum(x**2))
         self.add_loss(0.1 * tf.reduce_sum(tf.abs(x)) / tf.cast(tf.shape(x)[0], tf.float32))
         return x - 0.5 * tf.reduce_mean(x, 0)
-
-
-class Towers(keras.layers.Layer):
-    def call(self, x):
-        return tf.matmul(tf.nn.softmax(tf.matmul(x, x, transpose_b=True)), x)
 
 
 @pytest.mark.slow

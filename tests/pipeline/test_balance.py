@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.steps import logged
+from tests.support.errors import refused
+from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cli.sources.layers import activation_bytes, measure_layers
 from tfdist.errors import UnsupportedError

@@ -14,13 +14,24 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_microbatches import Accumulating, AccumulatingAdam, sgd
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, reset
-from tests.pipeline.test_prediction import tanh_chain
-from tests.references import plain_reference, tfdist_reference
-from tests.training import dense, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.combinations import (
+    DATA,
+    FOUR,
+    INTERLEAVED,
+    Once,
+    resumed,
+    staged,
+    tied,
+    trained,
+    TWO,
+)
+from tests.support.pipeline.microbatches import Accumulating, AccumulatingAdam, sgd
+from tests.support.pipeline.pipeline_model import assert_close, compiled, reset
+from tests.support.pipeline.prediction import tanh_chain
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import first_copy
@@ -28,55 +39,6 @@ from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
 from tfdist.errors import IncompatibleFeaturesError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation
-from tfdist.pipeline import PipelineModel
-
-DATA = some_data(28)
-TWO = Layout(2, 1, "mpi")
-FOUR = Layout(4, 1, "mpi")
-# Each of two pipelines splits its own half of a batch into micro-batches.
-INTERLEAVED = [array[np.arange(28).reshape(7, 2, 2).swapaxes(1, 2).ravel()] for array in DATA]
-
-
-def staged(strategy, optimizer, schedule="1f1b", balance=(1, 1), build=tanh_chain, **options):
-    count = {"microbatches": 1} if schedule in ("gpipe", "1f1b") else {"async_microbatches": 2}
-    with strategy.scope():
-        return compiled(
-            PipelineModel(build(sum(balance)), None, schedule, balance=list(balance), **count),
-            optimizer(),
-            **options,
-        )
-
-
-def trained(model, *callbacks, data=DATA, **arguments):
-    fit(model, data, callbacks=list(callbacks), **arguments)
-    return getattr(model, "model", model).get_weights()
-
-
-class Interrupt(keras.callbacks.Callback):
-    def on_train_batch_end(self, batch, logs=None):
-        if batch == 4:
-            raise InterruptedError
-
-
-def resumed(model, second=None, folder="checkpoints"):
-    """The weights after an error in the fifth step, and a restart from the checkpoint within that
-    epoch.
-    """
-    with pytest.raises(InterruptedError):
-        trained(model, CheckpointAndResume(folder, every_steps=3), Interrupt())
-    steps = []
-    note = keras.callbacks.LambdaCallback(
-        on_train_batch_begin=lambda batch, logs: steps.append(batch)
-    )
-    weights = trained(second or model, CheckpointAndResume(folder, every_steps=3), note)
-    assert steps[0] in (3, 4)
-    return weights
-
-
-def tied(layers):
-    inputs = keras.Input((6,))
-    twice = dense(6, 1, activation="tanh")
-    return keras.Model(inputs, dense(1, 3)(twice(dense(6, 2)(twice(inputs)))))
 
 
 @pytest.mark.essential
@@ -247,17 +209,6 @@ def test_compression_keeps_a_residual_for_each_stage():
         < max(np.abs(one - other).max() for one, other in zip(actual, exact, strict=True))
         < 0.01
     )
-
-
-class Once(keras.callbacks.Callback):
-    """Acts after a batch, the first time."""
-
-    def __init__(self, batch, action):
-        super().__init__()
-        self.actions = {batch: action}
-
-    def on_train_batch_end(self, batch, logs=None):
-        self.actions.pop(batch, lambda logs: None)(logs)
 
 
 @pytest.mark.slow

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
-from tests.training import dense, some_data
-from tests.versions import keras_3_before
+from tests.support.errors import refused
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.support.training import dense, some_data
+from tests.support.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import unwrap
 from tfdist.errors import UnsupportedError

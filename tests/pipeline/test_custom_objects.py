@@ -4,9 +4,9 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
-from tests.training import dense, some_data
+from tests.support.errors import refused
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.support.training import dense, some_data
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 

@@ -9,17 +9,16 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit, fit_plain
-from tests.references import plain_reference, tfdist_reference
-from tests.training import dense, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.hybrid import L, with_statistics
+from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit, fit_plain
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import pipeline_model, PipelineModel
-
-L = keras.layers
 
 
 def pipelined(build=chain, schedule="gpipe", optimizer=None):
@@ -73,19 +72,6 @@ def test_spectrain_is_one_process_too():
     assert_close(model.model.get_weights(), weights)
     for name, values in expected.items():
         np.testing.assert_allclose(mine[name], values, rtol=1e-4, err_msg=name)
-
-
-def with_statistics():
-    return keras.Sequential(
-        [
-            keras.Input((6,)),
-            dense(6, 1),
-            L.BatchNormalization(momentum=0.5),
-            dense(6, 2),
-            L.BatchNormalization(momentum=0.5),
-            dense(1, 3),
-        ]
-    )
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.steps import logged
+from tests.support.steps import logged
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers

@@ -10,9 +10,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.optimizers.kfac import reference
-from tests.pipeline.test_combinations import (
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.combinations import (
     DATA,
     FOUR,
     INTERLEAVED,
@@ -22,24 +21,16 @@ from tests.pipeline.test_combinations import (
     trained,
     TWO,
 )
-from tests.pipeline.test_microbatches import Accumulating, pipeline
-from tests.pipeline.test_pipeline_model import assert_close, compiled
-from tests.pipeline.test_prediction import tanh_chain
-from tests.references import tfdist_reference
-from tests.training import dense, init, some_data
+from tests.support.pipeline.kfac import kfac, Preconditioned
+from tests.support.pipeline.microbatches import pipeline
+from tests.support.pipeline.pipeline_model import assert_close, compiled
+from tests.support.pipeline.prediction import tanh_chain
+from tests.support.references import tfdist_reference
+from tests.support.training import dense, init, some_data
 from tfdist.mixed_precision import LossScaleOptimizer
-from tfdist.optimizers import GradientAccumulation, KFAC
+from tfdist.optimizers import GradientAccumulation
 from tfdist.pipeline import PipelineModel
 from tfdist.sync import LocalSGD
-
-DAMPING = 0.3
-KL_CLIP = 0.003
-
-
-def kfac():
-    return KFAC(
-        0.1, damping=DAMPING, factor_update_steps=2, inverse_update_steps=2, kl_clip=KL_CLIP
-    )
 
 
 def scaled():
@@ -77,40 +68,6 @@ def test_uneven_microbatches_have_the_factors_of_their_batch():
     assert_close(
         trained(model, **arguments), trained(compiled(of_all_blocks(), kfac()), **arguments)
     )
-
-
-class Preconditioned(Accumulating):
-    """Each stage has one layer, and a batch two micro-batches."""
-
-    def __init__(self, stages, schedule):
-        super().__init__(stages, schedule, 2)
-        self.calls = [[] for _ in range(stages)]
-
-    def backward(self, k, i):
-        (inputs, outputs), _ = self.activations[k, i]
-        self.calls[k].append(
-            (
-                reference.with_one(inputs),
-                len(inputs) * self.back[i] * (1 if self.is_last(k, 0) else 1 - outputs**2),
-            )
-        )
-        super().backward(k, i)
-
-    def update(self, k, i, gradients):
-        self.pending[k].append(np.vstack(gradients))
-        if len(self.pending[k]) == 2:
-            gradient = np.mean(self.pending[k], 0)
-            self.pending[k] = []
-            a, g = map(
-                np.concatenate,
-                zip(*(call for n, call in enumerate(self.calls[k]) if n % 4 < 2), strict=True),
-            )
-            ((left, right),) = reference.inverses([reference.factors(a, g, len(a))], DAMPING)
-            change = left @ gradient @ right
-            change *= min(
-                1, np.sqrt(KL_CLIP / self.stages / (self.rate**2 * (change * gradient).sum()))
-            )
-            super(Accumulating, self).update(k, i, [change[:-1], change[-1]])
 
 
 @pytest.mark.slow

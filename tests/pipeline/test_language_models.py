@@ -5,12 +5,12 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_masks import padded
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
-from tests.references import plain_reference
-from tests.training import dense, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.masks import padded
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.support.references import plain_reference
+from tests.support.training import dense, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError

@@ -5,11 +5,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
-from tests.references import plain_reference
-from tests.steps import logged
-from tests.training import dense, some_data
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.support.references import plain_reference
+from tests.support.steps import logged
+from tests.support.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.pipeline import PipelineModel
 

@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit, fit_plain
-from tests.references import plain_reference, tfdist_reference
-from tests.training import dense, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import dense, some_data
 from tfdist import mixed_precision
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.capabilities import scales_loss

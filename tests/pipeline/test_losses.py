@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.integration.test_losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
-from tests.pipeline.test_pipeline_model import assert_close
-from tests.references import plain_reference, tfdist_reference
-from tests.training import dense
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.integration.losses import dice, ignoring, LOSSES, neighbours, WEIGHTS
+from tests.support.pipeline.pipeline_model import assert_close
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import dense
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
 

@@ -1,15 +1,15 @@
 """Padding masks go from stage to stage."""
 
 import keras
-import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, compiled, fit
-from tests.references import plain_reference
-from tests.training import dense
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.masks import padded
+from tests.support.pipeline.pipeline_model import assert_close, compiled, fit
+from tests.support.references import plain_reference
+from tests.support.training import dense
 from tfdist import HierarchicalStrategy
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline import PipelineModel
@@ -57,12 +57,6 @@ def classifier():
     embedded = Tokens()(tokens)
     x = L.Add()([dense(4, 2, activation="tanh")(Centered()(embedded)), embedded])
     return keras.Model(tokens, dense(1, 3)(L.GlobalAveragePooling1D()(x)))
-
-
-def padded():
-    rng = np.random.default_rng(0)
-    tokens = rng.integers(1, 9, (16, 5)) * (np.arange(5) < rng.integers(1, 5, (16, 1)))
-    return tokens.astype("int32"), rng.normal(size=(16, 1)).astype("float32")
 
 
 def trained(model):

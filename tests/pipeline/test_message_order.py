@@ -9,12 +9,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import on_ranks
-from tests.pipeline.test_combinations import FOUR, INTERLEAVED, staged, trained
-from tests.pipeline.test_kfac import kfac, Preconditioned
-from tests.pipeline.test_pipeline_model import assert_close
-from tests.step.test_single_thread import ancestors
-from tests.training import dense
+from tests.support.harness import on_ranks
+from tests.support.pipeline.combinations import FOUR, INTERLEAVED, staged, trained
+from tests.support.pipeline.kfac import kfac, Preconditioned
+from tests.support.pipeline.pipeline_model import assert_close
+from tests.support.step.single_thread import ancestors
+from tests.support.training import dense
 from tfdist.graph.traversal import called_graphs
 from tfdist.optimizers import GradientAccumulation
 from tfdist.sync import LocalSGD

@@ -9,10 +9,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_hybrid import with_statistics
-from tests.pipeline.test_pipeline_model import (
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.hybrid import with_statistics
+from tests.support.pipeline.over_ranks import over
+from tests.support.pipeline.pipeline_model import (
     assert_close,
     branching,
     chain,
@@ -20,8 +21,8 @@ from tests.pipeline.test_pipeline_model import (
     fit,
     fit_plain,
 )
-from tests.references import plain_reference, tfdist_reference
-from tests.training import some_data
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import some_data
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import (
     IncompatibleFeaturesError,
@@ -34,15 +35,6 @@ from tfdist.pipeline import PipelineModel
 from tfdist.pipeline.own_batches import join_batches
 
 ONE_PIPELINE = Layout(4, 1, "mpi")
-
-
-def over(ranks, build=chain, schedule="gpipe", optimizer=None, microbatches=2):
-    strategy = tfdist.HierarchicalStrategy(pipelined=ranks)
-    with strategy.scope():
-        model = compiled(
-            PipelineModel(build(), None, schedule, microbatches, "parameters"), optimizer
-        )
-    return strategy, model
 
 
 def weights_and_logs(model, data, **arguments):

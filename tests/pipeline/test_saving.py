@@ -7,11 +7,11 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, branching, chain, compiled, fit
-from tests.references import plain_reference
-from tests.training import some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.pipeline_model import assert_close, branching, chain, compiled, fit
+from tests.support.references import plain_reference
+from tests.support.training import some_data
 from tfdist import callbacks
 from tfdist._compat.variables import all_variables, unwrap
 from tfdist.errors import IncompatibleFeaturesError

@@ -11,15 +11,23 @@ import pytest
 import tensorflow as tf
 
 from tests.callbacks.snapshot import snapshot
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_combinations import DATA, Interrupt, Once, resumed, staged, tied, trained
-from tests.pipeline.test_microbatches import Accumulating, sgd
-from tests.pipeline.test_pipeline_model import assert_close, compiled
-from tests.pipeline.test_prediction import tanh_chain
-from tests.references import tfdist_reference
 from tests.step.feature_sets import before_batch, interrupt, Interrupted
-from tests.sync.test_combinations import (
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.combinations import (
+    DATA,
+    Interrupt,
+    Once,
+    resumed,
+    staged,
+    tied,
+    trained,
+)
+from tests.support.pipeline.microbatches import Accumulating, sgd
+from tests.support.pipeline.pipeline_model import assert_close, compiled
+from tests.support.pipeline.prediction import tanh_chain
+from tests.support.references import tfdist_reference
+from tests.support.sync.combinations import (
     distance,
     federated,
     overflowing,
@@ -28,8 +36,8 @@ from tests.sync.test_combinations import (
     train_and_resume,
     XLA,
 )
-from tests.sync.test_local_sgd import between_hosts, some_rows
-from tests.training import dense, some_data
+from tests.support.sync.local_sgd import between_hosts, some_rows
+from tests.support.training import dense, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import UnsupportedError

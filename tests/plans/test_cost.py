@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import choose, PLANS, predict_s, profile_of
 from tfdist.plans.cost import Link, Network, profile

@@ -9,6 +9,7 @@ import re
 
 import pytest
 
+from tests.support.plans.memory import dense, options
 from tfdist.plans.memory import (
     estimate_options,
     estimate_pipeline,
@@ -33,26 +34,12 @@ OMITS_SAVING = pytest.mark.xfail(
 )
 
 
-def dense(layers, width):
-    first, *others = (
-        Layer([Weight((width, width)), Weight((width,))], [Size(4 * width)]) for _ in range(layers)
-    )
-    return [Layer(first.weights, first.saved * 2, sample_bytes=8 * width), *others]
-
-
 def kernels(count, **kwargs):
     return [Layer([Weight((2048, 2048), **kwargs)], [Size(1000)]) for _ in range(count)]
 
 
 def table(rows):
     return [Layer([Weight((rows, 64), is_embedding=True, lookups=[Size(256)])], [Size(256)])]
-
-
-def options(layers, batch_size=8, slots=2, hosts=1, ranks_per_host=4):
-    return {
-        option.write: option
-        for option in estimate_options(Training(layers, batch_size, slots, hosts, ranks_per_host))
-    }
 
 
 def estimate_of(name):

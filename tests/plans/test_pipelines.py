@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.pipelines import neighbours, pipelines_of
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import names_for, PLANS
 from tfdist.plans.binary_blocks import binary_blocks, blocks

@@ -4,8 +4,8 @@ import contextlib
 import subprocess
 import sys
 
-from tests.forked import forked
-from tests.harness import launch_environ, skip_unless_installed
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, skip_unless_installed
 
 # horovodrun imports TensorFlow too, so it is forked as well.
 _HOROVODRUN = "from tfdist.cli.horovodrun import main; main()"

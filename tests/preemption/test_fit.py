@@ -11,7 +11,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.optimizers import GradientAccumulation
 from tfdist.sync import BoundedStaleness, LocalSGD

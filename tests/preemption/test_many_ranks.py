@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.forked import forked
-from tests.harness import launch_environ
-from tests.netlab import Lab, why_not
-from tests.references import plain_reference
+from tests.support.forked import forked
+from tests.support.harness import launch_environ
+from tests.support.netlab import Lab, why_not
+from tests.support.references import plain_reference
 
 RANKS_PER_HOST = 4
 BATCH_SIZE = 40

@@ -10,7 +10,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.references import plain_reference
+from tests.support.references import plain_reference
 
 KERAS_3 = hasattr(keras, "ops")
 X = np.random.default_rng(0).normal(size=(8, 4)).astype("float32")

@@ -10,7 +10,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 
 BATCH = 8
 ONES = np.ones((BATCH, 1), "float32")

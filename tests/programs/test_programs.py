@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, run_on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, run_on_ranks
+from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 
 pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written for Keras 3")

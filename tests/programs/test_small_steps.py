@@ -3,9 +3,9 @@
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
 from tests.programs.small_steps import check_small_steps, EAGER, NOT_COMPILABLE
-from tests.references import compute_without_tfdist
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import compute_without_tfdist
 from tfdist._compat.keras_version import KERAS_3
 
 pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written for Keras 3")

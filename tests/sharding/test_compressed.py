@@ -12,11 +12,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.comm.reducers.test_subgroup import bytes_between_hosts
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
-from tests.training import assert_equal_on_all_ranks, dense, init
+from tests.support.comm.reducers.subgroup import bytes_between_hosts
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.training import assert_equal_on_all_ranks, dense, init
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import unwrap
 from tfdist.errors import IncompatibleFeaturesError

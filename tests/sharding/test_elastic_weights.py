@@ -13,18 +13,18 @@ import keras
 import numpy as np
 import pytest
 
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.errors import refused
-from tests.forked import forked
-from tests.harness import launch_environ, Layout, on_ranks, skip_unless_installed
-from tests.references import plain_reference, tfdist_reference
-from tests.sharding.test_optimizer_sharding import (
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.errors import refused
+from tests.support.forked import forked
+from tests.support.harness import launch_environ, Layout, on_ranks, skip_unless_installed
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.sharding.optimizer_sharding import (
     assert_trained_as_in_one_process,
     train_accumulating,
 )
-from tests.sharding.test_redundant import fall_behind, killed_after, replaced_by_a_joining_worker
-from tests.sharding.test_weight_sharding import sharding
-from tests.training import mlp, some_data
+from tests.support.sharding.redundant import fall_behind, killed_after, replaced_by_a_joining_worker
+from tests.support.sharding.weight_sharding import sharding
+from tests.support.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import read_copy, training_variables_of
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence, StepDecay

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import optimizer_state
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import optimizer_state
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3, keras_module
 from tfdist._compat.optimizers.slots import slots_of

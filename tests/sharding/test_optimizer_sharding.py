@@ -9,14 +9,19 @@ import pytest
 import tensorflow as tf
 
 from tests.callbacks.snapshot import snapshot
-from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run, shuffled
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.step.test_training_methods import EMA_FREQUENCY
-from tests.training import optimizer_state
-from tests.versions import has_working_muon
+from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run, shuffled
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.sharding.optimizer_sharding import (
+    ACCUMULATING,
+    assert_trained_as_in_one_process,
+    train_accumulating,
+)
+from tests.support.step.training_methods import EMA_FREQUENCY
+from tests.support.training import optimizer_state
+from tests.support.versions import has_working_muon
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies, unwrap
@@ -27,8 +32,7 @@ from tfdist.errors import (
     UnsupportedError,
     UsageError,
 )
-from tfdist.mixed_precision import LossScaleOptimizer
-from tfdist.optimizers import DGC, GlobalClip, GradientAccumulation, KFAC, LARS
+from tfdist.optimizers import DGC, GlobalClip, KFAC, LARS
 from tfdist.plans import shards
 
 OPTIMIZERS = {
@@ -364,50 +368,6 @@ def test_sharding_within_hosts():
         place_ranks(monkeypatch, per_host=2)
         strategy = HierarchicalStrategy(shard_optimizer="hosts")
     assert check_large(strategy, "Adam", is_looked_up=False) <= 1.25 * 2 / 2
-
-
-ACCUMULATING = {
-    "scaled": lambda: LossScaleOptimizer(
-        GradientAccumulation(keras.optimizers.AdamW(0.01, epsilon=1e-3), 3), 64.0, 4
-    ),
-    "averaged": lambda: GradientAccumulation(
-        keras.optimizers.SGD(
-            0.1, 0.9, use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=EMA_FREQUENCY
-        ),
-        2,
-    ),
-}
-if keras.__version__ >= "3":
-    ACCUMULATING["by Keras"] = lambda: keras.optimizers.Nadam(
-        0.01, epsilon=1e-3, global_clipnorm=0.1, gradient_accumulation_steps=3
-    )
-
-
-def train_accumulating(optimizer, callbacks=(), epochs=2, **compiled):
-    """With sparse gradients, a last batch of one sample, and epochs that end between two
-    updates.
-    """
-    keras.utils.set_random_seed(1)
-    generator = np.random.default_rng(0)
-    layers = keras.layers
-    x = generator.integers(0, 11, (49, 3))
-    y = generator.normal(size=(49, 2))
-    hidden = [layers.Embedding(11, 4), layers.Flatten(), layers.Dense(12, "tanh")]
-    model = keras.Sequential([keras.Input((3,), dtype="int64"), *hidden, layers.Dense(2)])
-    model.compile(ACCUMULATING[optimizer](), "mse", **compiled)
-    model.fit(
-        x, y, batch_size=12, epochs=epochs, shuffle=False, verbose=0, callbacks=list(callbacks)
-    )
-    return model
-
-
-def assert_trained_as_in_one_process(model, optimizer, epochs=2):
-    expected = tfdist_reference(
-        ("accumulating", optimizer, epochs),
-        lambda: train_accumulating(optimizer, epochs=epochs).get_weights(),
-    )
-    for mine, theirs in zip(model.get_weights(), expected, strict=True):
-        np.testing.assert_allclose(mine, theirs, atol=1e-5, err_msg=optimizer)
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@ ranks.
 """
 
 import os
-import pathlib
 import signal
 import time
 from unittest import mock
@@ -13,21 +12,21 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.elastic.test_fit import Death, some_rows
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.sharding.test_optimizer_sharding import (
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.elastic.fit import some_rows
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.sharding.optimizer_sharding import (
     assert_trained_as_in_one_process,
     train_accumulating,
 )
-from tests.sync import test_combinations
+from tests.support.sharding.redundant import fall_behind, killed_after, replaced_by_a_joining_worker
+from tests.support.sync import combinations
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import first_copy
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence
-from tfdist.cluster.launch import JOINING
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.elastic.precompile import precompile
@@ -46,32 +45,6 @@ class Holders(keras.callbacks.Callback):
         table = self.model.distribute_strategy.extended.group.all_gather_stacked(held)
         assert (table.sum(0) == min(2, len(table))).all(), table
         assert table.any(1).all(), table
-
-
-def killed_after(steps):
-    death = Death(steps, "callback")
-    # Or CheckpointAndResume warns of its attributes.
-    death.get_state = dict
-    death.set_state = lambda state: None
-    return death
-
-
-def fall_behind(recovery, at_step):
-    """Fails a step on this rank after the others have committed it, as if its last message had not
-    arrived.
-    """
-    train_step = recovery._train_step
-    steps = []
-
-    def fail_once(*args):
-        steps.append(train_step(*args))
-        if len(steps) == at_step:
-            time.sleep(0.5)
-            recovery.members.mesh.mark_broken()
-            raise ConnectionError
-        return steps[-1]
-
-    recovery._train_step = fail_once
 
 
 @pytest.mark.slow
@@ -112,25 +85,6 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
     with strategy.scope():
         model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
     assert_trained_as_in_one_process(model, "by Keras", epochs=3)
-
-
-def replaced_by_a_joining_worker(strategy):
-    """A callback that waits for a third worker, and later preempts the first two."""
-    is_joining = JOINING in os.environ
-    ready = pathlib.Path("ready")
-    if is_joining:
-        recovery = strategy.extended.runner.recovery
-        recovery.join = lambda model, join=recovery.join: ready.touch() or join(model)
-
-    def disturb(epoch, logs):
-        while epoch == 1 and not ready.exists():
-            time.sleep(0.1)
-        time.sleep(0.5 * (strategy.size == 2))
-        if epoch == 4 and not is_joining:
-            assert strategy.size == 3
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    return keras.callbacks.LambdaCallback(disturb)
 
 
 @pytest.mark.slow
@@ -351,6 +305,6 @@ def test_each_host_resumes_with_its_own_state_after_the_model_was_saved():
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=2)
         options = {"elastic": True, "shard_optimizer": "hosts"}
-        test_combinations.train_and_resume(
+        combinations.train_and_resume(
             "hosts", LocalSGD(3, scope="hosts"), options=options, callbacks=[Saving()]
         )

@@ -9,9 +9,9 @@ import keras
 import numpy as np
 import pytest
 
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.training import assert_equal_on_all_ranks, optimizer_state
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.training import assert_equal_on_all_ranks, optimizer_state
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.comm.reducers.to_owner import OwnerReducer

@@ -9,11 +9,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import alone, plain_reference, tfdist_reference
-from tests.sharding.test_weight_sharding import check, sharding
-from tests.training import mlp, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import alone, plain_reference, tfdist_reference
+from tests.support.sharding.weight_sharding import check, sharding
+from tests.support.training import mlp, some_data
 from tfdist._compat.variables import all_variables
 from tfdist.errors import UnsupportedStepError, UsageError
 

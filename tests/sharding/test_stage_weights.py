@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.sharding.test_weight_sharding import sharding, TARGETS, traced_messages
-from tests.training import dense, init, mlp, some_data
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
+from tests.support.sharding.weight_sharding import sharding, TARGETS, traced_messages
+from tests.support.training import dense, init, mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import read_copy, training_variables_of
 from tfdist.callbacks import CheckpointAndResume

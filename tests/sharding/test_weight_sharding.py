@@ -1,7 +1,5 @@
 """`shard_weights` gives what one process gives, and gathers no more than it must."""
 
-import collections
-import contextlib
 import os
 import socket
 from unittest import mock
@@ -12,69 +10,23 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
-from tests.training import assert_same_training, dense, init, mlp, some_data, train
-from tests.versions import has_working_muon
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import tfdist_reference
+from tests.support.sharding.weight_sharding import (
+    _random,
+    check,
+    sharding,
+    TARGETS,
+)
+from tests.support.training import dense, init, mlp, some_data
+from tests.support.versions import has_working_muon
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import read_launch
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError
 from tfdist.plans import shards
-from tfdist.sharding.weights.collectives import ShardCollectives
 
-_random = np.random.default_rng(0)
 TOKENS = _random.integers(0, 23, (17, 4)).astype("int32")
-TARGETS = _random.normal(size=(17, 1)).astype("float32")
-FIT = {"batch_size": 8, "epochs": 2}  # the last batch leaves ranks without samples
-
-
-def sharding(**options):
-    return tfdist.HierarchicalStrategy(**{"shard_weights": True, "fusion_bytes": 0, **options})
-
-
-@contextlib.contextmanager
-def traced_messages():
-    """The layouts of the tensors of each kind of collective."""
-    layouts = collections.defaultdict(list)
-
-    def spy(name):
-        def record(self, first, *args, original=getattr(ShardCollectives, name)):  # noqa: B008
-            layouts[name].append(args[0][:2] if args else len(first))
-            layouts["order"].append(name)
-            return original(self, first, *args)
-
-        return record
-
-    names = ("all_gather", "reduce_scatter", "look_up", "all_gather_numbers")
-    with mock.patch.multiple(ShardCollectives, **{name: spy(name) for name in names}):
-        yield layouts
-
-
-def check(
-    strategy,
-    build,
-    optimizer,
-    data=None,
-    tolerance=1e-5,
-    fit=FIT,
-    reference=plain_reference,
-    **arguments,
-):
-    arguments = {name: lambda value=value: value for name, value in arguments.items()}
-    with traced_messages() as messages:
-        results = train(
-            strategy,
-            build,
-            data or some_data(17),
-            fit=fit,
-            reference=reference,
-            optimizer=optimizer,
-            loss=lambda: "mse",
-            **arguments,
-        )
-    assert_same_training(results, tolerance)
-    return results[0][0], messages
 
 
 class Tied(keras.Model):

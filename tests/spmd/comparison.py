@@ -13,7 +13,7 @@ import pytest
 import tensorflow as tf
 
 from tests.spmd.simulation import run_partitioned
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 from tfdist.spmd.rules import RULES
 
 NUM_REPLICAS = 3

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.spmd.comparison import bind, floats, integers, samples, Sweep
-from tests.versions import keras_3_before
+from tests.support.versions import keras_3_before
 
 EXCLUDED = {
     "FlaxLayer": "needs JAX",

@@ -10,30 +10,16 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from tests.errors import refused
 from tests.state import faults
 from tests.state.stored import at_epoch, files, flip_a_bit, Group, load, on_threads, save
+from tests.support.errors import refused
+from tests.support.state.checkpoint_storage import part_of, save_parts, WHOLE
 from tfdist.errors import MissingPackageError
 from tfdist.state import checkpoint_file, checkpoint_writer, storage
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.storage import Folder, storage_at, StorageError
-
-WHOLE = np.arange(77, dtype=np.float32)
-
-
-def part_of(group, full_array=WHOLE):
-    span = range(
-        len(full_array) * group.rank // group.size, len(full_array) * (group.rank + 1) // group.size
-    )
-    return Shard(full_array[span.start : span.stop], full_array.shape, span, must_be_finite=True)
-
-
-def save_parts(folder, epoch, full_array=WHOLE):
-    return on_threads(
-        2, lambda group: save(folder, at_epoch(epoch), {"v0": part_of(group, full_array)}, group)
-    )
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -16,10 +16,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.rank import this_rank
 from tests.step.rounded_exchange import RoundedExchange, Rounding
-from tests.training import dense
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.rank import this_rank
+from tests.support.training import dense
 from tfdist import callbacks, optimizers, sync
 from tfdist.compatibility import CONFLICTS
 from tfdist.mixed_precision import LossScaleOptimizer

@@ -3,7 +3,7 @@
 import numpy as np
 
 import tfdist
-from tests.references import plain_reference
+from tests.support.references import plain_reference
 
 
 def assert_matches_plain_keras(run, *names, **options):

@@ -12,12 +12,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
 from tests.step import drawn_values
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tfdist import per_replica
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError
-from tfdist.per_replica.heuristics import rank_use
 from tfdist.step.agreement import checker
 from tfdist.step.agreement.constants import Constant, differences, summarize
 
@@ -28,7 +28,7 @@ FEATURES = np.linspace(1, 2, 16, dtype="float32")[:, None]
 
 def hiding_this_file():
     """Hides that the test derives its values from the rank, as if a tuner had drawn them."""
-    return mock.patch.object(rank_use, "calling_files", set)
+    return mock.patch.object(per_replica, "calling_files", set)
 
 
 @contextlib.contextmanager
@@ -150,17 +150,39 @@ def test_summaries_tolerate_rounding_but_not_another_order(size):
         ("print(strategy.rank)\nfit(verbose=strategy.rank == 0)", False),
         ("axis = x.shape.rank - tf.rank(y)", False),
         ("weight = 1 + strategy.rank", True),
-        ("me = int(os.environ['OMPI_COMM_WORLD_RANK'])", True),
+        ("me = int(os.environ['OMPI_COMM_WORLD_RANK'])\nweight = me", True),
+        ("me = strategy.rank\nif me == 0:\n    model.save(path)", False),
+        ("history = model.fit(x, class_weight={0: strategy.rank})", True),
+        ("layer.scale = strategy.rank", True),
+        ("node_rank = args.node_rank\nweight = node_rank", True),
+        ("from horovod.keras import rank as position\nweight = position()", True),
         ("if hvd.rank() == 0:\n    weight = 2", True),
-        ("if rank == 0:\n    model.compile('sgd', make_loss(2))", True),
-        ("rng = np.random.default_rng(local_rank)", True),
+        ("if strategy.rank == 0:\n    model.compile('sgd', make_loss(2))", True),
+        ("rng = np.random.default_rng(strategy.local_rank)", True),
         ("%magic", True),
     ],
 )
 def test_deliberate_uses_of_the_rank_are_recognized(source, computes, tmp_path):
     script = tmp_path / "script.py"
     script.write_text(source)
-    assert rank_use.may_compute_with_rank([str(script)]) is computes
+    assert per_replica.may_compute_with_rank([str(script)]) is computes
+
+
+@pytest.mark.parametrize("name", ["model", "task", "rank", "lora_rank", "is_chief", "worker_id"])
+@pytest.mark.parametrize(
+    ("source", "computes"),
+    [
+        ("NAME = build()\nNAME.fit(x)", False),
+        ("def make(NAME):\n    layer.enable_lora(NAME)", False),
+        ("self.NAME = 4\nunits = self.NAME", False),
+        ("NAME = hvd.rank()\nprint(NAME)", False),
+        ("NAME = hvd.rank()\nweight = 1 + NAME", True),
+    ],
+)
+def test_the_names_of_variables_do_not_matter(name, source, computes, tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text(source.replace("NAME", name))
+    assert per_replica.may_compute_with_rank([str(script)]) is computes
 
 
 @pytest.mark.slow
@@ -174,7 +196,7 @@ def test_an_elastic_job_compares_constants():
             drawn_values.in_loss(3.0 + rank)
 
 
-def compare_with_peer(*, is_joining=False, loses_peer=False, files=()):
+def compare_with_peer(*, is_joining=False, loses_peer=False, files=(), rank_arguments=()):
     """Runs the comparison of a new trace as rank 1, with another loss weight than rank 0."""
     group = mock.Mock(is_joining=is_joining)
     group.global_world.rank = 1
@@ -183,13 +205,13 @@ def compare_with_peer(*, is_joining=False, loses_peer=False, files=()):
     with (
         tf.Graph().as_default(),
         mock.patch.object(checker, "constants_of", return_value=[weight]),
-        mock.patch.object(rank_use, "calling_files", return_value=set(files)),
+        mock.patch.object(per_replica, "calling_files", return_value=set(files)),
     ):
         comparison = checker.StepComparison(agreement, "step", may_differ=False)
         comparison.record([])
 
     status = checker._Status(0, agreement.checksum(), 0, is_new_trace=True)
-    details = checker._Details({"weight": [summarize(np.array(3.0))]}, may_differ=False)
+    details = checker._Details({"weight": [summarize(np.array(3.0))]}, (), False, rank_arguments)
     # The rank that replaces a lost rank 0 had the same checksum, and so sends no details.
     messages = iter([json.dumps(status), "" if loses_peer else json.dumps(details)])
     comparison.run(0, lambda text: [next(messages), text])
@@ -200,6 +222,13 @@ def test_a_comparison_does_not_end_a_job_whose_ranks_change():
         compare_with_peer()
     compare_with_peer(is_joining=True)
     compare_with_peer(loses_peer=True)
+
+
+def test_a_constant_may_differ_if_the_rank_is_an_argument_of_the_script(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", "0", "1"])
+    compare_with_peer(rank_arguments=[1, 2])
+    with pytest.raises(RankMismatchError, match="same constants"):
+        compare_with_peer(rank_arguments=[1])
 
 
 def test_a_constant_may_differ_if_an_imported_module_uses_the_rank(tmp_path, monkeypatch):

@@ -9,8 +9,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, mlp, some_data, train_ours, train_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_same_training, mlp, some_data, train_ours, train_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.cluster.launch import COLLECTIVES

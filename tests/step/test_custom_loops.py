@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 
 SAMPLES, BATCH = 26, 8  # the last batch has 2 samples
 X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")

@@ -6,8 +6,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference, tfdist_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference, tfdist_reference
 from tfdist.optimizers import GradientAccumulation
 
 KERAS_3 = not keras.__version__.startswith("2.")

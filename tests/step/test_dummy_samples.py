@@ -8,10 +8,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
 from tests.step import dummy_programs
 from tests.step.plain_keras import assert_matches_plain_keras
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 
 
 @pytest.mark.slow

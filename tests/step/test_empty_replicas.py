@@ -11,8 +11,8 @@ import tensorflow as tf
 from keras import layers
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.integration import tensorflow_settings
 
 

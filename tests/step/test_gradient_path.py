@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks, ROOT
+from tests.support.harness import Layout, on_ranks, ROOT
 
 PACKAGE = pathlib.Path(tfdist.__file__).parent
 

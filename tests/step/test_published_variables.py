@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
 
 
 @pytest.mark.essential

@@ -17,11 +17,11 @@ import keras
 import numpy as np
 import pytest
 
-from tests.harness import Layout, RanksFailed, run_on_ranks
-from tests.preloaded import preloaded
-from tests.rank import this_rank
-from tests.references import plain_reference, plain_server
 from tests.step.feature_sets import draw, FeatureSet, train
+from tests.support.harness import Layout, RanksFailed, run_on_ranks
+from tests.support.preloaded import preloaded
+from tests.support.rank import this_rank
+from tests.support.references import plain_reference, plain_server
 from tfdist.errors import IncompatibleFeaturesError
 
 COUNT = int(os.environ.get("TFDIST_TEST_SETS", "2"))

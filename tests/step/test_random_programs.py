@@ -14,12 +14,12 @@ from hypothesis import given, Phase, seed, settings
 from hypothesis import strategies as st
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.integration.test_losses import dice, ignoring, KERAS_3, mean, neighbours, total
-from tests.integration.test_metrics import METRICS
-from tests.references import plain_reference
-from tests.steps import CHANGES, LOSSES
-from tests.training import dense, init
+from tests.support.harness import Layout, on_ranks
+from tests.support.integration.losses import dice, ignoring, KERAS_3, mean, neighbours, total
+from tests.support.integration.metrics import METRICS
+from tests.support.references import plain_reference
+from tests.support.steps import CHANGES, LOSSES
+from tests.support.training import dense, init
 
 COUNT = int(os.environ.get("TFDIST_TEST_PROGRAMS", "7"))
 SEED = int(os.environ.get("TFDIST_TEST_SEED", "0"))

@@ -6,11 +6,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
 from tests.per_replica.per_replica import without_partitioning
 from tests.step import lookup_programs
 from tests.step.plain_keras import assert_matches_plain_keras
-from tests.steps import logged
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.step.step import Step
 

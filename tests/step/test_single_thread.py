@@ -9,9 +9,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, dense, some_data, train
-from tests.xla.test_compiled_steps import on_two_hosts
+from tests.support.harness import Layout, on_ranks
+from tests.support.step.single_thread import ancestors
+from tests.support.training import assert_same_training, dense, some_data, train
+from tests.support.xla.compiled_steps import on_two_hosts
 from tfdist.comm.process_group import group_of
 from tfdist.step.update_order import after_previous_update
 
@@ -29,17 +30,6 @@ def assert_trains_like_one_process(strategy, **options):
 
     options = {"optimizer": adam, "loss": lambda: "mse", **options}
     assert_same_training(train(strategy, wide, some_data(17), fit={"batch_size": 8}, **options))
-
-
-def ancestors(op):
-    visited = set()
-    waiting = [op]
-    while waiting:
-        op = waiting.pop()
-        parents = {*op.control_inputs, *(tensor.op for tensor in op.inputs)}
-        waiting += parents - visited
-        visited |= parents
-    return visited
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Training gives what one process gives, in every layout."""
 
 import random
+import traceback
 
 import keras
 import numpy as np
@@ -8,9 +9,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import alone, plain_reference
-from tests.training import (
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import alone, plain_reference
+from tests.support.training import (
     assert_equal_on_all_ranks,
     assert_same_training,
     dense,
@@ -399,24 +400,31 @@ def steps_are_traced_once(strategy):
     assert len(traces) == before
 
 
+def run_checks(checks):
+    """Runs all checks in one launch, so that a failure hides none of the later ones."""
+    strategy = tfdist.HierarchicalStrategy()
+    failed = []
+    for run_check in checks:
+        try:
+            run_check(strategy)
+        except AssertionError:
+            failed.append(traceback.format_exc())
+            # The log keeps the failure if a later check hangs.
+            print(failed[-1], flush=True)
+    assert not failed, "\n".join(failed)
+
+
 @pytest.mark.slow
 @on_ranks(*LAYOUTS, timeout_s=400)
 def test_training():
-    """All checks in one launch for each layout."""
-    strategy = tfdist.HierarchicalStrategy()
-    for run_check in CHECKS:
-        print(run_check.__name__, flush=True)
-        run_check(strategy)
+    run_checks(CHECKS)
 
 
 @pytest.mark.slow(except_for=["tensorflow-3x1"])
 @pytest.mark.essential(only=["tensorflow-3x1"])
 @on_ranks(*OTHER_LAYOUTS, timeout_s=400)
 def test_training_in_other_layouts():
-    strategy = tfdist.HierarchicalStrategy()
-    for run_check in CHECKS_OF_BACKENDS:
-        print(run_check.__name__, flush=True)
-        run_check(strategy)
+    run_checks(CHECKS_OF_BACKENDS)
 
 
 @pytest.mark.slow

@@ -10,13 +10,12 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import dense
-from tests.versions import keras_3_before
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.step.training_methods import EMA_FREQUENCY
+from tests.support.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
-EMA_FREQUENCY = None if keras_3_before("3.16") else 3  # there it is refused
 SAMPLES = 52  # of 8 a batch, the last has 4
 X = np.random.default_rng(0).normal(size=(SAMPLES, 5)).astype("float32")
 Y = X[:, :1] * 2

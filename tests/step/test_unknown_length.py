@@ -12,8 +12,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import dense, some_data
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import dense, some_data
 from tfdist._compat.variables import copies, unwrap
 from tfdist.compression import PowerSGD
 from tfdist.graph.copying import create_like

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
-from tests.harness import launch_environ, skip_unless_installed
-from tests.netlab import Lab, why_not
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
+from tests.support.harness import launch_environ, skip_unless_installed
+from tests.support.netlab import Lab, why_not
 from tfdist.cluster.launch import COLLECTIVE_PORT, COLLECTIVES
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport

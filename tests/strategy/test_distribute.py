@@ -14,10 +14,16 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train,
+)
 from tfdist.errors import LaunchError
 
 

@@ -13,9 +13,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.elastic.test_fit import Death, Slow, train_long
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.elastic.fit import Death, Slow, train_long
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tfdist.cluster.launch import COLLECTIVES, DROP_SLOW, JOINING, read_launch
 from tfdist.strategy import assembly
 from tfdist.strategy.elastic_backend import can_use_horovod

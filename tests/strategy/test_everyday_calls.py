@@ -12,9 +12,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.steps import logged
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import RankZeroOnly
 from tfdist.cluster.launch import JOINING

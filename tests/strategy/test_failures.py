@@ -13,8 +13,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tfdist.errors import LaunchError, UnsupportedError
 
 BOTH = (Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))

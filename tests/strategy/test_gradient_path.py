@@ -4,7 +4,7 @@ import types
 
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.launch import COLLECTIVES
 from tfdist.cluster.topology import Topology
 from tfdist.errors import InvalidArgumentError

@@ -11,9 +11,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import launch_environ, Layout, on_ranks
-from tests.versions import needs_keras
+from tests.support.errors import refused
+from tests.support.harness import launch_environ, Layout, on_ranks
+from tests.support.versions import needs_keras
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline import PipelineModel

@@ -8,11 +8,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.sync.test_local_sgd import check_run_in_parts, some_rows, train
-from tests.xla.test_compiled_steps import on_two_hosts
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.sync.local_sgd import check_run_in_parts, some_rows, train
+from tests.support.xla.compiled_steps import on_two_hosts
 from tfdist.errors import InvalidArgumentError
 from tfdist.sync import BoundedStaleness
 

@@ -6,9 +6,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import some_rows, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.local_sgd import some_rows, train
 from tfdist.callbacks import (
     BatchSizeRamp,
     LearningRateWarmup,

@@ -7,37 +7,25 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.snapshot import snapshot
-from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import between_hosts, some_rows
-from tests.training import assert_equal_on_all_ranks, dense, init, mlp
-from tfdist import HierarchicalStrategy
-from tfdist.callbacks import CheckpointAndResume
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.combinations import (
+    distance,
+    federated,
+    overflowing,
+    pipelined,
+    scaled,
+    sgd,
+    train,
+    train_and_resume,
+    XLA,
+)
+from tests.support.sync.local_sgd import between_hosts, some_rows
+from tests.support.training import assert_equal_on_all_ranks, dense, init
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
-from tfdist.pipeline import PipelineModel
 from tfdist.state.placement import placement_of
 from tfdist.state.training_state import training_variables
-from tfdist.sync import BoundedStaleness, DiLoCo, FederatedAveraging, LocalSGD
-
-XLA = {"jit_compile": keras.__version__ >= "3"}
-
-
-def sgd(**settings):
-    return keras.optimizers.SGD(0.1, **{"momentum": 0.5, **settings})
-
-
-def scaled(**settings):
-    return LossScaleOptimizer(sgd(**settings), 4.0, dynamic_growth_steps=2)
-
-
-def federated(**settings):
-    x, y = some_rows(64)
-    parts = (slice(0, 16), slice(16, 48), slice(48, 64))
-    return FederatedAveraging(
-        clients=[tf.data.Dataset.from_tensor_slices((x[p], y[p])).batch(8) for p in parts],
-        **settings,
-    )
+from tfdist.sync import BoundedStaleness, DiLoCo, LocalSGD
 
 
 def with_table():
@@ -47,55 +35,6 @@ def with_table():
     return keras.Sequential(
         [keras.Input((6,)), indices, table, keras.layers.Flatten(), dense(1, 1)]
     )
-
-
-def train(sync, optimizer=sgd, build=mlp, *, data=None, callbacks=(), options=None, **settings):
-    """Two epochs; by default the last batch has three samples."""
-    strategy = HierarchicalStrategy(sync=sync, **(options or {}))
-    with strategy.scope():
-        model = build()
-        model.compile(optimizer(), "mse", **settings)
-    x, y = data or some_rows(51)
-    arguments = (
-        {}
-        if isinstance(sync, FederatedAveraging)
-        else {"x": x, "y": y, "batch_size": 8, "shuffle": False}
-    )
-    model.fit(**arguments, epochs=2, verbose=0, callbacks=list(callbacks))
-    assert_equal_on_all_ranks(strategy, model.get_weights())
-    return model
-
-
-def distance(first, second):
-    return np.max(
-        [
-            np.abs(mine - theirs).max()
-            for mine, theirs in zip(first.get_weights(), second.get_weights(), strict=True)
-        ]
-    )
-
-
-def train_and_resume(name, *args, callbacks=(), **kwargs):
-    """Also checks that resuming in the middle of the second epoch gives the same bits."""
-    saving = [
-        CheckpointAndResume(f"{name} whole", every_steps=3),
-        snapshot(f"{name} whole", name, after_steps=7 + 5),
-    ]
-    uninterrupted = train(*args, callbacks=[*saving, *callbacks], **kwargs)
-    assert (
-        distance(
-            uninterrupted,
-            train(*args, callbacks=[CheckpointAndResume(name, every_steps=3)], **kwargs),
-        )
-        == 0
-    )
-    return uninterrupted
-
-
-def overflowing(*rows):
-    x, y = some_rows(51)
-    y[list(rows)] = np.inf
-    return x, y
 
 
 @pytest.mark.slow
@@ -195,15 +134,6 @@ def test_moving_averages_are_those_of_the_mean_weights():
         train_and_resume(
             "averages", DiLoCo(4), lambda: averaging(scaled), options={"compression": "int8"}
         )
-
-
-def pipelined(build=mlp, schedule="gpipe", microbatches=2):
-    def pipeline():
-        return PipelineModel(
-            build(), schedule=schedule, microbatches=microbatches, balance="parameters"
-        )
-
-    return {"build": pipeline, "options": {"pipelined": True}}
 
 
 @pytest.mark.slow

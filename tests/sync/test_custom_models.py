@@ -8,10 +8,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import some_rows, train
-from tests.training import assert_equal_on_all_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.local_sgd import some_rows, train
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError, UnsupportedError, UnsupportedStepError
 from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD

@@ -11,8 +11,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.devices import has_started
 from tfdist.cluster.launch import COLLECTIVES
 from tfdist.errors import InvalidArgumentError

@@ -13,11 +13,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.callbacks.test_checkpoint_and_resume import Stop
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
-from tests.sync.test_combinations import distance, federated, pipelined, sgd, train
-from tests.sync.test_federated_averaging import (
+from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.sync.combinations import distance, federated, pipelined, sgd, train
+from tests.support.sync.federated_averaging import (
     averaging,
     BATCH,
     clients,
@@ -28,7 +28,7 @@ from tests.sync.test_federated_averaging import (
     RATE,
     rule,
 )
-from tests.sync.test_local_sgd import some_rows
+from tests.support.sync.local_sgd import some_rows
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.cluster.launch import JOINING
 from tfdist.plans.clients import sample_clients

@@ -12,12 +12,12 @@ import pytest
 
 import tfdist
 from tests.callbacks.snapshot import snapshot
-from tests.elastic.test_features import Churn, distribute, JOB
-from tests.elastic.test_fit import Slow, some_rows
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
 from tests.step.feature_sets import before_batch
-from tests.training import assert_equal_on_all_ranks
+from tests.support.elastic.features import Churn, distribute, JOB
+from tests.support.elastic.fit import Slow, some_rows
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.elastic.retry import Retrier
 from tfdist.state.placement import placement_of

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import itertools
 import pathlib
 from unittest import mock
 
@@ -12,79 +11,28 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.callbacks.test_checkpoint_and_resume import Stop
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.rank import this_rank
-from tests.sync.test_local_sgd import some_rows
-from tests.training import assert_equal_on_all_ranks
+from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tests.support.sync.federated_averaging import (
+    averaging,
+    BATCH,
+    clients,
+    datasets,
+    linear_model,
+    of_keras_3,
+    RATE,
+    rule,
+)
+from tests.support.sync.local_sgd import some_rows
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync import FederatedAveraging
 from tfdist.sync.policies.clients import ClientInput
-
-BATCH = 4
-RATE = 0.05
-ENDS = [0, 6, 10, 21, 25, 40]
-"""Where the samples of each of five clients begin and end."""
-
-
-of_keras_3 = pytest.mark.skipif(
-    keras.__version__ < "3", reason="Keras 2 takes simulated clients only"
-)
-
-
-def clients():
-    x, y = some_rows(40)
-    return [(x[begin:end], y[begin:end]) for begin, end in itertools.pairwise(ENDS)]
-
-
-def datasets():
-    return [tf.data.Dataset.from_tensor_slices(rows).batch(BATCH) for rows in clients()]
-
-
-def linear_model(strategy, optimizer=None):
-    with strategy.scope():
-        model = keras.Sequential(
-            [keras.Input((6,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")]
-        )
-        model.compile(optimizer or keras.optimizers.SGD(RATE, momentum=0.9), "mse")
-    return model
-
-
-def rule(sync, rounds, data):
-    """The rule in NumPy, for a mean squared error without a bias; clients use momentum, as does the
-    server.
-    """
-    kernel = np.ones((6, 1))
-    velocity = np.zeros((6, 1))
-    for number in range(rounds):
-        chosen = [
-            data[client] for client in sample_clients(len(data), sync.fraction, sync.seed, number)
-        ]
-        change = sum(len(x) * (kernel - _train(kernel, x, y, sync)) for x, y in chosen) / sum(
-            len(x) for x, _ in chosen
-        )
-        velocity = 0.5 * velocity + change
-        kernel = kernel - velocity
-    return kernel
-
-
-def _train(kernel, x, y, sync):
-    own = kernel
-    velocity = 0
-    for _ in range(sync.local_epochs):
-        for begin in range(0, len(x), BATCH):
-            inputs = x[begin : begin + BATCH]
-            targets = y[begin : begin + BATCH]
-            gradient = 2 * inputs.T @ (inputs @ own - targets) / len(inputs) + sync.proximal * (
-                own - kernel
-            )
-            velocity = 0.9 * velocity - RATE * gradient
-            own = own + velocity
-    return own
 
 
 @pytest.mark.slow
@@ -348,10 +296,6 @@ def test_a_round_is_repeated_if_ranks_have_other_clients(tmp_path):
         )
     resumed = train_shuffled(CheckpointAndResume(tmp_path), decay, optimizer=averaging)
     np.testing.assert_array_equal(resumed, train_shuffled(decay, optimizer=averaging))
-
-
-def averaging(rate=0.01, **settings):
-    return keras.optimizers.SGD(rate, momentum=0.9, use_ema=True, ema_momentum=0.6, **settings)
 
 
 @pytest.mark.slow

@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import check_run_in_parts, some_rows
-from tests.training import assert_equal_on_all_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.local_sgd import check_run_in_parts, some_rows
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.errors import InvalidArgumentError
 from tfdist.sync import DiLoCo, LocalSGD
 

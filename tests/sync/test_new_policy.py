@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.local_sgd import some_rows
 from tests.sync.epoch_averaging import EpochAveraging, EpochAveragingPolicy
-from tests.sync.test_local_sgd import some_rows
 from tfdist.errors import InvalidArgumentError, UsageError
 from tfdist.sync import DiLoCo, LocalSGD
 from tfdist.sync.policies.base import LocalStepPolicy

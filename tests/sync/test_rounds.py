@@ -11,9 +11,9 @@ import tensorflow as tf
 
 import tfdist
 from tests.callbacks.snapshot import snapshot
-from tests.harness import Layout, on_ranks
-from tests.sync.test_local_sgd import some_rows, train
-from tests.training import assert_equal_on_all_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.local_sgd import some_rows, train
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.state.training_state import training_variables
 from tfdist.sync import BoundedStaleness, DiLoCo, FederatedAveraging, LocalSGD

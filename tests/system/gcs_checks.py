@@ -10,9 +10,9 @@ import pytest
 from gcp_storage_emulator.server import create_server
 from gcsfs.extended_gcsfs import BucketLayout, ExtendedGcsFileSystem
 
-from tests.errors import refused
 from tests.state import faults
 from tests.state.stored import Group, on_threads
+from tests.support.errors import refused
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.storage import Bucket, storage_at, StorageError
@@ -47,7 +47,7 @@ def emulator():
 
 
 def test_fit_resumes(tmp_path):
-    from tests.callbacks.test_checkpoint_and_resume import assert_same_weights, run
+    from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run
 
     run("gs://runs/fit", 1)
     resumed, history = run("gs://runs/fit", 3)

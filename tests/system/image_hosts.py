@@ -21,8 +21,8 @@ import yaml
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
-from tests.netlab import Lab, why_not
-from tests.rank import ROOT
+from tests.support.netlab import Lab, why_not
+from tests.support.rank import ROOT
 
 ACCURACY = 0.97
 HOSTFILE = "/etc/mpi/hostfile"

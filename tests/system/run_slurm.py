@@ -23,7 +23,7 @@ import time
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from tests.netlab import Lab, why_not  # noqa: E402
+from tests.support.netlab import Lab, why_not  # noqa: E402
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")
 ACCURACY = 0.97

@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 
 # What Keras says of these programs also without a strategy.
 KERAS_WARNS = ("`shuffle=True` was passed", "(?s).*does not support masking")

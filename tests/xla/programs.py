@@ -9,7 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tests.references import plain_reference, tfdist_reference
+from tests.support.references import plain_reference, tfdist_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.step.context import StepContext
 from tfdist.xla import compiler, fallback

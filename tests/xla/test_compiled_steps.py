@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 from unittest import mock
 
 import keras
@@ -11,7 +10,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks
+from tests.support.xla.compiled_steps import on_two_hosts
 from tests.xla.programs import (
     assert_compiled_and_equal,
     BATCH,
@@ -25,14 +25,6 @@ from tests.xla.programs import (
 )
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.variables import copies, unwrap
-
-
-def on_two_hosts(**options):
-    """A strategy whose ranks take each other for different hosts."""
-    with mock.patch.object(socket, "gethostname", return_value=f"host-{os.getpid()}"):
-        strategy = tfdist.HierarchicalStrategy(**options)
-    assert strategy.topology.num_hosts == 2
-    return strategy
 
 
 def weights_of(strategy, optimizer, jit_compile, width=8, callbacks=()):

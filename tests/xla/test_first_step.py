@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tests.xla.programs import recording
 from tfdist.xla.rewriting import SEGMENT
 

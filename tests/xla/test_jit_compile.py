@@ -9,8 +9,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.xla.jit_compile import CallsPython
 from tests.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
 from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
@@ -19,19 +20,6 @@ from tfdist.xla.compiler import is_compiler_failure
 from tfdist.xla.placement import Input, PlacedGraph
 from tfdist.xla.rewriting import LEADING_SEGMENT
 from tfdist.xla.scopes import outside_xla
-
-if keras.__version__ < "3":
-    pytest.skip(
-        "Keras 2 has no 'auto', and compiles a single replica itself", allow_module_level=True
-    )
-
-
-class CallsPython(keras.layers.Layer):
-    def call(self, x):
-        return x * tf.reshape(tf.numpy_function(lambda: np.float32(2), [], tf.float32), [])
-
-    def compute_output_shape(self, shape):
-        return shape
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ from unittest import mock
 import keras
 import pytest
 
-from tests.harness import Layout, on_ranks
-from tests.pipeline.test_pipeline_model import assert_close, chain, compiled, fit
-from tests.training import some_data
+from tests.support.harness import Layout, on_ranks
+from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit
+from tests.support.training import some_data
 from tests.xla.programs import recording
 from tfdist.integration.fit import jit_compile
 from tfdist.pipeline import PipelineModel
@@ -37,7 +37,7 @@ def test_compiled_stages_train_as_uncompiled_ones():
 @pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 has no 'auto'")
 @on_ranks(Layout(1, 2))
 def test_auto_leaves_stages_uncompiled_that_xla_cannot_take():
-    from tests.xla.test_jit_compile import CallsPython
+    from tests.support.xla.jit_compile import CallsPython
 
     objects = chain()
     calls_python = keras.Sequential(

@@ -75,7 +75,7 @@ def distribute(options: Options) -> HierarchicalStrategy:
 
 
 @patch(
-    "Keras's `clear_session` starts a new graph, with which TensorFlow forgets the global strategy.",
+    "Keras's `clear_session` starts a new graph, with which TensorFlow forgets the strategy.",
     targets={
         "tf.compat.v1": ["reset_default_graph"],
         "tf.compat.v2.compat.v1": ["reset_default_graph"],

@@ -8,8 +8,8 @@ import time
 import keras
 import pytest
 
-from tests.forked import forked
-from tests.harness import launch_environ
+from tests.support.forked import forked
+from tests.support.harness import launch_environ
 from tfdist.cluster.launch import KEY
 from tfdist.comm.backends.tcp.ports import free_ports
 

@@ -12,9 +12,16 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks, RanksFailed, run_on_ranks
-from tests.training import assert_equal_on_all_ranks, assert_same_training, dense, some_data, train
+from tests.support.comm.backends.device import device_strategy
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
+from tests.support.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    dense,
+    some_data,
+    train,
+)
 from tfdist._compat.variables import all_variables, copies
 from tfdist.cluster.launch import COLLECTIVE_PORT, collective_ports, COLLECTIVES
 from tfdist.comm.backends.device import watchdog
@@ -23,11 +30,6 @@ from tfdist.comm.backends.device.watchdog import start_watchdog, TIMEOUT
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.reducers.low_rank import householder_basis
 from tfdist.errors import InvalidArgumentError, RankMismatchError
-
-
-def device_strategy(**options):
-    os.environ[COLLECTIVES] = "device"
-    return tfdist.HierarchicalStrategy(**options)
 
 
 @on_ranks(Layout(3, 1, "mpi"))

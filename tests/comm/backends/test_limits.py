@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
-from tests.comm.backends.test_backends import check_subgroup
-from tests.comm.backends.test_device import device_strategy
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.comm.backends.backends import check_subgroup
+from tests.support.comm.backends.device import device_strategy
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.comm.backends import limits
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.horovod.control_plane import HorovodControlPlane

@@ -6,8 +6,14 @@ import tensorflow as tf
 
 import tfdist
 from tests.comm.backends import gather_backend
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks, assert_same_training, mlp, some_data, train
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import (
+    assert_equal_on_all_ranks,
+    assert_same_training,
+    mlp,
+    some_data,
+    train,
+)
 from tfdist.cluster.backends import BACKENDS, Entry
 from tfdist.comm.process_group import group_of
 

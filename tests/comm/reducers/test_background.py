@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.test_executor import Doubling, FakeCoordinator
+from tests.support.comm.executor import Doubling, FakeCoordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.reducers.background import BackgroundReducer
 

@@ -9,9 +9,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.comm.reducers.test_reducers import place_ranks, reducer_state_of, sum_over_replicas
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
+from tests.support.comm.reducers.reducers import place_ranks, reducer_state_of, sum_over_replicas
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.comm.process_group import group_of
 from tfdist.compression import PowerSGD

@@ -5,9 +5,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, dense, some_data, train
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_same_training, dense, some_data, train
 from tfdist.comm.reducers.packing import join, Packer
 from tfdist.errors import InvalidArgumentError
 from tfdist.xla.compiler import run_compiled

@@ -5,7 +5,7 @@ The reducers are tested elsewhere.
 
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.local import LocalBackend, LocalControlPlane

@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.test_executor import Doubling, FakeCoordinator
-from tests.harness import Layout, on_ranks
-from tests.training import mlp, some_data
+from tests.support.comm.executor import Doubling, FakeCoordinator
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import mlp, some_data
 from tfdist.comm.executor import Executor
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.reducer_state import ReducerState

@@ -1,39 +1,21 @@
 """The compressed all-reduce within subgroups, and in the background."""
 
-import contextlib
 import dataclasses
 import functools
-from unittest import mock
 
 import numpy as np
 import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_equal_on_all_ranks
+from tests.support.comm.reducers.subgroup import bytes_between_hosts
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_equal_on_all_ranks
 from tfdist.cluster.topology import Topology
-from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.reducers.base import run_steps
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.worker_thread import WorkerThread
 from tfdist.compression import PowerSGD
-
-
-@contextlib.contextmanager
-def bytes_between_hosts(hosts):
-    """The sizes of what this rank sends to other hosts by TCP."""
-    sizes = []
-    send = TcpTransport.send
-
-    def counted(self, view, destination):
-        sizes.append(
-            view.nbytes * (hosts[self._ranks[destination]] != hosts[self._ranks[self.rank]])
-        )
-        return send(self, view, destination)
-
-    with mock.patch.object(TcpTransport, "send", counted):
-        yield sizes
 
 
 def reducer_of(strategy, hosts, compression, groups):

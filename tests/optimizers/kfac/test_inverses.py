@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.errors import DivergenceError
 from tfdist.optimizers.kronecker.inverses import damped_inverses
 

@@ -5,15 +5,15 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.comm.reducers.test_reducers import place_ranks
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
 from tests.optimizers.kfac import reference
-from tests.references import tfdist_reference
-from tests.steps import logged
-from tests.sync import test_combinations as local
-from tests.sync.test_local_sgd import between_hosts, some_rows
-from tests.training import assert_same_training, train, train_ours, train_reference
+from tests.support.comm.reducers.reducers import place_ranks
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import tfdist_reference
+from tests.support.steps import logged
+from tests.support.sync import combinations as local
+from tests.support.sync.local_sgd import between_hosts, some_rows
+from tests.support.training import assert_same_training, dense, train, train_ours, train_reference
 from tfdist import HierarchicalStrategy
 from tfdist._compat.optimizers.slots import slots_of
 from tfdist._compat.variables import copies
@@ -498,7 +498,7 @@ def test_hosts_shard_their_factors_and_resume():
     """One rank of each host owns the only layer."""
 
     def build():
-        return keras.Sequential([keras.Input((6,)), local.dense(1, 1)])
+        return keras.Sequential([keras.Input((6,)), dense(1, 1)])
 
     arguments = LocalSGD(3, scope="hosts"), lambda: KFAC(0.05, damping=0.3, **SETTINGS), build
     with between_hosts(ranks_a_host=2):

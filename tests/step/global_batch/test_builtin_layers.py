@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.training import assert_same_training, dense, mlp, some_data, train
-from tests.versions import keras_3_before
+from tests.support.harness import Layout, on_ranks
+from tests.support.training import assert_same_training, dense, mlp, some_data, train
+from tests.support.versions import keras_3_before
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.spmd.rules.registry import KERAS_RULES

@@ -9,10 +9,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.per_replica.test_losses import contrastive, mixed_in_a_branch, Towers
-from tests.per_replica.test_operations import ASSUMED, DIFFERENT, EXACT
-from tests.steps import (
+from tests.support.harness import Layout, on_ranks
+from tests.support.per_replica.losses import contrastive, mixed_in_a_branch, Towers
+from tests.support.per_replica.operations import ASSUMED, DIFFERENT, EXACT
+from tests.support.step.global_batch.custom_steps import check_masked_dataset
+from tests.support.steps import (
     assert_as_one_process,
     BATCH,
     CHANGES,
@@ -26,7 +27,7 @@ from tests.steps import (
     X,
     Y,
 )
-from tests.training import dense
+from tests.support.training import dense
 from tfdist.errors import UsageError
 
 FOR_REPLICAS = ("mean_over_replicas", "mean_times_inverse", "sum_over_global_count")
@@ -343,23 +344,6 @@ def test_the_results_of_metrics_need_no_all_reduce_of_their_own():
         return spy.call_count
 
     assert 0 < count_all_reduces(partition_steps=True) <= count_all_reduces(partition_steps=False)
-
-
-class SemiSupervised(keras.Sequential):
-    def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None):
-        return tf.reduce_sum((y_pred[y > 0] - y[y > 0]) ** 2)
-
-
-def check_masked_dataset():
-    def train():
-        model = SemiSupervised([keras.Input((4,)), dense(2, 1)])
-        model.compile("sgd", jit_compile=False)
-        model.fit(tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH), shuffle=False, verbose=0)
-        return dict(enumerate(model.get_weights()))
-
-    strategy = tfdist.HierarchicalStrategy()
-    assert_as_one_process(strategy, "masked dataset", train)
-    assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
 
 
 @pytest.mark.slow

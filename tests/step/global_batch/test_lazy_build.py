@@ -6,10 +6,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.steps import BATCH, logged, replicas, X, Y
-from tests.training import dense
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.steps import BATCH, logged, replicas, X, Y
+from tests.support.training import dense
 from tfdist._compat.keras_version import KERAS_3
 
 

@@ -6,10 +6,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.errors import refused
-from tests.harness import Layout, on_ranks
-from tests.references import plain_reference
-from tests.steps import BATCH, KERAS_3, reports_of, X, Y
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.steps import BATCH, KERAS_3, reports_of, X, Y
 from tfdist.errors import InvalidArgumentError
 
 

@@ -6,8 +6,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.harness import Layout, on_ranks
-from tests.steps import assert_as_one_process, reports_of
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import assert_as_one_process, reports_of
 
 # In batches of 4: uneven shards, an empty row, and then an empty shard.
 TOKENS = [[1, 2], [], [4, 5, 6], [1], [2, 2], [7]]

@@ -14,7 +14,7 @@ import time
 import numpy as np
 import pytest
 
-from tests import netlab
+from tests.support import netlab
 
 HERE = pathlib.Path(__file__).resolve().parent
 TIMEOUT_S = 240

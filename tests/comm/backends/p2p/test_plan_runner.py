@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from tests.comm.backends.p2p.threads import inputs, run_ranks
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.algorithms import PLANS

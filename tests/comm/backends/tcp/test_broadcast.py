@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport
 

@@ -1,7 +1,5 @@
 """The membership protocol, with threads as ranks that leave and join."""
 
-import concurrent.futures
-import contextlib
 import socket
 import threading
 import time
@@ -9,42 +7,12 @@ import time
 import numpy as np
 import pytest
 
+from tests.support.comm.backends.tcp.elastic_mesh import exchange, run
 from tfdist.cluster.launch import Launch, LEFT_OUT, MIN_RANKS, TOO_FEW
-from tfdist.comm.backends.tcp.backend import connect_members, create_elastic_backend
-from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+from tfdist.comm.backends.tcp.backend import connect_members
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.quorum import check_quorum, EvictedError
 from tfdist.comm.backends.tcp.transport import TcpTransport
-
-
-def run(count, work, joining=()):
-    """Calls `work(backend, mesh)` in a thread for each rank."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(count + len(joining))]
-
-    def start(rank):
-        known = addresses[: rank + 1] if rank >= count else addresses[:count]
-        with contextlib.closing(ElasticMesh(rank, known, 10.0, is_joining=rank >= count)) as mesh:
-            backend = create_elastic_backend(mesh)
-            result = work(backend, mesh)
-            if result:
-                mesh.leave_group()
-            return result
-
-    with concurrent.futures.ThreadPoolExecutor(len(addresses)) as pool:
-        return list(pool.map(start, range(len(addresses))))
-
-
-def exchange(backend):
-    """All-reduces over the remaining ranks, reconfiguring until it succeeds."""
-    groups = []
-    while True:
-        try:
-            ranks = backend.control.all_gather_array(np.ones(1, np.int64))
-            return int(ranks.sum()), float(backend._all_reduce(np.ones(1000))[-1]), groups
-        except ConnectionError as error:
-            if not backend.members.is_rank_failure(error):
-                raise
-            groups.append([rank for rank, _ in backend.members.reconfigure("here")])
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from tests.comm.backends.tcp.test_elastic_mesh import run
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
+from tests.support.comm.backends.tcp.elastic_mesh import run
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.handshake import call
 from tfdist.comm.backends.tcp.join_requests import JOIN_CHANNEL

@@ -10,21 +10,17 @@ import zlib
 import numpy as np
 import pytest
 
-from tests.errors import refused
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
+from tests.support.errors import refused
 from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.handshake import call, ServerHandshake
 from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, SocketMesh
-from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, InvalidArgumentError
 from tfdist.plans.ring import ring
-
-
-def addresses(size):
-    return [f"127.0.0.1:{port}" for port in free_ports(size)]
 
 
 def answer(connection, key):
@@ -34,26 +30,6 @@ def answer(connection, key):
             pass
         return True
     return False
-
-
-def run_ranks(endpoints, action, ranks=None, timeout_s=10.0):
-    """Calls `action(mesh)` in a thread for each rank; returns the results, or the errors."""
-    ranks = range(len(endpoints)) if ranks is None else ranks
-
-    def work(rank):
-        with contextlib.closing(SocketMesh(rank, endpoints, timeout_s)) as mesh:
-            try:
-                result = action(mesh)
-            except BaseException:
-                barrier.abort()
-                raise
-            barrier.wait()
-            return result
-
-    barrier = threading.Barrier(len(ranks))
-    with concurrent.futures.ThreadPoolExecutor(len(ranks)) as pool:
-        futures = [pool.submit(work, rank) for rank in ranks]
-    return [future.exception() or future.result() for future in futures]
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 
 import pytest
 
-from tests.errors import refused
+from tests.support.errors import refused
 from tfdist.cluster.launch import KEY, Launch, MASTER_PORT
 from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.comm.backends.tcp import rendezvous

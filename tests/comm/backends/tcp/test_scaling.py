@@ -11,11 +11,11 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from tests.comm.backends.tcp.test_elastic_mesh import exchange, run
-from tests.comm.backends.tcp.test_mesh import addresses, run_ranks
-from tests.errors import refused
-from tests.harness import ROOT
-from tests.netlab import Lab, why_not
+from tests.support.comm.backends.tcp.elastic_mesh import exchange, run
+from tests.support.comm.backends.tcp.mesh import addresses, run_ranks
+from tests.support.errors import refused
+from tests.support.harness import ROOT
+from tests.support.netlab import Lab, why_not
 from tfdist.cluster.launch import START_TIMEOUT
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane

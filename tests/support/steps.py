@@ -7,8 +7,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.references import plain_reference
-from tests.training import dense
+from tests.support.references import plain_reference
+from tests.support.training import dense
 
 KERAS_3 = not keras.__version__.startswith("2.")
 # Uneven on 3 or 4 replicas; the last batch has 1 sample, which leaves replicas without any.

@@ -7,7 +7,7 @@ import types
 import keras
 import numpy as np
 
-from tests.references import plain_reference
+from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.comm.process_group import group_of
 from tfdist.integration.fit.settings import call_settings

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 import cloudpickle
 
-from tests.preloaded import preloaded, Process
+from tests.support.preloaded import preloaded, Process
 
 FOLDER = "TFDIST_TEST_REFERENCES"
 SERVER = "TFDIST_TEST_PLAIN_SERVER"
@@ -63,7 +63,7 @@ def compute_without_tfdist(compute: Callable[[], Result]) -> Result:
         log = folder / "log"
         (folder / "function").write_bytes(cloudpickle.dumps(compute))
         environ = os.environ | {"TMPDIR": name}
-        process = Process(plain_server(), "tests.plain_process:main", [], log, environ)
+        process = Process(plain_server(), "tests.support.plain_process:main", [], log, environ)
         try:
             code = process.wait()
         finally:

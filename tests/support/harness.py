@@ -28,11 +28,11 @@ from typing import NamedTuple
 
 import pytest
 
-from tests import rank as rank_program
-from tests.preloaded import LEGACY_KERAS, preloaded, Process, PYTHONPATH
-from tests.references import plain_server, SERVER
+from tests.support import rank as rank_program
+from tests.support.preloaded import LEGACY_KERAS, preloaded, Process, PYTHONPATH
+from tests.support.references import plain_server, SERVER
 
-ROOT = pathlib.Path(__file__).parent.parent
+ROOT = pathlib.Path(__file__).parents[2]
 # It needs no packages, and starts sooner without a look at them.
 RANK_PROGRAM = [sys.executable, "-S", rank_program.__file__]
 _LOG_TAIL = 60
@@ -192,7 +192,7 @@ def _launch(
     elif command[:3] == _WORKERS:
         launcher = Process(preloaded(), "tfdist.cli.workers:main", command[3:], log, environ)
     else:
-        launcher = Process(preloaded(), "tests.preloaded:execute", command, log, environ)
+        launcher = Process(preloaded(), "tests.support.preloaded:execute", command, log, environ)
     try:
         launcher.wait(timeout_s)
     except TimeoutError:

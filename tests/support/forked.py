@@ -17,7 +17,7 @@ import signal
 import socket
 import sys
 
-from tests.preloaded import preloaded, Process, ROOT
+from tests.support.preloaded import preloaded, Process, ROOT
 
 _NAMESPACES = ("net", "uts", "mnt")  # those of a test host of netlab.py
 
@@ -25,7 +25,7 @@ _NAMESPACES = ("net", "uts", "mnt")  # those of a test host of netlab.py
 def forked(source: str) -> str:
     """The source of a proxy for a script."""
     return (
-        f"import sys; sys.path.insert(0, {str(ROOT)!r}); from tests.forked import proxy; "
+        f"import sys; sys.path.insert(0, {str(ROOT)!r}); from tests.support.forked import proxy; "
         f"proxy({preloaded()!r}, {source!r})"
     )
 
@@ -38,7 +38,7 @@ def proxy(server: str, source: str) -> None:
         listener.listen()
         listener.settimeout(120)
         argv = [path, str(os.getpid()), os.getcwd(), source, *sys.argv]
-        script = Process(server, "tests.forked:run", argv, os.devnull, dict(os.environ))
+        script = Process(server, "tests.support.forked:run", argv, os.devnull, dict(os.environ))
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, lambda number, frame: _send(script.pid, number))
         with listener.accept()[0] as connection:

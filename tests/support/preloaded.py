@@ -27,7 +27,7 @@ import sys
 import tempfile
 from typing import Any
 
-ROOT = pathlib.Path(__file__).parent.parent
+ROOT = pathlib.Path(__file__).parents[2]
 PYTHONPATH = os.pathsep.join([str(ROOT), str(ROOT / "tests" / "start")])
 LEGACY_KERAS = {"TF_USE_LEGACY_KERAS": "1"}
 _MODULES = (

@@ -13,7 +13,7 @@ import types
 
 import keras
 
-from tests.rank import collect_seldom
+from tests.support.rank import collect_seldom
 
 
 class Placeholder(types.ModuleType):

@@ -16,10 +16,10 @@ import keras
 import numpy as np
 import psutil
 
-sys.path.insert(0, str(pathlib.Path(__file__).parent.parent))
+sys.path.insert(0, str(pathlib.Path(__file__).parents[2]))
 
-from tests.harness import launch_command, launch_environ, Layout, RANK_PROGRAM
-from tests.preloaded import preloaded
+from tests.support.harness import launch_command, launch_environ, Layout, RANK_PROGRAM
+from tests.support.preloaded import preloaded
 from tfdist import HierarchicalStrategy
 
 EPOCHS = 5
@@ -37,7 +37,7 @@ class Tell(keras.callbacks.Callback):
 
 def train() -> None:
     """What each rank does: training that is saved and resumed, and at its end the weights."""
-    from tests.callbacks.test_checkpoint_and_resume import Noise, run, shuffled
+    from tests.support.callbacks.checkpoint_and_resume import Noise, run, shuffled
 
     checkpoints, weights = os.environ[_FILES].split(os.pathsep)
     strategy = HierarchicalStrategy()
@@ -71,7 +71,7 @@ def start(
         Whether it came to its end.
     """
     here = pathlib.Path(tempfile.mkdtemp(dir=folder))
-    rank = [*RANK_PROGRAM, preloaded(), str(here), "tests.killing", "train"]
+    rank = [*RANK_PROGRAM, preloaded(), str(here), "tests.support.killing", "train"]
     files = os.pathsep.join([str(folder / name), str(folder / f"{name}.npz")])
     environ = launch_environ(here) | {"TFDIST_TEST_DEVICES": "1", _FILES: files}
     with (

@@ -15,7 +15,7 @@ import traceback
 import warnings
 from typing import Any
 
-ROOT = pathlib.Path(__file__).parent.parent
+ROOT = pathlib.Path(__file__).parents[2]
 # Warnings are errors in tests, but for what libraries do to each other.
 ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
     (r"In the future .np\.object. will be defined", FutureWarning),  # Keras and NumPy
@@ -42,11 +42,13 @@ def this_rank() -> int:
 
 def supervise(socket: str, folder: pathlib.Path, module: str, function: str) -> int:
     """Runs the function in a process of its own and notes how that ends."""
-    from tests.preloaded import Process
+    from tests.support.preloaded import Process
 
     rank = this_rank()
     argv = [str(folder), module, function]
-    worker = Process(socket, "tests.rank:work", argv, folder / f"{rank}.log", dict(os.environ))
+    worker = Process(
+        socket, "tests.support.rank:work", argv, folder / f"{rank}.log", dict(os.environ)
+    )
     (folder / f"{rank}.pid").write_text(str(worker.pid))
     signal.signal(signal.SIGTERM, lambda *_: worker.kill())
     code = worker.wait()

@@ -1,0 +1,118 @@
+"""How a step's mode is decided, reported and stated."""
+
+import contextlib
+import inspect
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
+from tests.support.steps import X, Y
+from tests.support.training import dense
+from tfdist import per_replica
+from tfdist._compat.calls import Call
+from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedStepError
+
+HEURISTICS = (
+    "calling_files has_local_constant may_compute_with_rank mentions mentions_replicas "
+    "seems_written_for_replicas user_frame uses_number uses_replica_count"
+).split()
+
+
+def build(function=None, optimizer="adam", **options):
+    custom = [keras.layers.Lambda(function, output_shape=(2,))] if function else []
+    model = keras.Sequential([keras.Input((4,)), dense(2, 1), *custom])
+    model.compile(optimizer, "mse", **options)
+    return model
+
+
+def train(model, batch_size=8):
+    model.fit(X[:8], Y[:8], batch_size=batch_size, shuffle=False, verbose=0)
+    return model
+
+
+def summed_over_batch(x):
+    return tf.cumsum(x, axis=0)
+
+
+def divided_by_replicas(x):
+    return x / tf.distribute.get_strategy().num_replicas_in_sync
+
+
+def reading_rank(x):
+    return x + getattr(tf.distribute.get_strategy(), "rank", 0)
+
+
+@pytest.mark.essential
+@on_ranks(Layout(1, 2))
+def test_the_mode_and_its_reason_are_explained():
+    strategy = tfdist.distribute()
+    explain = strategy.explain_step
+    assert "train_step: direct, because it has only built-in layers" in explain(train(build()))
+    assert "whole batch, because it runs eagerly" in explain(train(build(abs, run_eagerly=True)))
+
+    model = build(summed_over_batch)
+    assert "has not run yet" in explain(model)
+    decision, gather, *_ = explain(train(model)).splitlines()
+    assert decision == "Sequential.train_step: partitioned, because it describes the global batch"
+    assert gather.startswith("  gathers float32[batch, 2], 8 bytes per sample, for Cumsum")
+
+    model = train(build(divided_by_replicas))
+    assert "per replica, because it computes with num_replicas_in_sync" in explain(model)
+
+
+@pytest.mark.essential
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_stated_mode_consults_no_heuristic():
+    expected = plain_reference(
+        "stated mode", lambda: train(build(divided_by_replicas, "sgd")).get_weights()
+    )
+    strategy = tfdist.distribute(partition_steps="always")
+    with contextlib.ExitStack() as stack:
+        spies = [stack.enter_context(mock.patch.object(per_replica, name)) for name in HEURISTICS]
+        model = train(build(divided_by_replicas, "sgd"))
+    assert [spy for spy in spies if spy.called] == []
+    assert "partitioned, because it follows partition_steps" in strategy.explain_step(model)
+    np.testing.assert_allclose(model.get_weights()[0], expected[0], atol=1e-6)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_stated_mode_refuses_what_would_run_per_replica():
+    tfdist.distribute(partition_steps="always")
+    with refused(UnsupportedStepError, step="Sequential.train_step"):
+        train(build(reading_rank))
+    with refused(IncompatibleFeaturesError, kfac=True):
+        train(build(optimizer=tfdist.optimizers.KFAC()))
+
+
+@pytest.mark.parametrize("name", ["flag", "is_chief", "local_rank", "topology", "all_gather"])
+def test_the_names_of_variables_are_no_sign_of_replicas(name):
+    scope = {"keras": keras, "__name__": "script", name: 0.5}
+    exec(f"class Net(keras.Model):\n def train_step(self, x): return {name} + self.{name}", scope)
+    call = Call("fit", scope["Net"](), {})
+    assert not per_replica.seems_written_for_replicas(call, 2)
+    assert not per_replica.mentions_replicas(call)
+    assert not per_replica.mentions(call, "all_gather")
+
+
+def test_a_function_for_replicas_is_recognized_under_any_name():
+    scope = {"keras": keras, "__name__": "script", "scale": tf.nn.scale_regularization_loss}
+    exec("class Net(keras.Model):\n def train_step(self, x): return scale(x)", scope)
+    assert per_replica.seems_written_for_replicas(Call("fit", scope["Net"](), {}), 2)
+
+
+def test_distribute_has_the_arguments_of_the_strategy():
+    parameters = inspect.signature(tfdist.distribute).parameters
+    assert parameters == inspect.signature(tfdist.HierarchicalStrategy).parameters
+    assert parameters["sync_batch_norm"].default is False
+    with pytest.raises(TypeError, match=r"distribute\(\) got an unexpected .* 'shard'"):
+        tfdist.distribute(shard=True)
+    with refused(InvalidArgumentError, partition_steps="always", loss_reduction="sum"):
+        tfdist.distribute(partition_steps="always", loss_reduction="sum")

@@ -1,0 +1,15 @@
+"""What `cli/test_plan.py` shares with other tests."""
+
+from typer.testing import CliRunner
+
+from tfdist.cli.app import app
+
+NETWORK = {
+    "inside": {"latency_s": 1e-5, "bytes_per_s": 1e10},
+    "across": {"latency_s": 1e-4, "bytes_per_s": 1e8},
+    "add_bytes_per_s": 1e10,
+}
+
+
+def run(*argv):
+    return CliRunner().invoke(app, [str(argument) for argument in argv])

@@ -1,0 +1,11 @@
+"""What `comm/backends/test_device.py` shares with other tests."""
+
+import os
+
+import tfdist
+from tfdist.cluster.launch import COLLECTIVES
+
+
+def device_strategy(**options):
+    os.environ[COLLECTIVES] = "device"
+    return tfdist.HierarchicalStrategy(**options)

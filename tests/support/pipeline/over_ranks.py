@@ -1,0 +1,17 @@
+"""What `pipeline/test_over_ranks.py` shares with other tests."""
+
+import tfdist
+from tests.support.pipeline.pipeline_model import (
+    chain,
+    compiled,
+)
+from tfdist.pipeline import PipelineModel
+
+
+def over(ranks, build=chain, schedule="gpipe", optimizer=None, microbatches=2):
+    strategy = tfdist.HierarchicalStrategy(pipelined=ranks)
+    with strategy.scope():
+        model = compiled(
+            PipelineModel(build(), None, schedule, microbatches, "parameters"), optimizer
+        )
+    return strategy, model

@@ -1,0 +1,12 @@
+"""What `step/test_single_thread.py` shares with other tests."""
+
+
+def ancestors(op):
+    visited = set()
+    waiting = [op]
+    while waiting:
+        op = waiting.pop()
+        parents = {*op.control_inputs, *(tensor.op for tensor in op.inputs)}
+        waiting += parents - visited
+        visited |= parents
+    return visited

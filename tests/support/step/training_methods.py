@@ -1,0 +1,5 @@
+"""What `step/test_training_methods.py` shares with other tests."""
+
+from tests.support.versions import keras_3_before
+
+EMA_FREQUENCY = None if keras_3_before("3.16") else 3  # there it is refused

@@ -1,0 +1,15 @@
+"""What `xla/test_compiled_steps.py` shares with other tests."""
+
+import os
+import socket
+from unittest import mock
+
+import tfdist
+
+
+def on_two_hosts(**options):
+    """A strategy whose ranks take each other for different hosts."""
+    with mock.patch.object(socket, "gethostname", return_value=f"host-{os.getpid()}"):
+        strategy = tfdist.HierarchicalStrategy(**options)
+    assert strategy.topology.num_hosts == 2
+    return strategy
