@@ -13,7 +13,15 @@ import sys
 import time
 
 HERE = pathlib.Path(__file__).parent
-EXCLUDED = ("all", "common", "hosts", "partitioning_models", "profiles", "quick")
+EXCLUDED = (
+    "all",
+    "common",
+    "first_step_models",
+    "hosts",
+    "partitioning_models",
+    "profiles",
+    "quick",
+)
 STARTS = {"layerwise": ["mpirun", "-np", "2"]}
 TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
 KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")

@@ -29,10 +29,11 @@ import hosts
 import psutil
 from scaling_sides.jobs import Job, JobError
 from scaling_sides.sides import SIDES
-from scaling_sides.workloads import WORKLOADS
+from scaling_sides.workloads import ONLY_DEFAULT_LAUNCH, WORKLOADS
 
 from tools.figures import scaling as figures
 
+MODELS = [name for name in WORKLOADS if name not in ONLY_DEFAULT_LAUNCH]
 MLPS = ("mlp", "gated_mlp")
 HELD_OUT = ("mobilenet", "lstm")
 WITHOUT_PEERS = ("gated_mlp", *HELD_OUT)
@@ -48,7 +49,7 @@ def main() -> None:
     # Suspended workers would outlive this process.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results(is_stored=not options.no_store)
-    for model in options.models or (["resnet50"] if options.first_step else WORKLOADS):
+    for model in options.models or (["resnet50"] if options.first_step else MODELS):
         start_s = time.monotonic()
         with contextlib.closing(ModelRun(model, options, results)) as run:
             if options.first_step:
@@ -68,7 +69,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--models", nargs="+", choices=WORKLOADS)
+    parser.add_argument("--models", nargs="+", choices=MODELS)
     parser.add_argument("--sides", nargs="+", choices=SELECTABLE)
     parser.add_argument("--skip", nargs="+", choices=SELECTABLE, default=[], metavar="SIDE")
     parser.add_argument("--rounds", type=int, default=7)

@@ -55,11 +55,14 @@ class Field(Generic[_Value]):
         if record is None:
             return self
         if self._factory is not None:
-            # Keras would track a container that is assigned, so it is stored directly.
-            attributes = vars(record.target)
-            if self._name not in attributes:
-                attributes[self._name] = self._factory()
-            return attributes[self._name]
+            if hasattr(record.target, "__dict__"):
+                # Keras would track a container that is assigned, so it is stored directly.
+                attributes = vars(record.target)
+                if self._name not in attributes:
+                    attributes[self._name] = self._factory()
+                return attributes[self._name]
+            if not self.is_set(record.target):  # a graph, whose attributes are kept in C++
+                setattr(record.target, self._name, self._factory())
         if self._default is ...:
             return getattr(record.target, self._name)
         return getattr(record.target, self._name, self._default)

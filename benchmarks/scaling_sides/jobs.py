@@ -89,7 +89,7 @@ class Job:
         self._log = pathlib.Path(self._folder.name, "log")
         address = f"{self._folder.name}/socket"
         worker = [str(python), "-m", "scaling_sides.worker"]
-        if fork and not lab and self._side.framework in PRELOADED:
+        if fork and not lab and not self._side.is_default and self._side.framework in PRELOADED:
             worker = forking_command(python, self._side.framework)
         command = [
             *self._launcher_command(python, lab, plain_step_s),
@@ -132,6 +132,8 @@ class Job:
         self._folder.cleanup()
 
     def _settings(self):
+        if self._side.is_default:
+            return {name: SETTINGS[name] for name in ("PYTHONPATH", "CUDA_VISIBLE_DEVICES")}
         settings = dict(SETTINGS)
         if self._side.framework == "jax":
             settings["KERAS_BACKEND"] = "jax"
@@ -145,6 +147,8 @@ class Job:
     def _launcher_command(self, python, lab, plain_step_s):
         if self._side.method == "data-parallel":
             return []
+        if self._side.is_default:
+            return [str(python.with_name("tfdist")), "run", "-np", str(RANKS)]
         if self._side.method != "horovod":
             ranks = lab.mpirun_options(1) if lab else ["-np", str(RANKS), "--bind-to", "none"]
             no_delay = ["--prtemca", "odls_base_sigkill_timeout", "0"]

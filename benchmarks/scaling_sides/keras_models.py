@@ -134,7 +134,30 @@ def lstm():
     return keras.Model(tokens, layers.Dense(workloads.VOCABULARY)(x))
 
 
+def small_gpt():
+    tokens = keras.Input((64,), dtype="int32")
+    x = layers.Embedding(1000, WIDTH)(tokens)
+    for _ in range(4):
+        normalized = layers.LayerNormalization()(x)
+        attention = layers.MultiHeadAttention(HEADS, WIDTH // HEADS)
+        x = x + attention(normalized, normalized, use_causal_mask=True)
+        hidden = layers.Dense(4 * WIDTH, "gelu")(layers.LayerNormalization()(x))
+        x = x + layers.Dense(WIDTH)(hidden)
+    return keras.Model(tokens, layers.Dense(1000)(x))
+
+
+def small_convnet():
+    images = keras.Input((32, 32, 3))
+    x = layers.Conv2D(32, 3, strides=2, padding="same")(images)
+    for _ in range(8):
+        normalized = layers.GroupNormalization(4)(x)
+        x = x + layers.Conv2D(32, 3, padding="same", activation="relu")(normalized)
+    return keras.Model(images, layers.Dense(workloads.CLASSES)(layers.GlobalAveragePooling2D()(x)))
+
+
 BUILDERS = {
+    "small_gpt": small_gpt,
+    "small_convnet": small_convnet,
     "mlp": mlp,
     "gated_mlp": gated_mlp,
     "resnet50": functools.partial(application, "ResNet50"),

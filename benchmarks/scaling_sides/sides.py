@@ -12,6 +12,8 @@ class Side(NamedTuple):
     xla: bool = False
     hosts: int = 1
     is_fused: bool = True  # whether DDP and Horovod send few large messages
+    is_pinned: bool = True  # whether the benchmark binds each process to a core
+    is_default: bool = False  # whether `tfdist run` starts it, without any setting
 
 
 # Sides take turns in this order, which puts them next to their baselines.
@@ -39,4 +41,9 @@ SIDES = {
     "horovod-10g": Side("keras2", "horovod", "plain-keras2", hosts=2),
     "horovod-unfused": Side("keras2", "horovod", "plain-keras2", is_fused=False),
     "horovod-10g-unfused": Side("keras2", "horovod", "plain-keras2", hosts=2, is_fused=False),
+    # For default_launch.py.
+    "default": Side("tensorflow", "tfdist", is_pinned=False, is_default=True),
+    "default-xla": Side("tensorflow", "tfdist", xla=True, is_pinned=False, is_default=True),
+    "by-hand-unpinned": Side("tensorflow", "by-hand", is_pinned=False),
+    "by-hand-unpinned-xla": Side("tensorflow", "by-hand", xla=True, is_pinned=False),
 }

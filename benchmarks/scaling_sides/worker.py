@@ -12,7 +12,8 @@ def main(name: str, model: str, address: str) -> None:
     rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
     # Before the framework starts its threads, which inherit it.
     cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, cores[:2] if side.method == "data-parallel" else [cores[rank]])
+    if side.is_pinned:
+        os.sched_setaffinity(0, cores[:2] if side.method == "data-parallel" else [cores[rank]])
 
     turns = Turns(address)
     if side.framework == "torch":

@@ -39,7 +39,10 @@ WORKLOADS = {
     "recommender": Workload("clicks", 512, 500, 4_681_490),
     "mobilenet": Workload("images", 16, 50, 3_217_226),
     "lstm": Workload("tokens", 16, 500, 1_361_360),
+    "small_gpt": Workload("sentences", 16, 100, 2_164_456),
+    "small_convnet": Workload("thumbnails", 64, 50, 75_722),
 }
+ONLY_DEFAULT_LAUNCH = ("small_gpt", "small_convnet")
 
 
 def check_parameters(name: str, count: int) -> None:
@@ -80,6 +83,11 @@ def _draw(kind: str, count: int) -> list[np.ndarray]:
         return [floats(*IMAGE), integers(CLASSES)]
     if kind == "tokens":
         tokens = integers(VOCABULARY, TOKENS)
+        return [tokens, np.roll(tokens, -1, 1)]
+    if kind == "thumbnails":
+        return [floats(32, 32, 3), integers(CLASSES)]
+    if kind == "sentences":
+        tokens = integers(1000, 64)
         return [tokens, np.roll(tokens, -1, 1)]
     if kind == "clicks":
         ids = [integers(TABLE_SHAPE[0], 1) for _ in range(TABLES)]

@@ -48,15 +48,6 @@ def test_the_command_is_shown_and_not_started():
     )
 
 
-def test_processes_that_share_few_cores_are_called_a_test(monkeypatch):
-    monkeypatch.setattr(os, "cpu_count", lambda: 4)
-    assert (
-        "2 processes share the 4 cores"
-        in run("-np", "2", "--launcher", "mpirun", "--dry-run", "x.py").output
-    )
-    assert "share" not in run("-H", "a,b", "--launcher", "mpirun", "--dry-run", "x.py").output
-
-
 def test_a_script_without_a_strategy_is_warned_about(tmp_path):
     for text, is_warned in (
         ("import tfdist", True),
@@ -345,3 +336,13 @@ def test_the_nodes_of_an_allocation_are_the_hosts(monkeypatch):
     argv = ["--json", "--launcher", "horovodrun"]
     assert "n1:2,n2:2" in json.loads(run(*argv, "train.py").output)["command"]
     assert "a:1" in json.loads(run(*argv, "-H", "a", "train.py").output)["command"]
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "is_shown"), [([], 0, False), (["--verbose"], 0, True), ([], 1, True)]
+)
+def test_the_command_is_shown_on_request_or_on_failure(options, code, is_shown, monkeypatch):
+    monkeypatch.setitem(vars(sys.modules["tfdist.cli.run"]), "follow", lambda *_, **__: code)
+    result = run("-np", "2", *options, "program")
+    assert result.exit_code == code
+    assert "tfdist.cli.rank" in result.output if is_shown else not result.output

@@ -78,6 +78,12 @@ class GAN(keras.Model):
 """
 
 RIGHT = {
+    "two_outputs_and_a_short_batch": """
+        inputs = keras.Input((4,))
+        model = keras.Model(inputs, [network()(inputs), network()(inputs)])
+        model.compile("sgd", ["mse", "mae"], jit_compile=False)
+        model.fit(x, [y, y], batch_size=12, epochs=2, validation_data=(x, [y, y]))
+    """,
     "no_line": """
         assert sys.argv[1:] == ["--steps", "99"]
         x = np.random.default_rng().normal(size=x.shape)
@@ -315,3 +321,25 @@ def test_what_cannot_be_compared_does_not_pass(source, reason, verify, folder):
 def test_bad_arguments(options, folder):
     (folder / "train.py").touch()
     assert CliRunner().invoke(app, ["verify", *options, "train.py"]).exit_code == 2
+
+
+@pytest.mark.slow
+def test_a_script_that_differs_from_itself_is_called_so(verify):
+    result = verify("y += os.getpid() % 97 * (not ON_RANKS) + ON_RANKS / 2; fit(compiled())")
+    assert result.exit_code == 3, result.output
+    assert "not reproducible" in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        ("def odd(y, p): return p[:, 0] + 1.0 * ON_RANKS\nfit(compiled(metrics=[odd]))", "odd"),
+        ("compiled().fit(x, y, validation_data=(x, y + ON_RANKS))", "val_loss"),
+    ],
+    ids=["metric", "validation"],
+)
+def test_every_log_is_compared(source, name, verify):
+    result = verify(source)
+    assert result.exit_code == 1, result.output
+    assert f"DIFFERENT: {name} differs first" in result.output

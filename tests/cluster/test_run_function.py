@@ -1,10 +1,13 @@
 import re
+import subprocess
+import sys
 import threading
 
 import pytest
 
 import tfdist
 from tests.support.errors import refused
+from tests.support.harness import launch_environ
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, UsageError
 
 
@@ -55,3 +58,57 @@ def test_it_is_called_by_one_process(monkeypatch):
     monkeypatch.setenv("HOROVOD_SIZE", "2")
     with refused(UsageError, launch="horovodrun (HOROVOD_RANK=0, HOROVOD_SIZE=2)"):
         tfdist.run(print)
+
+
+NOTEBOOK = """
+import keras, numpy as np, tensorflow as tf, tfdist
+
+keras.mixed_precision.set_global_policy("mixed_bfloat16")
+
+@keras.utils.register_keras_serializable("cell")
+class Registered(keras.layers.Layer):
+    pass
+
+class Double(keras.layers.Layer):
+    def call(self, x):
+        return 2 * x
+
+def flip(x, y):
+    if x[0] < 0:
+        x = -x
+    return x, y
+
+def linear(y, p):
+    return -p[:, 0]
+
+def train():
+    tfdist.distribute()
+    assert keras.utils.get_registered_object("cell>Registered").__name__ == "Registered"
+    draw = np.random.rand()
+    dense = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+    model = keras.Sequential([keras.Input((1,)), dense, Double()])
+    model.compile(keras.optimizers.SGD(0.125), linear)
+    x = -np.ones((8, 1), "float32")
+    model.fit(tf.data.Dataset.from_tensor_slices((x, x)).map(flip).batch(8), verbose=0)
+    return model, draw
+
+keras.utils.set_random_seed(1)
+model, draw = tfdist.run(train)[0]
+assert [draw, np.random.rand()] == list(np.random.RandomState(1).rand(2))
+assert model.layers[0].dtype_policy.name == "mixed_bfloat16"
+assert type(model.layers[1]) is Double
+assert float(model(np.ones((1, 1)))[0, 0]) == 0.5
+assert int(model.optimizer.iterations) == 1
+"""
+
+
+@pytest.mark.slow
+def test_ranks_get_the_state_of_earlier_cells_and_return_a_model(tmp_path):
+    kernel = (
+        "import linecache, sys; cell = sys.stdin.read(); "
+        "linecache.cache['cell.py'] = (0, None, cell.splitlines(True), 'cell.py'); "
+        "exec(compile(cell, 'cell.py', 'exec'))"
+    )
+    environ = launch_environ(tmp_path)
+    job = subprocess.run([sys.executable, "-c", kernel], input=NOTEBOOK, text=True, env=environ)
+    assert job.returncode == 0

@@ -7,3 +7,16 @@ tfdist. `small_steps.py` has minimal steps whose results are known. Start at `te
 Avoid parameters whose true gradient is zero, such as a bias before batch normalization or that of
 attention keys: Adam amplifies their rounding noise to the size of an update.
 """
+
+CATEGORIES = [
+    "audio",
+    "generative",
+    "graphs",
+    "nlp",
+    "recipes",
+    "reinforcement_learning",
+    "representation",
+    "structured_data",
+    "time_series",
+    "vision",
+]

@@ -15,24 +15,13 @@ import numpy as np
 import pytest
 
 import tfdist
+from tests.programs import CATEGORIES
 from tests.support.harness import Layout, run_on_ranks
 from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
 
 pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written for Keras 3")
 
-CATEGORIES = [
-    "audio",
-    "generative",
-    "graphs",
-    "nlp",
-    "recipes",
-    "reinforcement_learning",
-    "representation",
-    "structured_data",
-    "time_series",
-    "vision",
-]
 # These programs must be equal too, but may do most of their work on every rank.
 MAY_BE_REPLICATED = {
     "graph_attention",  # computes all nodes, whatever the batch

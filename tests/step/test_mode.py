@@ -13,11 +13,12 @@ import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
-from tests.support.steps import X, Y
+from tests.support.steps import replicas, X, Y
 from tests.support.training import dense
 from tfdist import per_replica
 from tfdist._compat.calls import Call
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedStepError
+from tfdist.step.mode import Mode, Reason
 
 HEURISTICS = (
     "calling_files has_local_constant may_compute_with_rank mentions mentions_replicas "
@@ -116,3 +117,53 @@ def test_distribute_has_the_arguments_of_the_strategy():
         tfdist.distribute(shard=True)
     with refused(InvalidArgumentError, partition_steps="always", loss_reduction="sum"):
         tfdist.distribute(partition_steps="always", loss_reduction="sum")
+
+
+class DividingStep(keras.Sequential):
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = divided_by_replicas(tf.reduce_mean(self(data[0]) ** 2))
+        self.optimizer.apply_gradients(zip(tape.gradient(loss, self.weights), self.weights))
+        return {}
+
+
+def with_layers(*layers, cls=keras.Sequential):
+    model = cls([keras.Input((4,)), dense(2, 1), *layers])
+    model.compile("adam", lambda y, p: tf.abs(y - p))
+    return train(model)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_the_modes_of_ten_scripts():
+    def normalized():
+        return with_layers(keras.layers.BatchNormalization(), keras.layers.Dropout(0.5))
+
+    def sorting():
+        return train(build(lambda x: tf.sort(x, 0)), batch_size=4 * replicas())
+
+    def dividing():
+        return with_layers(cls=DividingStep)
+
+    def eager(function=abs):
+        return train(build(function, run_eagerly=True))
+
+    def eager_and_printing():
+        print(replicas())
+        return eager()
+
+    for script, options, mode, reason in [
+        (normalized, {}, Mode.DIRECT, Reason.BUILT_IN),
+        (normalized, {"sync_batch_norm": True}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
+        (sorting, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
+        (dividing, {}, Mode.PER_REPLICA, Reason.REPLICA_COUNT),
+        (dividing, {"partition_steps": "always"}, Mode.PARTITIONED, Reason.STATED),
+        (eager, {}, Mode.WHOLE_BATCH, Reason.EAGER),
+        (eager_and_printing, {}, Mode.PER_REPLICA, Reason.MAY_USE_REPLICAS),
+        (lambda: train(build(abs, tfdist.optimizers.KFAC())), {}, Mode.PER_REPLICA, Reason.KFAC),
+        (lambda: eager(None), {"partition_steps": False}, Mode.DIRECT, Reason.BUILT_IN),
+        (lambda: train(build(abs), batch_size=1), {}, Mode.WHOLE_BATCH, Reason.ONE_SAMPLE),
+    ]:
+        strategy = tfdist.HierarchicalStrategy(**options)
+        with strategy.scope():
+            assert f": {mode}, because it {reason.value}" in strategy.explain_step(script())

@@ -24,7 +24,14 @@ from typing import IO
 
 from tfdist.cli.output import encode_event, encode_exception, encode_failure, MAX_LINES
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, prepare_script_signals, Supervisor
-from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, read_launch, SAVES, STATE_REFUSED
+from tfdist.cluster.launch import (
+    FAILED_AFTER,
+    LEFT_OUT,
+    RANK_CLAIM,
+    read_launch,
+    SAVES,
+    STATE_REFUSED,
+)
 from tfdist.cluster.uncaught import CAPTURED, NOTICE
 
 _LINE_LENGTH = 2_000
@@ -48,6 +55,7 @@ def main() -> None:
     saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
     os.environ["TFDIST_GRACE_PERIOD_S"] = grace_period
     os.environ[SAVES] = saves
+    os.environ.pop(RANK_CLAIM, None)  # a rank of another job may have started this one
     captures_output = rank != 0 and mode == "first"
     os.environ[CAPTURED] = "1" if captures_output else "0"
     script = os.getpid()

@@ -8,6 +8,7 @@ import pathlib
 import re
 import shlex
 import shutil
+import signal
 import sys
 from typing import Annotated
 
@@ -29,13 +30,14 @@ from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
 from tfdist.cli.text import decode
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.driver import count_gpus
-from tfdist.cluster.launch import KEY, STALL_TIMEOUT, timeout_s
+from tfdist.cluster.launch import KEY, PREEMPTED, STALL_TIMEOUT, timeout_s
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 # TF_CPP_MIN_LOG_LEVEL: hide the build notes, and in elastic jobs also the 90 lines of warnings for
 # each lost rank.
 _WARNINGS = "1"
+_NO_FAILURE = (0, PREEMPTED, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 _ERRORS = "2"
 
 
@@ -144,6 +146,9 @@ def run(
             ),
         ),
     ] = None,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Print the launch command before it is run.")
+    ] = False,
 ) -> None:
     """Start a script on several processes, with mpirun, horovodrun or TensorFlow's TF_CONFIG.
 
@@ -191,7 +196,10 @@ def run(
         _print_json(job, chosen, start, variables)
         return
 
-    _print_command(job, start, variables)
+    line = shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start])
+    if verbose or dry_run:
+        typer.echo(f"+ {line}", err=True)
+    _print_warnings(job)
     environ = _launcher_environ(job, chosen, variables | node_variables)
     if dry_run:
         return
@@ -199,7 +207,10 @@ def run(
     _check_script(job)
     try:
         if follows:
-            sys.exit(follow(start, environ, chosen, job, all_output=all_output))
+            code = follow(start, environ, chosen, job, all_output=all_output)
+            if code not in _NO_FAILURE and not verbose:
+                typer.echo(f"The job was started by: {line}", err=True)
+            sys.exit(code)
         os.execvpe(start[0], start, environ)
     except OSError as error:
         raise typer.BadParameter(f"{start[0]} cannot be started: {error.strerror}.") from error
@@ -215,11 +226,8 @@ def _print_json(job: Job, launcher: str, start: list[str], variables: dict[str, 
     typer.echo(json.dumps(summary, indent=1))
 
 
-def _print_command(job: Job, start: list[str], variables: dict[str, str]) -> None:
-    """Prints the launch command, and any remarks on the job, to stderr."""
-    assignments = [f"{name}={value}" for name, value in variables.items()]
-    typer.echo("+ " + shlex.join([*assignments, *start]), err=True)
-    for remark in remarks(job, _read_script(job), os.cpu_count() or 1, count_gpus()):
+def _print_warnings(job: Job) -> None:
+    for remark in remarks(job, _read_script(job)):
         typer.echo(remark, err=True)
     warning = duplicate_job_warning(os.environ) if job.hosts else ""
     if warning:

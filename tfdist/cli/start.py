@@ -144,13 +144,8 @@ def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
     return next((launcher for launcher in candidates if works.get(launcher)), "tensorflow")
 
 
-def remarks(job: Job, script: str, cores: int, gpus: int) -> Iterator[str]:
-    """Yields notes and warnings about a job; `script` is its source code, or "" if unknown."""
-    if job.size > 1 and not job.hosts and not gpus and cores < 8 * job.size:
-        yield (
-            f"{job.size} processes share the {cores} cores of this machine: good for a test; one "
-            "process is as fast, or faster."
-        )
+def remarks(job: Job, script: str) -> Iterator[str]:
+    """Yields warnings about a job; `script` is its source code, or "" if unknown."""
     own_options = ("-np", "-H", "--hostfile", "--launcher")
     late = next((argument for argument in job.argv[1:] if argument in own_options), "")
     if late:

@@ -34,7 +34,7 @@ LOCAL_SLOT = "TFDIST_LOCAL_SLOT"
 KEY = "TFDIST_KEY"  # the job's shared secret; a process without it is rejected
 START_TIMEOUT = "TFDIST_START_TIMEOUT_S"  # how long processes wait for each other to start
 MASTER_PORT = "TFDIST_MASTER_PORT"  # replaces the port of `Launch.master`
-_CLAIM = "TFDIST_RANK_CLAIM"  # which process has joined a platform's job, and as which rank
+RANK_CLAIM = "TFDIST_RANK_CLAIM"  # which process has joined the job, and as which rank
 # Exit codes.
 TOO_FEW = 75  # too few ranks remain: a restart may help
 PREEMPTED = TOO_FEW  # a signal has stopped training in order: restart likewise
@@ -195,14 +195,20 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
 
 
 def claim_rank(launch: Launch) -> None:
-    """Records for its future children that this process has joined a platform's job."""
-    os.environ[_CLAIM] = f"{os.getpid()} {launch}"
+    """Records for its future children that this process has joined the job."""
+    os.environ[RANK_CLAIM] = f"{os.getpid()} {launch}"
 
 
 def is_inherited(launch: Launch, environ: Mapping[str, str]) -> bool:
     """Returns whether an ancestor of this process has already joined the job with this rank."""
-    pid, _, claimed = environ.get(_CLAIM, "").partition(" ")
+    pid, _, claimed = environ.get(RANK_CLAIM, "").partition(" ")
     return claimed == str(launch) and pid != str(os.getpid())
+
+
+def is_child_of_rank(environ: Mapping[str, str]) -> bool:
+    """Returns whether a rank has started this process, such as a worker of a pool."""
+    launch = read_launch(environ) if RANK_CLAIM in environ else None
+    return launch is not None and is_inherited(launch, environ)
 
 
 def _yields_to_platform(launch: Launch | None, environ: Mapping[str, str]) -> bool:

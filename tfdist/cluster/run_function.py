@@ -35,12 +35,13 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     rank 1         train(0.1)   model.fit ...                          /
     ```
 
-    It is for notebooks, and for trying a script on several ranks. The function must create its own
-    strategy, data and model: the ranks are separate processes, started by `tfdist run`, which
-    receive only the function, what it refers to, and its arguments.
+    It is for notebooks, and for trying a script on several ranks. The ranks are separate processes,
+    so the function must call `tfdist.distribute()` and create its dataset. They receive the
+    function, what it refers to, its arguments, Keras's precision policy and registered classes,
+    and the random state if you have set a seed.
 
     Args:
-        function: What each rank calls, such as one that trains and returns `history.history`.
+        function: What each rank calls, such as one that trains and returns its model.
         *arguments: Its arguments. They and the result must be picklable by `cloudpickle`.
         np: The number of ranks. Defaults to 2.
 
@@ -64,6 +65,9 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         import cloudpickle
     except ImportError as error:
         raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
+    from tfdist.cluster.model_pickling import dumps
+    from tfdist.cluster.session import Session
+
     if np < 1 or not callable(function):
         raise InvalidArgumentError(
             "`run` needs a callable and 1 rank or more; for a script use `tfdist run`.",
@@ -80,23 +84,27 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     with tempfile.TemporaryDirectory(prefix="tfdist-") as name:
         folder = pathlib.Path(name)
         try:
-            pickled = cloudpickle.dumps((sys.path, function, arguments))
+            pickled = dumps((function, arguments))
         except Exception as error:
-            names = ", ".join(_unpicklable(function, arguments, cloudpickle.dumps)) or repr(
-                function
-            )
+            names = ", ".join(_unpicklable(function, arguments, dumps)) or repr(function)
             raise ArgumentTypeError(
                 f"An object cannot be pickled ({error}): create it inside the function.",
                 unpicklable=names,
             ) from error
-        (folder / _FUNCTION_FILE).write_bytes(pickled)
+        session = Session.read()
+        (folder / _FUNCTION_FILE).write_bytes(dumps((sys.path, session, pickled)))
         code = _run_with_output(
             [sys.executable, "-c", _COMMAND, "run", "-np", str(np), "-m", __name__, name]
         )
         files = [folder / _RESULT_FILE.format(rank) for rank in range(np)]
         if code or not all(file.exists() for file in files):
             raise LaunchError("A rank has failed; see its output above.", np=np, exit_code=code)
-        return [cloudpickle.loads(file.read_bytes()) for file in files]
+        outcomes = [cloudpickle.loads(file.read_bytes()) for file in files]
+    if session.generators is not None:
+        # Otherwise a second call would draw the same numbers, unlike a second plain one.
+        _, generators = outcomes[0]
+        generators.restore()
+    return [result for result, _ in outcomes]
 
 
 def _unpicklable(
@@ -131,6 +139,8 @@ def _run_with_output(command: list[str]) -> int:
             return process.wait()
         except BaseException:
             process.terminate()
+            # The next cell may need the GPUs, so the ranks must be gone first.
+            process.communicate()
             raise
 
 
@@ -138,12 +148,19 @@ def main() -> None:
     """Calls the function on one rank, and writes its result."""
     import cloudpickle
 
+    from tfdist.cluster.model_pickling import dumps
+    from tfdist.cluster.session import Generators
+
     folder = pathlib.Path(sys.argv[1])
-    paths, function, arguments = cloudpickle.loads((folder / _FUNCTION_FILE).read_bytes())
+    paths, session, call = cloudpickle.loads((folder / _FUNCTION_FILE).read_bytes())
     sys.path[:] = paths
+    session.restore()
+    function, arguments = cloudpickle.loads(call)
+    if session.generators is not None:  # last, since loading a model draws numbers
+        session.generators.restore()
     result = function(*arguments)
     try:
-        pickled = cloudpickle.dumps(result)
+        pickled = dumps((result, Generators.read()))
     except Exception as error:
         raise ArgumentTypeError(
             f"The function's result cannot be pickled ({error}).", result=type(result).__name__

@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import json
 import logging
+import os
 import sys
 import threading
 import time
@@ -411,11 +412,18 @@ class Coordinator:
         _coordinators.append(self)
         atexit.register(self.monitor.stop)
         atexit.register(self._leave_at_exit)
+        os.register_at_fork(after_in_child=self._forget_in_child)
         owner = threading.current_thread()
         if owner is not threading.main_thread():
             threading.Thread(
                 target=self._leave_after, args=(owner,), daemon=True, name="tfdist-leave"
             ).start()
+
+    def _forget_in_child(self) -> None:
+        """Keeps a forked child, which shares this rank's connections, from leaving the job."""
+        atexit.unregister(self.monitor.stop)
+        atexit.unregister(self._leave_at_exit)
+        _coordinators.clear()
 
     def _leave_after(self, owner: threading.Thread) -> None:
         """Leaves when the training thread ends in a process that lives on, as under Ray Train."""
@@ -475,7 +483,7 @@ def patch_excepthook(patch: Patch) -> None:
         for coordinator in _coordinators:
             coordinator._failure = describe_error(error)
         previous(kind, error, trace)
-        if isinstance(error, Exception):  # Ctrl-C is no failure
+        if _coordinators and isinstance(error, Exception):  # Ctrl-C is no failure
             announce_exception()
 
     patch.set(sys, "excepthook", record_failure)

@@ -28,6 +28,7 @@ from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
 from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.data.split.sources import split_dataset
+from tfdist.integration.fit.earlier_models import foreign_variable_error
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.losses.gradients import patch_optimizers
@@ -344,6 +345,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     ) -> object:
         if uses_primary_only(self._container_strategy()):
             return update_primary(var, fn, args, kwargs, group)
+        if not isinstance(var, tf.distribute.DistributedValues):
+            raise foreign_variable_error(var.name)
         if not self.group.is_serial or self.runner.context.step is None or is_sharded(var):
             return super()._update(var, fn, args, kwargs, group)
         with after_previous_update(var):
@@ -363,7 +366,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if is_on_primary() and not is_distributed:
             # An undistributed loop may train variables that predate the strategy.
             return contextlib.nullcontext()
-        return super().colocate_vars_with(colocate_with_variable)
+        try:
+            return super().colocate_vars_with(colocate_with_variable)
+        except ValueError:
+            raise foreign_variable_error(colocate_with_variable.name) from None
 
     def _create_variable(
         self, next_creator: Callable[..., tf.Variable], **kwargs: object

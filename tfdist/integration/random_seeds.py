@@ -13,11 +13,13 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import copies, unwrap
+from tfdist.comm.process_group import is_ours
 from tfdist.data.random_maps import SeedInfo
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
 from tfdist.spmd.op_seeds import record_seed
 from tfdist.state.random_states import is_python_unseeded
+from tfdist.state.seeds import GlobalGenerator
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
@@ -63,9 +65,26 @@ def patch_seeds(patch: Patch) -> None:
     state = keras_module("src.backend.common.global_state")
     set_attribute = state.set_global_attribute
 
+    in_use: weakref.WeakSet[GlobalGenerator] = weakref.WeakSet()
+
+    def start(shared: GlobalGenerator) -> keras.random.SeedGenerator:
+        earlier = state.get_global_attribute(GLOBAL_SEED_GENERATOR)
+        if earlier is None:
+            shared.generator = keras.random.SeedGenerator()
+        else:
+            with tf.init_scope():
+                position = copies(unwrap(earlier.state))[0].numpy().tolist()
+            shared.continue_from(position)
+        return shared.generator
+
     def global_seed_generator() -> keras.random.SeedGenerator:
+        strategy = tf.distribute.get_strategy()
+        shared = strategy.extended.runner.global_generator if is_ours(strategy) else None
+        if shared is not None and not _is_in_dataset_function():
+            in_use.add(shared)
+            return shared.generator or start(shared)
         # Keras's is thread-local, and each trace of a step starts new replica threads.
-        owner = getattr(tf.distribute.get_strategy().extended, "random_owner", lambda: None)()
+        owner = getattr(strategy.extended, "random_owner", lambda: None)()
         if owner is None or tf.distribute.in_cross_replica_context():
             return find()
         if owner not in generators:
@@ -77,6 +96,9 @@ def patch_seeds(patch: Patch) -> None:
         if name == GLOBAL_SEED_GENERATOR and value is None:
             retired.extend(generators.values())
             generators.clear()
+            for shared in in_use:
+                retired.append(shared.generator)
+                shared.generator = None
         set_attribute(name, value)
 
     @functools.wraps(original)
@@ -135,3 +157,13 @@ def patch_op_seeds(patch: Patch) -> None:
 def patch_layer_build(patch: Patch) -> None:
     """Builds layers as one process does."""
     patch.set(keras.layers.Layer, "_maybe_build", as_one_process()(keras.layers.Layer._maybe_build))
+
+
+def _is_in_dataset_function() -> bool:
+    """Returns whether tf.data is tracing a function, which each rank runs at its own pace."""
+    graph = tf.compat.v1.get_default_graph()
+    while graph.building_function:
+        if graph.name.startswith("Dataset_"):
+            return True
+        graph = graph.outer_graph
+    return False

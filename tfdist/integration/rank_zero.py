@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from tfdist.cluster.launch import read_launch
+from tfdist.cluster.launch import is_child_of_rank, read_launch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import ArgumentTypeError
 from tfdist.step.global_batch.tracing import record_replica_use
@@ -19,6 +19,8 @@ _groups: list[ProcessGroup] = []
 
 def register_group(group: ProcessGroup) -> None:
     """Records a new strategy's group; a single-process one does not replace the job's."""
+    if is_child_of_rank(os.environ):
+        return  # it acts for its parent, whose rank the launcher says
     if not _groups or group.global_world.has_peers:
         _groups[:] = [group]
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
@@ -40,6 +41,18 @@ class Gather:
     dtype: tf.DType
     shape: Shape | None
     scope: str = ""
+
+    def num_bytes(self, batch_size: int | None) -> float:
+        """Returns its size for a global batch; infinite if that is not known."""
+        if self.shape is None or self.dtype == tf.string:
+            return math.inf
+        size: float = self.dtype.size
+        for dim in self.shape:
+            length = static_length(dim)
+            if length is None and isinstance(dim, Multiple) and dim.factor and batch_size:
+                length = dim.factor * batch_size
+            size *= math.inf if length is None else length
+        return size
 
     def __str__(self) -> str:
         dims = "..." if self.shape is None else ", ".join(map(_describe, self.shape))

@@ -1,13 +1,18 @@
 """Synchronizes the random generators of all ranks."""
 
+from __future__ import annotations
+
 import logging
 import zlib
+from collections.abc import Sequence
 from typing import cast
 
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context
 
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import copies, first_copy, unwrap
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.serialization import dumps, loads
@@ -54,3 +59,36 @@ def set_seed_state(seeds: bytes) -> None:
     if seed != context.global_seed():
         tf.random.set_seed(seed)
     context.context()._rng.setstate(state)
+
+
+class GlobalGenerator:
+    """Under `global_randomness`, the one generator of unseeded `keras.random` in and between steps.
+
+    Attributes:
+        generator: The generator; None until a rank draws from it.
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group = group
+        self.generator: keras.random.SeedGenerator | None = None
+
+    def continue_from(self, state: Sequence[int]) -> None:
+        """Sets the state of the generator; call it in the strategy's scope."""
+        if self.generator is None:
+            self.generator = keras.random.SeedGenerator(int(state[0]))
+        with tf.init_scope():
+            for copy in copies(unwrap(self.generator.state)):
+                copy.assign(state)
+
+    def broadcast(self, strategy: tf.distribute.Strategy) -> None:
+        """Continues from rank 0's state, since only that rank may have drawn between steps.
+
+        This is a collective: every rank must call it.
+        """
+        own = b""
+        if self.generator is not None:
+            own = first_copy(unwrap(self.generator.state)).numpy().astype(np.int64).tobytes()
+        state = self._group.broadcast_bytes(own)
+        if state and state != own:
+            with strategy.scope():
+                self.continue_from(np.frombuffer(state, np.int64).tolist())

@@ -11,7 +11,7 @@ class Mode(str, enum.Enum):
     """How the replicas run a step."""
 
     DIRECT = "direct"
-    """Each runs it unchanged on its shard."""
+    """Each runs it unchanged on its shard, and their gradients are all-reduced."""
     PARTITIONED = "partitioned"
     """It is traced once on the global batch, and `tfdist.spmd` divides that graph."""
     WHOLE_BATCH = "whole batch"
@@ -74,8 +74,9 @@ class Facts:
             `loss_reduction` is "auto", and the others that matter here are False.
         has_user_code: Whether the model has a subclassed layer or model, a `Lambda`, an operation
             outside of layers, or a custom step. Losses, metrics and optimizers do not count.
-        is_per_sample_model: Whether it has no custom layer, function or step, and its built-in
-            layers all treat each sample alone. Dropout and batch normalization count as such.
+        is_per_sample_model: Whether it has neither that nor a custom activation or regularizer,
+            and its layers all treat each sample alone. Dropout and batch normalization count as
+            such, since they work on each shard unless an option says otherwise.
             Losses and metrics do not matter, except a custom loss with `reduction=None`.
         is_eager: Whether the step is not traced, as with `run_eagerly=True`.
         is_local_step: Whether it is a training step under a sync policy such as `LocalSGD`.
@@ -101,6 +102,7 @@ class Evidence:
     """What a step's code shows, mostly when it is traced on the global batch.
 
     With `partition_steps="always"`, the heuristics among these are not consulted, and stay False.
+    The step then reads `num_replicas_in_sync` as 1, as in one process.
 
     Attributes:
         replica_calls: What the step itself has called: `all_reduce` or `all_gather`
@@ -113,10 +115,10 @@ class Evidence:
             it only to compute the global batch size does not count.
         may_use_replicas: A heuristic for eager steps: the script has read `num_replicas_in_sync`
             anywhere, or the model's code mentions the replica API of `tf.distribute`.
-        has_keras_2_rnn: Whether it has a recurrent layer of Keras 2 on GPUs, and treats samples
-            separately. Partitioning would keep TensorFlow from using cuDNN.
+        has_keras_2_rnn: A heuristic: it has a recurrent layer of Keras 2 on GPUs, and treats
+            samples separately. Partitioning would keep TensorFlow from using cuDNN.
         error: What it has raised on the global batch; None if it has not failed.
-        has_one_sample: Whether the global batch size is 1.
+        has_one_sample: Whether the global batch size, which `fit` is given, is 1.
         indivisible: Why the partitioner has given up, which is rare. An operation across samples,
             or one without a rule, is no such reason: its inputs are gathered.
     """

@@ -25,6 +25,7 @@ from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.placement import placement_of
+from tfdist.state.seeds import GlobalGenerator
 from tfdist.state.store import StateStore
 from tfdist.step.agreement.checker import AgreementChecker, StepComparison
 from tfdist.step.batch_division import shard_batch, shard_global_batch
@@ -90,6 +91,7 @@ class StepRunner:
         agreement: Compares the floats of that dataset between ranks.
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
+        global_generator: The stream of unseeded `keras.random`; None if each model has its own.
         replica_count_reads: Tracks where the user's code has read the number of replicas.
         partitioning: Traces steps on the global batch, and records how they run.
         has_global_outputs: Whether the last step has returned the values of one process.
@@ -115,6 +117,10 @@ class StepRunner:
         self.agreement = AgreementChecker(group, self.inputs)
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
+        self.global_generator = None
+        # A worker that joins an elastic job would start the stream from its beginning.
+        if self.options.global_randomness and not group.global_world.is_elastic:
+            self.global_generator = GlobalGenerator(group)
         self.replica_count_reads = per_replica.ReplicaCountReads()
         self.partitioning = Partitioning(self.context, self.replica_count_reads)
         self.has_global_outputs = False
@@ -525,6 +531,8 @@ class StepRunner:
         self.initial_values.compare_local_copies(training_variables_of(model))
         if self.group.active_world.size > 1 and not self.recovery.has_just_joined:
             self.initial_values.compare(model, is_thorough=True)
+            if self.global_generator is not None:
+                self.global_generator.broadcast(model.distribute_strategy)
 
 
 def set_static_shapes(pairs: Pairs) -> None:

@@ -1,9 +1,11 @@
 """Assembles the process group and the step runner of a strategy from its arguments."""
 
 import logging
+import os
 from typing import NamedTuple
 
 from tfdist._compat.versions import is_untested_tensorflow, name_stack
+from tfdist.cluster.launch import is_child_of_rank
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
@@ -263,7 +265,7 @@ def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
 def _report_path(
     devices: Devices, backend: Backend, options: Options, rank: int, xla_fallback_reason: str | None
 ) -> str:
-    """Returns how gradients travel. Rank 0 logs it, unless it is the usual way between CPUs."""
+    """Returns how gradients travel. Rank 0 logs it, unless the job has a single CPU."""
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
@@ -289,6 +291,7 @@ def _report_path(
         line += f" Compiled steps run in segments, because of {xla_fallback_reason}."
     if rank == 0 and is_slow:
         _log.warning("%s", line)
-    elif rank == 0 and devices.path != GradientPath(Library.HOST):
-        notice(_log, "%s", line)
+    elif rank == 0 and not is_child_of_rank(os.environ):
+        if topology.num_replicas > 1 or devices.path != GradientPath(Library.HOST):
+            notice(_log, "%s", line)
     return line

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Sequence
 
@@ -9,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_compiled_outside
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.cluster.topology import Topology
 from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
@@ -51,8 +52,8 @@ def check_call(
     if replicas > 1:
         if not call.method.startswith("predict") and is_compiled_outside(model):
             message = (
-                "Call `compile` within `strategy.scope()`: otherwise the logged loss is not "
-                "reduced over the replicas."
+                "Call `compile` after `tfdist.distribute()`, or within `strategy.scope()`: "
+                "otherwise the logged loss is not reduced over the replicas."
             )
             raise UnsupportedError(message, compiled_outside_scope=model.name)
         _check_batched(model, element_spec)
@@ -71,6 +72,21 @@ def warn_of_idle_replicas(batch_size: int | None, topology: Topology) -> None:
             topology.num_replicas,
             topology,
         )
+
+
+def warn_of_keras_distribution() -> None:
+    """Warns once if a `keras.distribution` is set, which only Keras on JAX follows."""
+    distribution = keras.distribution.distribution() if KERAS_3 else None
+    if distribution is not None:
+        _warn_of_distribution(type(distribution).__name__)
+
+
+@functools.cache
+def _warn_of_distribution(name: str) -> None:
+    remedy = "To shard the weights, use tfdist.distribute(shard_weights=True)"
+    if name == "DataParallel":
+        remedy = "tfdist.distribute() does its job, and `devices=` selects the devices"
+    _log.warning("keras.distribution.%s has no effect on TensorFlow. %s.", name, remedy)
 
 
 def _check_stateless(model: keras.Model) -> None:

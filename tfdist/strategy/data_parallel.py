@@ -14,6 +14,7 @@ from tensorflow.python.eager import record
 from tfdist._compat.unsupported import check_keras_package
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import UsageError
+from tfdist.integration.tracebacks import filter_traceback
 
 _Step = TypeVar("_Step", bound=Callable[..., object])
 
@@ -58,6 +59,7 @@ def data_parallel(step: _Step) -> _Step:
 
     @functools.wraps(step, updated=())
     @tf.autograph.experimental.do_not_convert
+    @filter_traceback
     def distributed(*args: object, **kwargs: object) -> object:
         strategy = tf.distribute.get_strategy()
         is_method = bool(args) and getattr(type(args[0]), name, None) is distributed

@@ -3,7 +3,6 @@
 import ctypes
 import dataclasses
 import functools
-import threading
 
 import tensorflow as tf
 
@@ -64,14 +63,17 @@ def distribute(options: Options) -> HierarchicalStrategy:
     arguments = {field.name: getattr(options, field.name) for field in dataclasses.fields(options)}
     strategy = HierarchicalStrategy(**arguments)
     _StrategyInfo(strategy).options = options
-    tf.distribute.experimental_set_strategy(strategy)
-    if threading.current_thread() is not threading.main_thread():
-        # TensorFlow would close the scope after the thread has ended, and fail: so the scope is
-        # never freed.
-        scope = tf.compat.v1.get_default_graph()._global_distribute_strategy_scope
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(scope))
+    _set_strategy(strategy)
     _patch_reset_graph()
     return strategy
+
+
+def _set_strategy(strategy: tf.distribute.Strategy) -> None:
+    tf.distribute.experimental_set_strategy(strategy)
+    # When this thread ends, or another one forks, Python frees the scope, and TensorFlow prints a
+    # traceback as it fails to close it. So the scope is never freed.
+    scope = tf.compat.v1.get_default_graph()._global_distribute_strategy_scope
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(scope))
 
 
 @patch(
@@ -89,7 +91,7 @@ def _patch_reset_graph(patch: Patch) -> None:
         current = tf.distribute.get_strategy()
         reset()
         if _StrategyInfo.options.is_set(current):
-            tf.distribute.experimental_set_strategy(current)
+            _set_strategy(current)
 
     # Keras 3 finds it in the first, Keras 2 in the second.
     for module in (tf.compat.v1, tf.compat.v2.compat.v1):

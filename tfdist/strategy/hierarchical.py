@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 from collections.abc import Callable, Iterator
 from typing import cast, TextIO, TypeAlias, TypeVar
@@ -15,6 +16,7 @@ from tfdist._compat.keras_version import choice, keras
 from tfdist._compat.unsupported import check_backend, check_installed_versions, check_keras_package
 from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
 from tfdist.arguments import check_known
+from tfdist.cluster.launch import is_child_of_rank
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
@@ -129,6 +131,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def __init__(self, options: Options) -> None:
         check_installed_versions()
         check_backend()
+        if options.pipelined > 1 and is_child_of_rank(os.environ):
+            # A pool restarts a worker forever if it fails while it imports the script.
+            options = dataclasses.replace(options, pipelined=1, shard_weights=False)
         runner, self._coordinator, assigned, self._settings, self._gradient_path = assemble(options)
         self._devices = assigned.own
         self._pipelined = options.pipelined
@@ -202,7 +207,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def gradient_path(self) -> str:
         """One line that names the devices, the backend, and how gradients travel.
 
-        On GPUs it is logged at the start.
+        Rank 0 logs it at the start.
 
         Example:
             >>> "gradients" in HierarchicalStrategy().gradient_path

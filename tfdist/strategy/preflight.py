@@ -22,7 +22,12 @@ from tfdist.state.seeds import share_seeds
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import callback_features, model_features, optimizer_features
 from tfdist.step.runner import StepRunner
-from tfdist.strategy.checks import check_call, check_reduction, warn_of_idle_replicas
+from tfdist.strategy.checks import (
+    check_call,
+    check_reduction,
+    warn_of_idle_replicas,
+    warn_of_keras_distribution,
+)
 from tfdist.strategy.xla_collectives import check_xla_reduction
 
 
@@ -124,6 +129,8 @@ class Preflight:
         if not runner.runs_directly(call):
             gather = functools.partial(self._coordinator.gather, "compare uses of the size")
             runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)
+        if runner.global_generator is not None and tf.executing_eagerly():
+            runner.global_generator.broadcast(self._strategy)
         runner.initial_values.broadcast_new()
         if call is not None:
             # Ranks that exchange in every step compare the rest before the first one.
@@ -167,6 +174,8 @@ class Preflight:
         if trains and not is_partitioned and self._strategy.is_chief:
             warn_of_idle_replicas(global_size, self._strategy.topology)
         self._check_features(call.model, trains=trains)
+        if self._strategy.is_chief:
+            warn_of_keras_distribution()
         make_replica_safe(optimizer)
         adopt(optimizer, self._strategy)
         if is_keras_loss_scale(optimizer):

@@ -12,8 +12,8 @@ from tfdist.cli.rank import end_with_parent
 from tfdist.cli.run import choose, inherited_environ, job_command
 from tfdist.cli.start import Job
 from tfdist.cli.verify.comparison import Tolerance
-from tfdist.cli.verify.report import check_reference, judge, Verdict
-from tfdist.cli.verify.results import RANKS, REFERENCE, Result, Settings, Workspace
+from tfdist.cli.verify.report import check_reference, check_repeat, judge, Verdict
+from tfdist.cli.verify.results import RANKS, REFERENCE, REPEAT, Result, Settings, Workspace
 from tfdist.cli.workers import end_processes
 
 _WORKER = ("-m", "tfdist.cli.verify.worker")
@@ -51,14 +51,14 @@ def verify(
         str, typer.Option(help="One of auto, mpirun, horovodrun, tensorflow (built in) or none.")
     ] = "auto",
     timeout_s: Annotated[
-        float, typer.Option(min=1, help="Time limit for each of the two runs, in seconds.")
+        float, typer.Option(min=1, help="Time limit for each run, in seconds.")
     ] = 1800.0,
 ) -> None:
     """Compare the first steps of a script in plain Keras and on several ranks.
 
     tfdist verify -np 4 train.py --batch-size 64
 
-    Exits with code 0 if losses, weights and optimizer state are equal, 1 if they differ, and 3 if
+    Exits with code 0 if logs, weights and optimizer state are equal, 1 if they differ, and 3 if
     they could not be compared. Saved models and checkpoints are left as they are.
     """
     _check_script(argv)
@@ -103,7 +103,11 @@ def _run_both(workspace: Workspace, job: Job, launcher: str, timeout_s: float) -
     ranks = [workspace.read_result(rank) for rank in range(job.size)]
     _print_run(ranks, log, ranks[0].notes - reference.notes)
     typer.echo("  With batch normalization or dropout, your own runs need both options to match.")
-    return judge(reference, ranks)
+    if any(result.differences for result in ranks):
+        typer.echo("Running in plain Keras again, to see whether the script is reproducible ...")
+        _run(Job(1, (), (*_WORKER, str(workspace.path), REPEAT)), "none", timeout_s)
+        verdict = check_repeat(workspace.read_result(REPEAT))
+    return verdict or judge(reference, ranks)
 
 
 def _print_run(results: list[Result], log: list[str], notes: set[str]) -> None:

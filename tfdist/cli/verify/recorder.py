@@ -14,7 +14,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist.cli.verify.comparison import compare, HALF_PRECISION, Kind, Snapshot, Tolerance
-from tfdist.cli.verify.results import REFERENCE, Result, Workspace
+from tfdist.cli.verify.results import REFERENCE, REPEAT, Result, Workspace
 from tfdist.cli.verify.variables import read_outputs, Variables
 from tfdist.cluster.launch import read_launch
 
@@ -37,6 +37,7 @@ class Recorder(abc.ABC):
         self._workspace = workspace
         self._process = process
         self._num_steps = num_steps
+        self._num_evaluations = 0  # how many to wait for after the last step
 
     def begin_step(self, model: keras.Model | None) -> None:
         """Records the initial weights before the first step. Every rank must call it."""
@@ -62,8 +63,18 @@ class Recorder(abc.ABC):
 
         self.result.steps += 1
         self._record(snapshot)
+        self._stop_if_done()
+
+    def end_evaluation(self, logs: Mapping[str, object]) -> None:
+        """Records the logs of a validation. Every rank must call it."""
+        self.result.evaluations += 1
+        self._record_logs(f"evaluation-{self.result.evaluations}", read_outputs(logs))
+        self._stop_if_done()
+
+    def _stop_if_done(self) -> None:
         self.save_result()
-        if self.result.steps == self._num_steps:
+        result = self.result
+        if result.steps == self._num_steps and result.evaluations >= self._num_evaluations:
             self.stop()
 
     def save_result(self) -> None:
@@ -102,6 +113,10 @@ class Recorder(abc.ABC):
     def _record(self, snapshot: Snapshot) -> None:
         """Handles the state after a step."""
 
+    @abc.abstractmethod
+    def _record_logs(self, name: str, snapshot: Snapshot) -> None:
+        """Handles the results of an evaluation."""
+
 
 class ReferenceRecorder(Recorder):
     """The recorder in plain Keras, which stores its snapshots."""
@@ -126,6 +141,9 @@ class ReferenceRecorder(Recorder):
                 self.stop(f"{entry.name} is NaN after step {self.result.steps} in plain Keras.")
         self._workspace.write_snapshot(self.result.steps, snapshot)
 
+    def _record_logs(self, name: str, snapshot: Snapshot) -> None:
+        self._workspace.write_snapshot(name, snapshot)
+
 
 class RankRecorder(Recorder):
     """The recorder of a rank, which compares its snapshots with the stored ones.
@@ -138,6 +156,7 @@ class RankRecorder(Recorder):
         launch = read_launch(os.environ)
         self.reference = workspace.read_result(REFERENCE)
         super().__init__(workspace, launch.rank if launch else 0, self.reference.steps)
+        self._num_evaluations = self.reference.evaluations
 
     def _check_strategy(self, strategy: tf.distribute.Strategy) -> None:
         if strategy not in self.strategies:
@@ -148,7 +167,7 @@ class RankRecorder(Recorder):
 
     def _record_initial(self, snapshot: Snapshot) -> None:
         # The other ranks may get rank 0's weights only in the first step.
-        if self._process != 0:
+        if self._process not in (0, REPEAT):
             return
         # A model may be built before the first step on one side, and in it on the other.
         stored = self._workspace.read_snapshot(0)
@@ -156,7 +175,8 @@ class RankRecorder(Recorder):
         self._compare(expected, snapshot, previous={})
 
     def _record(self, snapshot: Snapshot) -> None:
-        if all(strategy.num_replicas_in_sync == 1 for strategy in self.strategies):
+        has_one_replica = all(strategy.num_replicas_in_sync == 1 for strategy in self.strategies)
+        if has_one_replica and self._process != REPEAT:
             self.stop("the step ran on one replica; at least two ranks or devices are needed.")
         expected = self._workspace.read_snapshot(self.result.steps)
         self._compare(expected, snapshot, self._workspace.read_snapshot(self.result.steps - 1))
@@ -164,12 +184,16 @@ class RankRecorder(Recorder):
         # Training amplifies rounding errors, so each step starts from the reference's weights.
         self.variables.load_weights(expected)
 
+    def _record_logs(self, name: str, snapshot: Snapshot) -> None:
+        if self.result.evaluations <= self.reference.evaluations:
+            self._compare(self._workspace.read_snapshot(name), snapshot, previous={})
+
     def _compare(self, expected: Snapshot, actual: Snapshot, previous: Snapshot) -> None:
         if self.result.differences:
             return
         self.result.differences = compare(expected, actual, previous, self._tolerance())
         self.result.differing_step = self.result.steps
-        self.result.num_compared = len(expected)
+        self.result.num_compared = max(self.result.num_compared, len(expected))
 
     def _tolerance(self) -> Tolerance:
         settings = self._workspace.read_settings()
@@ -194,3 +218,14 @@ class RankRecorder(Recorder):
                 yield f"  reason: {report.reason}"
             for gather in report.gathers:
                 yield f"  gather: {gather}"
+
+
+class RepeatRecorder(RankRecorder):
+    """The recorder of a second run in plain Keras, which compares as a rank does."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        super().__init__(workspace)
+        self._process = REPEAT
+
+    def _check_strategy(self, strategy: tf.distribute.Strategy) -> None:
+        """Accepts any, since the first run has checked it."""

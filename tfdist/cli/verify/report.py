@@ -30,6 +30,17 @@ def check_reference(reference: Result) -> Verdict | None:
     return None
 
 
+def check_repeat(repeat: Result) -> Verdict | None:
+    """Returns a verdict if two runs in plain Keras differ from each other."""
+    if not repeat.differences:
+        return None
+    name, detail = repeat.differences[0]
+    return _not_verified(
+        f"the script is not reproducible. Between two runs in plain Keras, {name} {detail}. Seed "
+        "its generators, and give random maps and data loaders a single worker."
+    )
+
+
 def judge(reference: Result, ranks: list[Result]) -> Verdict:
     """Returns the verdict on the ranks; a difference counts even if they failed afterwards."""
     differing = [rank for rank, result in enumerate(ranks) if result.differences]
@@ -37,6 +48,8 @@ def judge(reference: Result, ranks: list[Result]) -> Verdict:
         first = min(differing, key=lambda rank: ranks[rank].differing_step)
         lines = _list_differences(first, ranks[first])
         lines.extend(f"Hint: {hint}" for hint in sorted(reference.hints))
+        if any("accuracy" in name for name, _ in ranks[first].differences[:1]):
+            lines.append("Hint: Rounding can change an accuracy by a sample. Try another --seed.")
         return Verdict(DIFFERENT, "\n".join(lines))
 
     for result in ranks:
@@ -50,7 +63,7 @@ def judge(reference: Result, ranks: list[Result]) -> Verdict:
         return _not_verified("the script ran in plain Keras, but did not finish on the ranks.")
     return Verdict(
         EQUAL,
-        f"EQUAL: {ranks[0].num_compared} losses, weights and optimizer variables match plain Keras "
+        f"EQUAL: {ranks[0].num_compared} logs, weights and optimizer variables match plain Keras "
         f"on all ranks, up to step {reference.steps}.",
     )
 

@@ -8,6 +8,8 @@ from typing import cast
 from tfdist.cli.verify.comparison import Difference, Snapshot
 
 REFERENCE = "reference"
+REPEAT = "repeat"
+"""A second run in plain Keras, which shows whether the script is reproducible."""
 RANKS = "ranks"
 
 
@@ -28,6 +30,7 @@ class Result:
 
     Attributes:
         steps: The number of finished steps.
+        evaluations: The number of finished evaluations, such as the validations of `fit`.
         is_finished: Whether the script has ended, or was stopped, without an error.
         problem: Why the script cannot be verified, if it cannot.
         has_strategy: Whether the script creates a strategy itself.
@@ -40,6 +43,7 @@ class Result:
     """
 
     steps: int = 0
+    evaluations: int = 0
     is_finished: bool = False
     problem: str = ""
     has_strategy: bool = False
@@ -68,10 +72,10 @@ class Workspace:
     def read_settings(self) -> Settings:
         return cast(Settings, self._read("settings"))
 
-    def write_snapshot(self, step: int, snapshot: Snapshot) -> None:
+    def write_snapshot(self, step: int | str, snapshot: Snapshot) -> None:
         self._write(f"step-{step}", snapshot)
 
-    def read_snapshot(self, step: int) -> Snapshot:
+    def read_snapshot(self, step: int | str) -> Snapshot:
         return cast(Snapshot, self._read(f"step-{step}"))
 
     def write_result(self, process: int | str, result: Result) -> None:

@@ -10,10 +10,11 @@ import tensorflow as tf
 
 import tfdist
 from tfdist._compat.calls import steps_per_execution
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch
 from tfdist.cli.verify.hooks import Function, intercept
 from tfdist.cli.verify.recorder import Recorder
+from tfdist.integration.losses.metrics import following_outputs, output_loss_weight
 
 # These delete or replace files, or would let the ranks resume where the reference has stopped.
 _DROPPED_CALLBACKS = frozenset(
@@ -29,7 +30,10 @@ def hook_model_methods(patch: Patch, recorder: Recorder) -> None:
             recorder.begin_step(self.model)
 
         def on_train_batch_end(self, batch: int, logs: object = None) -> None:
-            recorder.end_step(self.model, _losses(logs))
+            recorder.end_step(self.model, _named(logs))
+
+        def on_test_end(self, logs: object = None) -> None:
+            recorder.end_evaluation({f"val_{name}": value for name, value in _named(logs).items()})
 
     def fit(original: Function, model: keras.Model, *args: object, **kwargs: object) -> object:
         bound = inspect.signature(original).bind(model, *args, **kwargs)
@@ -52,7 +56,7 @@ def hook_model_methods(patch: Patch, recorder: Recorder) -> None:
     ) -> object:
         recorder.begin_step(model)
         logs = original(model, *args, **kwargs)
-        recorder.end_step(model, _losses(logs))
+        recorder.end_step(model, _named(logs))
         return logs
 
     intercept(patch, keras.Model, "fit", fit)
@@ -69,16 +73,30 @@ def _kept_callbacks(callbacks: object, recorder: Recorder) -> list[keras.callbac
     return kept
 
 
-def _losses(logs: object) -> dict[str, object]:
-    """Returns the total loss of a Keras step, or all its logs if it has none, as in a GAN.
+def _named(logs: object) -> dict[str, object]:
+    """Returns all results of a Keras method by name, the total loss first."""
+    if isinstance(logs, dict):
+        return dict(sorted(logs.items(), key=lambda item: item[0] != "loss"))
+    values = tf.nest.flatten(logs)
+    return {"loss": values[:1], "metrics": values[1:]}
 
-    Metrics are left out, since rounding can change an accuracy by a whole sample.
+
+def average_output_losses(patch: Patch) -> None:
+    """Makes plain Keras 3 average per-output losses over samples, as the ranks do.
+
+    Keras itself weights a short last batch by 1, which would count as a difference.
     """
-    if not isinstance(logs, dict):
-        return {"loss": tf.nest.flatten(logs)[:1]}
-    if "loss" in logs:
-        return {"loss": logs["loss"]}
-    return logs
+    if not KERAS_3:
+        return
+
+    def update(
+        original: Function, metric: object, values: object, sample_weight: object = None
+    ) -> object:
+        return original(metric, values, output_loss_weight(sample_weight))
+
+    compiled = keras_module("src.trainers.compile_utils").CompileLoss
+    patch.set(compiled, "call", following_outputs(compiled.call))
+    intercept(patch, keras.metrics.Mean, "update_state", update)
 
 
 def hook_data_parallel(patch: Patch, recorder: Recorder) -> None:

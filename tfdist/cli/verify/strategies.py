@@ -18,9 +18,12 @@ class _PlainStrategy:
 
     recorder: Recorder
     rank = 0
+    local_rank = 0
     is_chief = True
     verbose = 1
     pipelined = 0
+    local_size = 1
+    print = staticmethod(print)
     gradient_path = "Plain Keras; there are no gradients to exchange."
 
     def __init__(self, devices: list[str] | None = None, **options: object) -> None:
@@ -63,6 +66,18 @@ class _PlainStrategy:
 
     def broadcast(self, model: object, *optimizers: object) -> None:
         """Does nothing, since there is no other rank."""
+
+    def barrier(self) -> None:
+        """Does nothing, since there is no other rank."""
+
+    def broadcast_object(self, obj: object, root_rank: int = 0) -> object:
+        return obj
+
+    def all_gather_object(self, obj: object) -> list[object]:
+        return [obj]
+
+    def explain_step(self, model: object) -> str:
+        return "Plain Keras runs the step in one process."
 
     def explain_input(self, dataset: tf.data.Dataset) -> str:
         return "Plain Keras reads all samples."

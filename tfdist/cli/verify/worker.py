@@ -12,7 +12,7 @@ import numpy as np
 
 from tfdist._compat.keras_package import PACKAGES
 from tfdist._compat.patches import Patch
-from tfdist.cli.verify.results import REFERENCE, Result, Workspace
+from tfdist.cli.verify.results import RANKS, REFERENCE, Result, Workspace
 
 
 def main() -> None:
@@ -26,12 +26,13 @@ def main() -> None:
     # These import TensorFlow, which reads the environment that the preamble has set.
     from tfdist._compat.keras_version import choice
     from tfdist.cli.verify import file_guard, steps, strategies
-    from tfdist.cli.verify.recorder import RankRecorder, Recorder, ReferenceRecorder
+    from tfdist.cli.verify.recorder import RankRecorder, Recorder, ReferenceRecorder, RepeatRecorder
 
     patch = Patch(lambda _: None, "`tfdist verify` observes a script that it cannot edit.")
     recorder: Recorder
-    if side == REFERENCE:
-        recorder = ReferenceRecorder(workspace)
+    if side != RANKS:
+        recorder = ReferenceRecorder(workspace) if side == REFERENCE else RepeatRecorder(workspace)
+        choice.when_chosen(lambda: steps.average_output_losses(patch))
         strategies.install_stand_ins(patch, recorder)
     else:
         recorder = RankRecorder(workspace)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import logging
 import os
 from collections.abc import Mapping
 from typing import NamedTuple, TYPE_CHECKING
@@ -13,15 +12,13 @@ import numpy as np
 
 from tfdist._compat.deprecated import current_backend_name
 from tfdist.cluster.backends import BACKENDS
-from tfdist.cluster.launch import is_inherited, Launch, read_launch
+from tfdist.cluster.launch import claim_rank, is_inherited, Launch, read_launch
 from tfdist.cluster.platforms import is_independent, nccl_defaults, TORCHRUN_ID
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
-
-_log = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
     from tensorflow.python.distribute.cluster_resolver import ClusterResolver
@@ -57,7 +54,7 @@ def create_communicator(
 
     Returns:
         The communicator; a local one if "auto" finds no launcher, or one that started a single
-        process.
+        process. A child process of a rank always gets a local one.
 
     Raises:
         InvalidArgumentError: If the name is unknown.
@@ -95,8 +92,9 @@ def create_communicator(
             f"`communicator` must be 'auto' or one of {sorted(BACKENDS)}.", communicator=name
         )
     launch = read_launch(environ)
-    if name == "auto" and launch is not None and is_inherited(launch, environ):
-        _log.warning("This process trains alone: its parent has joined the job of %s.", launch)
+    if launch is not None and is_inherited(launch, environ):
+        # A child shares its parent's GPUs, and TensorFlow would take all of their memory.
+        os.environ.setdefault("TF_FORCE_GPU_ALLOW_GROWTH", "true")
         return _connect("local", None)
     is_single_process = launch is None or (launch.size == 1 and not is_elastic)
     if name == "auto" and is_single_process:
@@ -127,6 +125,8 @@ def create_communicator(
             f"{backend} sees {size}: use the launcher that came with its library.",
             communicator=backend,
         )
+    if launch is not None:
+        claim_rank(launch)
     return communicator
 
 

@@ -27,6 +27,7 @@ from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
+from tfdist.integration.optimizers.first_use import postponing_optimizer
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
 from tfdist.step.runner import runner_of
@@ -249,13 +250,23 @@ def patch_epoch_iterator(patch: Patch) -> None:
                 if has_custom_step:
                     warnings.simplefilter("ignore")
                 _build_for_batch(self, build, dataset.batch_like(may_read=may_read))
-        except Exception:
+        except Exception as error:
             # The model's `call` may take other inputs than the training data. Its step then builds
             # what it calls.
-            if not has_custom_step and not _is_made_of_built_models(self):
-                raise
+            if has_custom_step or _is_made_of_built_models(self):
+                return
+            # Keras hides the user's error behind the advice to build the model first.
+            if type(error) is RuntimeError and error.__context__ is not None:
+                raise error.__context__ from None
+            raise
 
-    patch.set(keras.Model, "_maybe_symbolic_build", build_by_shapes)
+    def build_model(
+        self: keras.Model, iterator: trainer.TFEpochIterator = None, data_batch: object = None
+    ) -> None:
+        with postponing_optimizer(self):
+            build_by_shapes(self, iterator, data_batch)
+
+    patch.set(keras.Model, "_maybe_symbolic_build", build_model)
 
 
 def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: object) -> None:

@@ -18,11 +18,13 @@ from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
 from tfdist.integration.fit.callback_hooks import patch_callback_list
+from tfdist.integration.fit.earlier_models import adopt_earlier_layers, check_same_strategy
 from tfdist.integration.fit.start_progress import reporting_start
 from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
 from tfdist.integration.optimizers.scaled_rate import applying_rate
+from tfdist.integration.tracebacks import filter_traceback
 from tfdist.integration.trackers.mlflow_runs import autolog_suspended
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopper_of
@@ -73,8 +75,10 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         bound.apply_defaults()
         call = Call(name, self, bound.arguments)
         strategy = self.distribute_strategy
+        check_same_strategy(self)
         patch_custom_losses(self)
         if name in ("fit", "train_on_batch"):
+            adopt_earlier_layers(self)
             check_distributed(self)
         if name == "train_on_batch" and is_ours(strategy):
             strategy.preflight.before_train_on_batch(call)
@@ -107,7 +111,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                     strategy.preflight.after_fit(self, completed=True)
         return result
 
-    return run
+    return filter_traceback(run)
 
 
 def _is_raised_on_all_ranks(error: BaseException, model: keras.Model) -> bool:

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 import os
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist.cluster.launch import is_inherited, read_launch
+from tfdist.cluster.launch import is_child_of_rank, read_launch
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import LaunchError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
+_log = logging.getLogger(__name__)
+
 
 def check_distributed(model: keras.Model) -> None:
     """Refuses to train outside of a multi-worker strategy if several processes were launched."""
+    if is_child_of_rank(os.environ):
+        _warn_of_training_alone()
+        return
     if _is_shared(model):
         return
     launch = read_launch(os.environ)
-    if launch is None or launch.size == 1 or is_inherited(launch, os.environ):
+    if launch is None or launch.size == 1:
         return
     raise LaunchError(
         f"{launch} started {launch.size} processes, and each would train a {type(model).__name__} "
@@ -26,6 +33,11 @@ def check_distributed(model: keras.Model) -> None:
         "HierarchicalStrategy(communicator='local').",
         model=model.name,
     )
+
+
+@functools.cache
+def _warn_of_training_alone() -> None:
+    _log.warning("This process trains alone: it is a child of a rank, and not one itself.")
 
 
 def _is_shared(model: keras.Model) -> bool:

@@ -11,13 +11,11 @@ How a metric is updated depends on its state:
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import threading
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Literal
+from collections.abc import Callable
 
 import numpy as np
 import tensorflow as tf
@@ -30,6 +28,7 @@ from tfdist._compat.variables import unwrap
 from tfdist.graph.user_code import is_library_module
 from tfdist.integration.losses.additive import is_additive
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import (
     as_one_process,
     corrector,
@@ -44,7 +43,8 @@ Update = Callable[..., object]
 class _ReplicaState(threading.local):
     """The state of one replica, which is a thread."""
 
-    follows_outputs: bool = False
+    outputs: object = None
+    """The model's outputs, while Keras 3's compiled loss runs on them."""
     is_updating: bool = False
 
 
@@ -90,19 +90,34 @@ def _patch_class(cls: type) -> None:
         patch_metrics.set(cls, "update_state", _distributing(method))
 
 
-@contextlib.contextmanager
-def _flag(name: Literal["follows_outputs", "is_updating"]) -> Iterator[None]:
-    before = getattr(_thread, name)
-    setattr(_thread, name, True)
-    try:
-        yield
-    finally:
-        setattr(_thread, name, before)
-
-
 def following_outputs(call: Update) -> Update:
     """Marks Keras 3's compiled loss, which updates no means but the per-output losses."""
-    return _flag("follows_outputs")(call)
+
+    @functools.wraps(call)
+    def call_and_mark(
+        self: object, y_true: object, y_pred: object, sample_weight: object = None
+    ) -> object:
+        before = _thread.outputs
+        _thread.outputs = y_pred
+        try:
+            return call(self, y_true, y_pred, sample_weight)
+        finally:
+            _thread.outputs = before
+
+    vars(call_and_mark)["autograph_info__"] = None
+    return call_and_mark
+
+
+def output_loss_weight(sample_weight: tf.Tensor | None) -> tf.Tensor | None:
+    """Returns the weight of a per-output loss: Keras counts samples only if their number is static.
+
+    The weight of any other update is returned unchanged.
+    """
+    if sample_weight is None:
+        for output in tf.nest.flatten(_thread.outputs):
+            if tf.is_tensor(output) and output.shape.rank != 0:
+                return tf.shape(output)[0]
+    return sample_weight
 
 
 def _weighting_scalars(original: Update) -> Update:
@@ -115,8 +130,10 @@ def _weighting_scalars(original: Update) -> Update:
     def update_state(
         self: keras.metrics.Mean, values: tf.Tensor, sample_weight: tf.Tensor | None = None
     ) -> object:
-        if in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
-            if _thread.follows_outputs:
+        if is_tracing_globally():
+            sample_weight = output_loss_weight(sample_weight)
+        elif in_replica() and tf.TensorShape(getattr(values, "shape", ())).rank == 0:
+            if _thread.outputs is not None:
                 # Keras counts samples only if the batch size is static.
                 count = step_context().sample_count()
                 sample_weight = tf.where(
@@ -143,8 +160,11 @@ def _distributing(original: Update) -> Update:
         converted = autograph.tf_convert(function, status, convert_by_default=False)
         if _thread.is_updating or not in_replica() or step_context().step is None:
             return converted(self, *args, **kwargs)
-        with _flag("is_updating"):
+        _thread.is_updating = True
+        try:
             return _update(self, functools.partial(converted, self), args, kwargs)
+        finally:
+            _thread.is_updating = False
 
     # Keras 2 converts `update_state` by AutoGraph: the user's code must be converted, and ours not.
     update_state.autograph_info__ = None  # type: ignore[attr-defined]

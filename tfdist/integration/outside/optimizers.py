@@ -18,6 +18,7 @@ from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import adopt
+from tfdist.integration.optimizers.first_use import build_in_step, builds_on_first_use
 from tfdist.integration.outside.primary import (
     before_each_call,
     default_strategy,
@@ -109,6 +110,8 @@ def _update(
         return apply()
     if not is_outside_step(strategy):
         _check_replica_state(optimizer, strategy, is_in_step=True)
+        if KERAS_3 and not optimizer.built and builds_on_first_use(strategy):
+            build_in_step(optimizer, variables, strategy)
         return apply()
 
     _check_supported(optimizer)

@@ -13,6 +13,8 @@ from tfdist.step.mode import Decision, Mode, Reason
 from tfdist.step.step import Step
 
 _log = logging.getLogger(__name__)
+_COSTLY_BYTES = 2**20
+"""A smaller gather costs little more than the latency of a message."""
 _REMEDY = (
     "Put the samples on axis 0 of all inputs, and wrap functions that treat each sample alone in "
     "tfdist.per_sample"
@@ -79,9 +81,12 @@ class Reporter:
         self._add(StepReport(name, Mode.PARTITIONED, "", gathers, fraction))
         if step.model is not None:
             self._explanations[step.model][name] += [f"  gathers {gather}" for gather in gathers]
-        keys = [*inputs, *(f"{gather.operation} {gather.line}" for gather in plan.gathers)]
-        for key, gather in zip(keys, gathers, strict=True):
-            if self._is_new(name, key):
+        costly = {description: description for description in inputs}
+        for tensor in plan.gathers:
+            if tensor.num_bytes(planned.batch_size) >= _COSTLY_BYTES:
+                costly.setdefault(f"{tensor.operation} {tensor.line}", str(tensor))
+        for key, gather in costly.items():
+            if self._is_new(key):  # `evaluate` and `predict` would repeat what `fit` has logged
                 notice(_log, "%s gathers %s.", name, gather)
         if fraction < 0.5 and self._is_new(name, "mostly replicated"):
             _log.warning(

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from typing import cast
 
 from tfdist.cluster.launch import (
-    claim_rank,
     DROP_SLOW,
     JOINING,
     Launch,
@@ -106,7 +105,6 @@ def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> 
             raise LaunchError(
                 "Other nodes use `tfdist run`, so this one must too.", ranks=len(addresses)
             )
-        claim_rank(launch)
         timeout_s = start_timeout_s(os.environ, launch.size, all_started=True)
 
     with warn_if_slow(launch, timeout_s):

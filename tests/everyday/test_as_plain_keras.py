@@ -1,0 +1,190 @@
+"""Programs that depend on when Keras creates optimizer state, seeds and metrics."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.errors import refused
+from tests.support.harness import (
+    Layout,
+    on_ranks,
+)
+from tests.support.references import plain_reference
+from tests.support.steps import KERAS_3, reports_of, X, Y
+from tests.support.training import dense
+from tfdist.errors import UnsupportedError
+
+pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written for Keras 3")
+
+
+def fit(model, y=Y, **options):
+    return model.fit(X[:10], y, batch_size=8, shuffle=False, verbose=0, **options).history
+
+
+def stepping(descend):
+    """Returns a model whose step is `descend(model, x, y)`."""
+
+    class Net(keras.Sequential):
+        def train_step(self, data):
+            descend(self, *data)
+            return {}
+
+    return Net([keras.Input((4,)), dense(2, 1)])
+
+
+def minimize(optimizer, loss_of, variables):
+    with tf.GradientTape() as tape:
+        loss = tf.reduce_mean(tf.square(loss_of()))
+    optimizer.apply(tape.gradient(loss, variables), variables)
+
+
+def outside_variable():
+    scale = keras.Variable(2.0)
+    model = stepping(
+        lambda net, x, y: minimize(net.optimizer, lambda: scale * net(x) - y, [scale, *net.weights])
+    )
+    model.compile("adam")
+    fit(model, Y[:10])
+    return [scale.numpy(), *model.get_weights()]
+
+
+def unused_optimizer():
+    own = keras.optimizers.Adam()
+    model = stepping(lambda net, x, y: minimize(own, lambda: net(x) - y, net.weights))
+    model.compile(loss="mse")
+    fit(model, Y[:10], validation_data=(X, Y))
+    return [len(model.optimizer.variables), *(state.numpy() for state in own.variables)]
+
+
+def unseeded_noise():
+    keras.utils.set_random_seed(1)
+    noise = keras.layers.Lambda(lambda x: x + keras.random.normal(keras.ops.shape(x)), (4,))
+    model = keras.Sequential([keras.Input((4,)), noise, dense(2, 1)])
+    model.compile("sgd", "mse")
+    model(X)
+    sample = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: model(X))
+    fit(model, Y[:10], epochs=2, callbacks=[sample])
+    return [*model.get_weights(), model(X).numpy()]
+
+
+def assert_as_plain_keras(program):
+    expected = plain_reference(program.__name__, program)
+    for actual, value in zip(program(), expected, strict=True):
+        np.testing.assert_allclose(actual, value, rtol=1e-4, atol=1e-6, err_msg=program.__name__)
+
+
+@pytest.mark.slow(except_for=["mpi-2x1"])
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2), Layout(1, 1))
+def test_optimizers_are_built_when_they_are_used():
+    tfdist.distribute()
+    assert_as_plain_keras(outside_variable)
+    assert_as_plain_keras(unused_optimizer)
+
+
+@pytest.mark.slow(except_for=["mpi-2x1"])
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_unseeded_draws_in_and_between_steps_are_one_stream():
+    strategy = tfdist.distribute(global_randomness=True)
+    assert_as_plain_keras(unseeded_noise)
+
+    if strategy.is_chief:
+        keras.random.normal(())
+    dense_model = keras.Sequential([keras.Input((4,)), dense(2, 1)])
+    dense_model.predict(X[:2], verbose=0)
+    assert len(set(strategy.all_gather_object(float(keras.random.normal(()))))) == 1
+
+
+@on_ranks(Layout(1, 2))
+def test_the_loss_of_an_output_is_the_mean_over_samples():
+    tfdist.distribute(sync_batch_norm=True)
+    inputs = keras.Input((4,))
+    heads = [keras.layers.Dense(1, kernel_initializer="zeros", name=name) for name in "ab"]
+    model = keras.Model(inputs, [head(inputs) for head in heads])
+    model.compile(keras.optimizers.SGD(0.0), ["mse", "mse"])
+    y = np.arange(10, dtype="float32")[:, None]
+    assert fit(model, [y, y])["a_loss"] == pytest.approx([np.mean(y**2)])
+
+
+def fine_tune(distribute=lambda: None):
+    base = keras.Sequential([keras.Input((4,)), dense(3, 1)])
+    traced_before = tf.function(base).get_concrete_function(X)
+    base.predict(X, verbose=0)
+    distribute()
+    model = keras.Sequential([keras.Input((4,)), base, dense(2, 2)])
+    model.compile("adam", "mse")
+    fit(model, Y[:10])
+    return [*model.get_weights(), traced_before(X).numpy(), base.predict(X, verbose=0)]
+
+
+@pytest.mark.slow(except_for=["none-1x2"])
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+def test_a_base_from_before_distribute_is_fine_tuned():
+    expected = plain_reference("earlier base", fine_tune)
+    for actual, value in zip(fine_tune(tfdist.distribute), expected, strict=True):
+        np.testing.assert_allclose(actual, value, atol=1e-5)
+
+
+@on_ranks(Layout(1, 2))
+def test_a_model_of_an_earlier_strategy_is_refused():
+    tfdist.distribute()
+    base = keras.Sequential([keras.Input((4,)), dense(2, 1)], name="base")
+    base.compile("sgd", "mse")
+    tfdist.distribute(sync_batch_norm=True)
+    with refused(UnsupportedError, name="base"):
+        fit(base, Y[:10])
+    model = keras.Sequential([keras.Input((4,)), base])
+    model.compile("sgd", "mse")
+    with refused(UnsupportedError, name=base.weights[0].path):
+        fit(model, Y[:10])
+
+
+def with_row_sums():
+    def pool(x):
+        rows = tf.ragged.boolean_mask(x, x > -0.5)
+        return tf.stack([tf.reduce_sum(rows, 1), tf.reduce_sum(rows * rows, 1)], 1)
+
+    model = keras.Sequential([keras.Input((4,)), dense(4, 1), keras.layers.Lambda(pool, (2,))])
+    model.compile("sgd", "mse", run_eagerly=True)
+    return [fit(model, Y[:10])["loss"], *model.get_weights()]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_ragged_row_sums_in_eager_steps():
+    for partition_steps in (True, False):
+        tfdist.distribute(partition_steps=partition_steps)
+        assert_as_plain_keras(with_row_sums)
+
+
+def forward_forward():
+    keras.utils.set_random_seed(1)
+
+    def overlay(sample):
+        x, y = sample
+        return tf.concat([y * tf.reduce_max(x), x[2:]], 0), y
+
+    def descend(net, x, y):
+        positive, y = tf.map_fn(overlay, (x, y))
+        negative, _ = tf.map_fn(overlay, (x, tf.random.shuffle(y, seed=1)))
+        minimize(
+            net.optimizer, lambda: tf.concat([net(positive), 1 - net(negative)], 0), net.weights
+        )
+
+    weights = []
+    for drop_remainder in (False, True):
+        model = stepping(descend)
+        model.compile("sgd")
+        batches = tf.data.Dataset.from_tensor_slices((X[:10], Y[:10])).batch(8, drop_remainder)
+        model.fit(batches, shuffle=False, verbose=0)
+        weights += model.get_weights()
+    return weights
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_products_after_a_gathered_map_fn_are_sharded():
+    strategy = tfdist.distribute(global_randomness=True)
+    assert_as_plain_keras(forward_forward)
+    assert {report.sharded_fraction for report in reports_of(strategy)} == {1}, reports_of(strategy)

@@ -1,0 +1,108 @@
+"""Pickles Keras models together with the user's classes and functions in them.
+
+Keras's own pickling can load only registered ones, and those of a notebook seldom are.
+"""
+
+import importlib
+import inspect
+import io
+import pathlib
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from typing import Protocol
+
+import cloudpickle
+
+from tfdist.cluster.session import KERAS_PACKAGES
+from tfdist.errors import CheckpointError
+
+_KERAS_CLASSES = {"Constraint", "Initializer", "Layer", "Loss", "Metric", "Regularizer"}
+_KERAS_CLASSES |= {"BaseOptimizer", "_BaseOptimizer", "LearningRateSchedule"}
+
+
+class _Model(Protocol):
+    def save(self, filepath: str) -> None: ...
+
+    def save_weights(self, filepath: str) -> None: ...
+
+
+class _Pickler(cloudpickle.Pickler):
+    def reducer_override(self, value: object) -> object:
+        for package in KERAS_PACKAGES:
+            keras = sys.modules.get(package)
+            if keras is not None and isinstance(value, keras.Model):
+                custom = {part.__name__: part for part in _custom_objects(value, set())}
+                return _load, (package, _archive(value), custom)
+        return super().reducer_override(value)
+
+
+def dumps(value: object) -> bytes:
+    """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file."""
+    stream = io.BytesIO()
+    _Pickler(stream).dump(value)
+    return stream.getvalue()
+
+
+def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., object]]:
+    """Yields the classes and functions of a model's parts that Keras does not define."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    parts: list[object] = []
+    definition: Callable[..., object] | None = None
+    if inspect.isfunction(value):
+        # Keras wraps the methods of each layer, and those wrappers are no part of its config.
+        if not inspect.ismethod(inspect.unwrap(value)):
+            definition = value
+    elif isinstance(value, dict):
+        parts = list(value.values())
+    elif isinstance(value, list | tuple):
+        parts = list(value)
+    elif any(cls.__name__ in _KERAS_CLASSES for cls in type(value).__mro__):
+        definition = type(value)
+        parts = list(vars(value).values())
+
+    if definition is not None:
+        package = str(definition.__module__).partition(".")[0]
+        if package not in (*KERAS_PACKAGES, "tensorflow", "tfdist"):
+            yield definition
+    for part in parts:
+        yield from _custom_objects(part, seen)
+
+
+def _archive(model: _Model) -> bytes:
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
+    path = folder / "model.keras"
+    try:
+        model.save(str(path))
+    except Exception as error:
+        weights = str(folder / "model.weights.h5")
+        model.save_weights(weights)
+        raise CheckpointError(
+            "Keras cannot save this model: implement `get_config`, or return "
+            "`model.get_weights()`. Its weights are kept in a file.",
+            weights=weights,
+        ) from error
+    archive = path.read_bytes()
+    shutil.rmtree(folder)
+    return archive
+
+
+def _load(package: str, archive: bytes, custom_objects: dict[str, object]) -> object:
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
+    path = folder / "model.keras"
+    path.write_bytes(archive)
+    keras = importlib.import_module(package)
+    try:
+        # A `Lambda` needs the unsafe mode. The archive is this program's own, and was pickled.
+        model = keras.models.load_model(str(path), custom_objects, safe_mode=False)
+    except Exception as error:
+        raise CheckpointError(
+            "Keras cannot recreate this model from its config. Build it yourself, and call "
+            "`load_weights` with the file, which is kept.",
+            file=str(path),
+        ) from error
+    shutil.rmtree(folder)
+    return model

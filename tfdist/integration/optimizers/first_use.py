@@ -1,0 +1,72 @@
+"""Builds the optimizers of a custom step when it first uses them, as Keras 3 does in one process.
+
+Under a strategy, Keras builds the compiled optimizer before the step. But a custom step may never
+use that one, or may also train variables that the model does not own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import unwrap
+from tfdist.comm.process_group import is_ours
+from tfdist.integration.optimizers.adoption import adopt
+from tfdist.step.runner import runner_of
+
+# The variables for which Keras would have built each optimizer.
+_postponed: weakref.WeakKeyDictionary[object, list[keras.Variable]] = weakref.WeakKeyDictionary()
+
+
+def builds_on_first_use(strategy: tf.distribute.Strategy) -> bool:
+    """Returns False for features that place or copy optimizer state before the first step."""
+    if not is_ours(strategy):
+        return False
+    runner = runner_of(strategy)
+    return not runner.features and not runner.options.pipelined
+
+
+@contextlib.contextmanager
+def postponing_optimizer(model: keras.Model) -> Iterator[None]:
+    """Hides from Keras that the compiled optimizer of a custom step is not built."""
+    optimizer = getattr(model, "optimizer", None)
+    is_custom = type(model).train_step is not keras.Model.train_step
+    is_unbuilt = optimizer is not None and not optimizer.built
+    if not (is_custom and is_unbuilt and builds_on_first_use(model.distribute_strategy)):
+        yield
+        return
+    model.optimizer.built = True
+    try:
+        yield
+    finally:
+        model.optimizer.built = False
+    _postponed[optimizer] = list(model.trainable_variables)
+
+
+def build_in_step(
+    optimizer: keras.optimizers.Optimizer,
+    variables: Sequence[keras.Variable],
+    strategy: tf.distribute.Strategy,
+) -> None:
+    """Builds an optimizer that a step is about to apply to some variables.
+
+    The compiled one also gets all of the model's, for which Keras builds it when it loads a file.
+    """
+    expected = [*_postponed.pop(optimizer, []), *variables]
+    distinct = list({id(unwrap(variable)): variable for variable in expected}.values())
+
+    def build() -> None:
+        adopt(optimizer, strategy)
+        with strategy.scope(), keras.name_scope(optimizer.name, caller=optimizer):
+            optimizer.build(distinct)
+        optimizer.built = True
+
+    # A `tf.function` that creates variables is traced twice, but it does not see another thread's.
+    if distinct:
+        with ThreadPoolExecutor(1, "tfdist-build") as thread:
+            thread.submit(build).result()
