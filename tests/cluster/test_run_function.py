@@ -96,7 +96,7 @@ keras.utils.set_random_seed(1)
 model, draw = tfdist.run(train)[0]
 assert [draw, np.random.rand()] == list(np.random.RandomState(1).rand(2))
 assert model.layers[0].dtype_policy.name == "mixed_bfloat16"
-assert type(model.layers[1]) is Double
+assert type(model.layers[1]) is Double and Double.call.__globals__ is globals()
 assert float(model(np.ones((1, 1)))[0, 0]) == 0.5
 assert int(model.optimizer.iterations) == 1
 """

@@ -143,7 +143,8 @@ def test_a_model_of_an_earlier_strategy_is_refused():
 def with_row_sums():
     def pool(x):
         rows = tf.ragged.boolean_mask(x, x > -0.5)
-        return tf.stack([tf.reduce_sum(rows, 1), tf.reduce_sum(rows * rows, 1)], 1)
+        full_rows = tf.RaggedTensor.from_tensor(x)
+        return tf.stack([tf.reduce_sum(rows, 1), tf.reduce_sum(full_rows, 1)], 1)
 
     model = keras.Sequential([keras.Input((4,)), dense(4, 1), keras.layers.Lambda(pool, (2,))])
     model.compile("sgd", "mse", run_eagerly=True)
@@ -159,32 +160,35 @@ def test_ragged_row_sums_in_eager_steps():
 
 
 def forward_forward():
-    keras.utils.set_random_seed(1)
-
-    def overlay(sample):
-        x, y = sample
-        return tf.concat([y * tf.reduce_max(x), x[2:]], 0), y
-
     def descend(net, x, y):
-        positive, y = tf.map_fn(overlay, (x, y))
-        negative, _ = tf.map_fn(overlay, (x, tf.random.shuffle(y, seed=1)))
-        minimize(
-            net.optimizer, lambda: tf.concat([net(positive), 1 - net(negative)], 0), net.weights
-        )
+        brightest = tf.reduce_max(x)  # the function captures it, so `map_fn` is gathered
 
-    weights = []
-    for drop_remainder in (False, True):
-        model = stepping(descend)
-        model.compile("sgd")
-        batches = tf.data.Dataset.from_tensor_slices((X[:10], Y[:10])).batch(8, drop_remainder)
-        model.fit(batches, shuffle=False, verbose=0)
-        weights += model.get_weights()
-    return weights
+        def overlay(sample):
+            image, label = sample
+            return tf.concat([label * brightest, image[2:]], 0), label
+
+        def goodness(images):
+            def settle(state):
+                return [tf.tile(tf.tanh(net(state)), [1, 2])]
+
+            return tf.while_loop(lambda _: True, settle, [images], maximum_iterations=2)[0]
+
+        def errors():
+            return tf.concat([1 - goodness(positive), goodness(negative)], 0)
+
+        positive, _ = tf.map_fn(overlay, (x, y))
+        negative, _ = tf.map_fn(overlay, (x, tf.roll(y, 1, 0)))
+        minimize(net.optimizer, errors, net.weights)
+
+    model = stepping(descend)
+    model.compile("sgd")
+    model.fit(X, Y, batch_size=14, shuffle=False, verbose=0)
+    return model.get_weights()
 
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_products_after_a_gathered_map_fn_are_sharded():
-    strategy = tfdist.distribute(global_randomness=True)
+    strategy = tfdist.distribute()
     assert_as_plain_keras(forward_forward)
     assert {report.sharded_fraction for report in reports_of(strategy)} == {1}, reports_of(strategy)

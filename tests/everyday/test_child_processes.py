@@ -21,13 +21,15 @@ pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written fo
 def test_children_neither_join_nor_end_the_job(launcher, tmp_path):
     skip_unless_installed(launcher.removesuffix("run"))
     script = str(ROOT / "tests/everyday/child_processes.py")
-    methods = ["fork", "os.fork", "spawn", "forkserver", "subprocess"]
+    methods = ["fork", "spawn", "forkserver", "subprocess"]
+    if launcher == "tensorflow":  # MPI and Horovod need such a child to end by `os._exit`
+        methods.append("os.fork")
     job = subprocess.run(
         [*TFDIST, "run", "-np", "2", "--launcher", launcher, script, *methods],
         env=launch_environ(tmp_path),
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=150,
     )
     assert job.returncode == 0, job.stderr
     assert "2 ranks, weight 0.2000" in job.stdout

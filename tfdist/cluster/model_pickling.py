@@ -6,6 +6,7 @@ Keras's own pickling can load only registered ones, and those of a notebook seld
 import importlib
 import inspect
 import io
+import marshal
 import pathlib
 import shutil
 import sys
@@ -15,9 +16,9 @@ from typing import Protocol
 
 import cloudpickle
 
-from tfdist.cluster.session import KERAS_PACKAGES
 from tfdist.errors import CheckpointError
 
+KERAS_PACKAGES = ("keras", "tf_keras")
 _KERAS_CLASSES = {"Constraint", "Initializer", "Layer", "Loss", "Metric", "Regularizer"}
 _KERAS_CLASSES |= {"BaseOptimizer", "_BaseOptimizer", "LearningRateSchedule"}
 
@@ -29,7 +30,15 @@ class _Model(Protocol):
 
 
 class _Pickler(cloudpickle.Pickler):
+    is_result = False
+
     def reducer_override(self, value: object) -> object:
+        if inspect.iscode(value):
+            # cloudpickle may drop the file name, by which AutoGraph finds the source.
+            return marshal.loads, (marshal.dumps(value),)
+        if self.is_result and inspect.isclass(value) and value.__module__ == "__main__":
+            # Unpickling would give the caller's class methods with a copy of their globals.
+            return _callers_class, (value.__qualname__, dumps(value))
         for package in KERAS_PACKAGES:
             keras = sys.modules.get(package)
             if keras is not None and isinstance(value, keras.Model):
@@ -38,11 +47,21 @@ class _Pickler(cloudpickle.Pickler):
         return super().reducer_override(value)
 
 
-def dumps(value: object) -> bytes:
-    """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file."""
+def dumps(value: object, *, is_result: bool = False) -> bytes:
+    """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file.
+
+    A result goes back to the process that has defined the classes of `__main__`.
+    """
     stream = io.BytesIO()
-    _Pickler(stream).dump(value)
+    pickler = _Pickler(stream)
+    pickler.is_result = is_result
+    pickler.dump(value)
     return stream.getvalue()
+
+
+def _callers_class(name: str, pickled: bytes) -> object:
+    cls = getattr(sys.modules["__main__"], name, None)
+    return cls if inspect.isclass(cls) else cloudpickle.loads(pickled)
 
 
 def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., object]]:

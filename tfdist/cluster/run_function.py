@@ -160,7 +160,7 @@ def main() -> None:
         session.generators.restore()
     result = function(*arguments)
     try:
-        pickled = dumps((result, Generators.read()))
+        pickled = dumps((result, Generators.read()), is_result=True)
     except Exception as error:
         raise ArgumentTypeError(
             f"The function's result cannot be pickled ({error}).", result=type(result).__name__

@@ -12,7 +12,8 @@ from typing import NamedTuple
 import cloudpickle
 import numpy as np
 
-KERAS_PACKAGES = ("keras", "tf_keras")
+from tfdist.cluster.model_pickling import dumps, KERAS_PACKAGES
+
 _SETTINGS = ("epsilon", "floatx", "image_data_format")
 
 
@@ -63,7 +64,7 @@ class Session:
         context = sys.modules.get("tensorflow.python.eager.context")
         seed = context.global_seed() if context else None
         # `np.random.seed` discards the seed sequence that NumPy has started with.
-        is_seeded = seed is not None or np.random.get_bit_generator().seed_seq is None
+        is_seeded = seed is not None or np.random.mtrand.get_bit_generator().seed_seq is None
         return cls(
             {name: linecache.getlines(name) for name in cells},
             {name: _read_keras(name) for name in KERAS_PACKAGES if sys.modules.get(name)},
@@ -90,7 +91,7 @@ def _read_keras(package: str) -> KerasSettings:
         # A rank may not need a class that cannot be pickled; if it does, Keras names the class.
         with contextlib.suppress(Exception):
             if not name.startswith("tfdist>"):
-                custom_objects[name] = cloudpickle.dumps(value)
+                custom_objects[name] = dumps(value)
     return KerasSettings(
         {name: getattr(keras.backend, name)() for name in _SETTINGS},
         keras.mixed_precision.global_policy().name,

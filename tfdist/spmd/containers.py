@@ -14,6 +14,7 @@ from tfdist.spmd.layouts import can_hold_replicated, set_placement
 from tfdist.spmd.placement import (
     as_multiple,
     Batch,
+    Dim,
     is_sum,
     Multiple,
     NotPartitionableError,
@@ -63,6 +64,19 @@ def place_container(node: Node, batches: Sequence[Batch]) -> None:
                 output.element = Value(tf.variant, None)
     if node.outputs and node.outputs[0].dtype == tf.variant:
         _relax_declared_shapes(node)
+        node.outputs[0].list_length = _length(node)
+
+
+def _length(node: Node) -> Dim:
+    """Follows a list with one element for each sample, so that its stack can be sharded again."""
+    if node.op.type == "TensorListReserve":
+        count = node.inputs[1].contents
+        if count is not None and count.size == 1 and isinstance(count.item(), Multiple):
+            return count.item()
+    elif node.op.type == "TensorListSetItem":
+        if not node.op.get_attr("resize_if_index_out_of_bounds"):
+            return node.inputs[0].list_length
+    return None
 
 
 def _relax_declared_shapes(node: Node) -> None:
@@ -149,7 +163,8 @@ def _read(node: Node) -> None:
     if kind == "TensorListPopBack":
         node.outputs[0].element = element
     if kind == "TensorListStack":
-        result.refine(None if element.shape is None else (None, *element.shape))
+        length = node.inputs[0].list_length if element.placement == REPLICATED else None
+        result.refine(None if element.shape is None else (length, *element.shape))
         layout.outputs[-1] = _shifted(element.placement, 1)
     else:
         result.refine(element.shape)

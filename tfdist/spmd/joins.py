@@ -31,6 +31,8 @@ def join(values: Sequence[Value]) -> Value:
     first = values[0]
     joined = Value(first.dtype, None, variable=first.variable)
     joined.is_data = any(value.is_data for value in values)
+    if all(value.list_length == first.list_length for value in values):
+        joined.list_length = first.list_length
     for value in values:
         joined.declared_shapes |= value.declared_shapes
 
@@ -56,6 +58,7 @@ def are_alike(first: Value | None, second: Value | None) -> bool:
     return (
         first.placement == second.placement
         and first.shape == second.shape
+        and first.list_length == second.list_length
         and _have_same_contents(first, second)
         and are_alike(first.element, second.element)
     )

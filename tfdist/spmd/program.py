@@ -59,6 +59,7 @@ class Value:
         indexed_length: For positions, or coordinates that begin with them: the length of the axis
             that they index, if those of each replica are known to lie in its own shard of it.
         element: For a tensor list or an optional: what it holds; None while it holds nothing.
+        list_length: For a tensor list: its length, if that is a multiple of a batch size.
         declared_shapes: For a tensor list: the element shapes that it may have been created with.
         variable: For a handle: its variable, if each replica has a copy.
         is_data: Whether it derives from samples or random numbers, and not from weights alone.
@@ -77,6 +78,7 @@ class Value:
     broadcast_axes: tuple[bool | None, ...] | None = None
     indexed_length: Multiple | None = None
     element: Value | None = None
+    list_length: Dim = None
     declared_shapes: frozenset[Value] = frozenset()
     variable: Variable | None = None
     is_data: bool = False

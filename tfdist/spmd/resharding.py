@@ -15,7 +15,7 @@ import tensorflow as tf
 
 from tfdist.spmd.placement import Batch, Dim, is_sum, Multiple, Partial, Placement, Sharded
 from tfdist.spmd.program import batch_of, Locals, Value
-from tfdist.xla.scopes import outside_xla
+from tfdist.xla.scopes import is_compiled, outside_xla
 
 Number: TypeAlias = int | tf.Tensor
 """A Python integer where it is static, and otherwise an int32 scalar."""
@@ -125,6 +125,7 @@ class Resharder:
         self.mesh = mesh
         self.replicas = replicas
         self.shards = shards
+        self._shares: dict[tuple[tf.Graph, Batch, int, tf.DType], tf.Tensor] = {}
 
     def map(self, function: Callable[..., tf.Tensor], *arguments: Locals) -> Locals:
         """Calls `function(replica, *its arguments)` on the device of each replica."""
@@ -183,6 +184,15 @@ class Resharder:
 
     def share(self, batch: Batch, replica: int, dtype: tf.DType) -> tf.Tensor:
         """Returns a replica's fraction of a batch, with a dummy counted so that it is not 0."""
+        # Under XLA a shared tensor would have to pass between segments, so each use has its own.
+        if is_compiled():
+            return self._share(batch, replica, dtype)
+        key = (tf.compat.v1.get_default_graph(), batch, replica, dtype)
+        if key not in self._shares:
+            self._shares[key] = self._share(batch, replica, dtype)
+        return self._shares[key]
+
+    def _share(self, batch: Batch, replica: int, dtype: tf.DType) -> tf.Tensor:
         shards = self.shards[batch]
         precise = tf.float64 if dtype == tf.float64 else tf.float32
         total = tf.cast(at_least_one(shards.total), precise)

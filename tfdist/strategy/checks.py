@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.distribute.values import PerReplica
 
 from tfdist._compat.calls import Call, is_compiled_outside
 from tfdist._compat.keras_version import keras, KERAS_3
@@ -121,22 +122,22 @@ def check_reduction(strategy: tf.distribute.Strategy) -> None:
 
     This is a collective: every rank must call it.
     """
+    world = strategy.extended.group.global_world
 
-    def known() -> list[tf.Tensor]:
-        context = tf.distribute.get_replica_context()
-        factor = tf.cast(context.replica_id_in_sync_group + 1, tf.float32)
-        return [
-            context.all_reduce(tf.distribute.ReduceOp.SUM, factor * tf.tile(_KNOWN, [times]))
-            for times in _TIMES
-        ]
+    def known(times: int) -> PerReplica:
+        copies = []
+        for number, device in enumerate(strategy.extended.worker_devices, world.first_replica + 1):
+            with tf.device(device):
+                copies.append(tf.identity(number * np.tile(_KNOWN, times)))
+        return PerReplica(copies)
 
-    replicas = strategy.num_replicas_in_sync
-    expected = _KNOWN * replicas * (replicas + 1) / 2
-    # The lambda keeps TensorFlow from warning that each strategy retraces the same function.
-    # It calls the base class's `run`, since ours would choose a Keras package too early.
-    reduction = tf.function(
-        lambda: tf.distribute.Strategy.run(strategy, known), autograph=False
-    ).get_concrete_function()
+    def reduce() -> list[object]:
+        return [strategy.extended.reduce_to("SUM", value, value) for value in map(known, _TIMES)]
+
+    expected = _KNOWN * world.num_replicas * (world.num_replicas + 1) / 2
+    # Without `get_concrete_function`, TensorFlow warns that each strategy retraces this function.
+    with strategy.scope():
+        reduction = tf.function(reduce, autograph=False).get_concrete_function()
     received = []
     for total in reduction():
         received.extend(strategy.experimental_local_results(total))

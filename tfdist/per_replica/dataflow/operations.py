@@ -19,9 +19,10 @@ _CUSTOM_GRADIENT_DEPTH = 8  # frames between `tf.custom_gradient` and the callba
 
 
 class _TensorInfo(Record):
-    """The label of a tensor."""
+    """What was declared of a tensor."""
 
     dependence = Field[Dependence | None](None)
+    is_row_ids = Field[bool](False)
 
 
 class Operation(Protocol):
@@ -130,6 +131,19 @@ def label(tensor: tf.Tensor, dependence: Dependence) -> None:
 def label_of(tensor: tf.Tensor) -> Dependence | None:
     """What `label` has declared of a tensor."""
     return _TensorInfo(tensor).dependence
+
+
+def declare_row_ids(tensor: tf.Tensor) -> tf.Tensor:
+    """Declares that an eager tensor holds the row of each value of a ragged tensor."""
+    _TensorInfo(tensor).is_row_ids = True
+    return tensor
+
+
+def is_row_ids(tensor: tf.Tensor) -> bool:
+    """Returns whether a tensor holds the row of each value of a ragged tensor."""
+    if tf.is_symbolic_tensor(tensor):
+        return "RaggedSplitsToSegmentIds" in tensor.op.name
+    return _TensorInfo(tensor).is_row_ids
 
 
 def can_replay(operation: Operation) -> bool:

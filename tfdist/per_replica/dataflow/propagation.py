@@ -21,7 +21,7 @@ from tfdist.per_replica.dataflow.assumptions import DECLARED, warning_about
 from tfdist.per_replica.dataflow.conversions import CannotConvertError, Conversions, multiply, Value
 from tfdist.per_replica.dataflow.dependence import Dependence, Form, OVERRIDE, REDUCED, unknown
 from tfdist.per_replica.dataflow.flow import Effect, Flow
-from tfdist.per_replica.dataflow.operations import Operation
+from tfdist.per_replica.dataflow.operations import is_row_ids, Operation
 from tfdist.per_replica.dataflow.sources import Sources
 
 _RANDOM = ("Random", "TruncatedNormal", "Multinomial")
@@ -406,9 +406,7 @@ def _reduces_ragged_rows(operation: Operation) -> bool:
 
     A static number of rows would pass for bins that all replicas share.
     """
-    if not isinstance(operation, tf.Operation) or not operation.type.startswith("UnsortedSegment"):
-        return False
-    return "RaggedSplitsToSegmentIds" in operation.inputs[1].op.name
+    return operation.type.startswith("UnsortedSegment") and is_row_ids(operation.inputs[1])
 
 
 def _has_warning(inputs: list[Value]) -> bool:

@@ -9,10 +9,12 @@ from tensorflow.python.distribute import values_util
 from tensorflow.python.eager import execute
 from tensorflow.python.framework import ops
 from tensorflow.python.ops import array_ops
+from tensorflow.python.ops.ragged import segment_id_ops
 
 from tfdist._compat.patches import Patch
 from tfdist.graph.user_code import is_library_module
 from tfdist.per_replica.dataflow.corrector import current_corrector
+from tfdist.per_replica.dataflow.operations import declare_row_ids
 from tfdist.per_replica.dataflow.replica_count import as_tensor
 from tfdist.per_replica.step_state import StepState
 
@@ -65,6 +67,7 @@ def recording_eager_reads(step: StepState) -> contextlib.AbstractContextManager[
     cls = ops._EagerTensorBase
     size = array_ops.size_internal
     truth = cls.__bool__
+    to_row_ids = segment_id_ops.row_splits_to_segment_ids
 
     def recording(read: Callable[[tf.Tensor], object]) -> Callable[[tf.Tensor], object]:
         def wrapper(tensor: tf.Tensor) -> object:
@@ -90,6 +93,10 @@ def recording_eager_reads(step: StepState) -> contextlib.AbstractContextManager[
             return tf.raw_ops.Size(input=value, out_type=out_type)
         return size(value, name, optimize, out_type)
 
+    # Eager operations have no names, by which the sums of ragged rows could be recognized.
+    def row_ids(*args: object, **kwargs: object) -> tf.Tensor:
+        return declare_row_ids(to_row_ids(*args, **kwargs))
+
     # TensorFlow 2.15 converts the Python operand of an eager product in C++, where the number of
     # replicas is not recognized.
     def converting(
@@ -111,6 +118,7 @@ def recording_eager_reads(step: StepState) -> contextlib.AbstractContextManager[
         *replacements,
         (cls, "__bool__", branching),
         (array_ops, "size_internal", size_by_op),
+        (segment_id_ops, "row_splits_to_segment_ids", row_ids),
         # Operations that miss the fast path must reach the `Recorder` too.
         (execute, "execute", execute.execute_with_callbacks),
     )
