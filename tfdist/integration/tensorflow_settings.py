@@ -15,9 +15,11 @@ from tensorflow.python.util._pywrap_util_port import IsMklEnabled
 
 from tfdist._compat.model_code import has_user_code
 from tfdist._compat.patches import Patch, patch
+from tfdist.cluster.driver import expects_gpus
 from tfdist.cluster.topology import has_cores_to_spare
 from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.compute_threads import usable_cores
 from tfdist.comm.coordinator import Coordinator
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
@@ -51,14 +53,27 @@ def prepare_tensorflow(processes: int) -> None:
     # The allocator's default limit of 64 GB would be too low for some jobs.
     all_mb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
     os.environ.setdefault("TF_CPU_BFC_MEM_LIMIT_IN_MB", str(all_mb))
-    if processes == 1 or has_cores_to_spare(os.cpu_count() or 1, processes):
-        return
     eager = context.context()
-    if eager._context_handle is None:
+    if processes == 1 or eager._context_handle is not None:
+        return
+    _share_cores(processes)
+    if not has_cores_to_spare(os.cpu_count() or 1, processes):
         # Idle threads would spin on a core that another rank computes on, which costs a fifth of a
         # small step.
         eager._config = eager._config or config_pb2.ConfigProto()
         eager._config.experimental.disable_thread_spinning = True
+
+
+def _share_cores(processes: int) -> None:
+    """Keeps each rank on CPUs from splitting its operations over all cores of the host.
+
+    The inter-op threads stay: with only one, a Python function that calls TensorFlow may deadlock.
+    """
+    threading = tf.config.threading
+    is_set = threading.get_intra_op_parallelism_threads() or "TF_NUM_INTRAOP_THREADS" in os.environ
+    if not is_set and not expects_gpus(os.environ):
+        share = max((os.cpu_count() or 1) // processes, 1)
+        threading.set_intra_op_parallelism_threads(min(share, usable_cores()))
 
 
 def synchronize_process_settings(
