@@ -1,5 +1,7 @@
 """Programs that depend on when Keras creates optimizer state, seeds and metrics."""
 
+from unittest import mock
+
 import keras
 import numpy as np
 import pytest
@@ -15,6 +17,7 @@ from tests.support.references import plain_reference
 from tests.support.steps import KERAS_3, reports_of, X, Y
 from tests.support.training import dense
 from tfdist.errors import UnsupportedError
+from tfdist.strategy import checks
 
 pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written for Keras 3")
 
@@ -192,3 +195,24 @@ def test_products_after_a_gathered_map_fn_are_sharded():
     strategy = tfdist.distribute()
     assert_as_plain_keras(forward_forward)
     assert {report.sharded_fraction for report in reports_of(strategy)} == {1}, reports_of(strategy)
+
+
+def test_a_keras_distribution_is_warned_of_once(monkeypatch, caplog):
+    monkeypatch.setattr(keras.distribution, "distribution", type("ModelParallel", (), {}))
+    checks.warn_of_keras_distribution()
+    checks.warn_of_keras_distribution()
+    assert caplog.text.count("shard_weights=True") == 1
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_only_a_large_gather_is_logged_and_once_for_all_methods():
+    tfdist.distribute()
+    for width, expected in ((4, 0), (2**15, 1)):
+        layer = keras.layers.Lambda(lambda x: tf.cumsum(x, 0), (width,))
+        model = keras.Sequential([keras.Input((width,)), layer, dense(2, 1)])
+        model.compile("sgd", "mse")
+        x = np.zeros((8, width), "float32")
+        with mock.patch("tfdist.step.global_batch.reports.notice") as notice:
+            model.fit(x, Y[:8], batch_size=8, validation_data=(x, Y[:8]), verbose=0)
+        assert notice.call_count == expected

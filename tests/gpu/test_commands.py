@@ -19,6 +19,7 @@ from tests.gpu.launch import needs_emulator, visible_gpus
 from tests.gpu.training import assert_close, assert_equal_replicas
 from tests.support import netlab
 from tests.support.harness import launch_environ, skip_unless_installed
+from tests.support.notebook import check_notebook, kernel
 from tests.support.references import cached
 from tfdist.cli.selftest.results import CHECKS, MODELS
 
@@ -157,3 +158,11 @@ def test_verify(tmp_path):
     )
     assert result.returncode == 0, result.stdout
     assert "up to step 3" in result.stdout
+
+
+@pytest.mark.timeout(TIMEOUT_S)
+def test_the_notebook(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible_gpus(2)["CUDA_VISIBLE_DEVICES"])
+    with kernel(tmp_path) as run:
+        check_notebook(run)
+        assert "GPU:1" in run("print(strategy.devices)")

@@ -81,6 +81,8 @@ class Reporter:
         self._add(StepReport(name, Mode.PARTITIONED, "", gathers, fraction))
         if step.model is not None:
             self._explanations[step.model][name] += [f"  gathers {gather}" for gather in gathers]
+        for gather in gathers:
+            _log.debug("%s gathers %s.", name, gather)
         costly = {description: description for description in inputs}
         for tensor in plan.gathers:
             if tensor.num_bytes(planned.batch_size) >= _COSTLY_BYTES:
