@@ -239,8 +239,8 @@ class BatchSizeRamp(RateFactor):
                     logs=sorted(logs),
                 )
             wanted = logs["noise_scale"] / self._control.first_samples
-            # It never shrinks. It stays if the measurement is NaN, since `min` and `max` then
-            # return their first argument.
+            # The batch never shrinks. A NaN measurement leaves it unchanged, since `min` and `max`
+            # then return their first argument.
             self._grown = max(self._grown, min(wanted, self._grown * self.growth))
 
     def _rate_factor(self, epoch: float) -> float:

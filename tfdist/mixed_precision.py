@@ -260,8 +260,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._max_skipped_steps = max_skipped_steps
         with tf.init_scope():
             skipped = tf.Variable(0, dtype=tf.int64, trainable=False, name="skipped_steps")
-        # A closure hides it from variable tracking, so that saved files match those of Keras's
-        # class.
+        # Saved files must match those of Keras's class, so a closure hides the counter from
+        # variable tracking.
         self._skipped: Callable[[], tf.Variable] = lambda: first_copy(skipped)
 
     def _apply_step(

@@ -195,7 +195,7 @@ class RateProduct:
             write_number(self._scaled.variable, base)
 
     def _prepare_epoch(self, epoch: int) -> None:
-        # The others may depend on the batch size.
+        # Other callbacks may depend on the batch size, so those that resize batches run first.
         for owner in sorted(self.owners, key=lambda owner: not owner.resizes_batches):
             owner._prepare_epoch(epoch)
 

@@ -86,8 +86,8 @@ class Resumption:
             running_fit().epochs.start_at(model, self._epochs)
         for logger in callbacks_of(keras.callbacks.CSVLogger):
             logger.append = True  # it would overwrite its file
-        # Once now, since the batch size is read before the first epoch; again then, since
-        # `on_train_begin` resets other callbacks.
+        # The batch size is read before the first epoch, so restore the callbacks now. That epoch
+        # restores them again, since `on_train_begin` resets other callbacks.
         self.restore_callbacks()
         self._has_final_weights = "last0" in checkpoint.shapes
         self._final_weights: Snapshot = []

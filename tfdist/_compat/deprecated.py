@@ -155,7 +155,7 @@ def accepts_old_arguments(cls: _Class) -> _Class:
 def warn_of_fusion_bytes() -> None:
     """Warns of `tfdist plan --fusion-bytes`."""
     with warnings.catch_warnings():
-        # A command has no user code, so Python would hide it.
+        # Python would hide the warning, since a command has no user code to attribute it to.
         warnings.simplefilter("always", DeprecationWarning)
         warn_deprecated(
             "tfdist plan --fusion-bytes", "omit it to predict for the strategy's default buckets"

@@ -50,7 +50,8 @@ class KerasChoice:
         if len(candidates) == 1:
             self._choose(candidates[0])
         else:
-            # At import, since the program's next line may create a layer; the choice undoes it.
+            # The program's next line may create a layer, so install the hooks at import. Choosing a
+            # package removes them.
             self._hooks()
 
     def resolve(self) -> ModuleType:

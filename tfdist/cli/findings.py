@@ -39,7 +39,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             "failure", "TensorFlow 2.15 does not work with Keras 3.", "pip install keras==2.15.0"
         )
     if is_keras_too_old(facts.packages.get("keras", "")):
-        # A program that uses `tf_keras` does not depend on it.
+        # A program that uses `tf_keras` does not depend on the `keras` package.
         level = "warning" if facts.has("tf_keras") else "failure"
         what = f"tfdist does not work with Keras {facts.packages['keras']}."
         yield Finding(level, what, f"pip install 'keras>={OLDEST_KERAS}'")
@@ -76,7 +76,7 @@ def _backends(facts: Facts) -> Iterator[Finding]:
     tried = {trial.launcher: trial for trial in facts.trials}
     for launcher, (_, _, package, command) in LAUNCHERS.items():
         needs_nccl = package == "horovod" and any("GPU" in device for device in facts.devices)
-        # A prefix would not reach `$(...)`.
+        # A `NAME=value` prefix would not reach the command's `$(...)`, so export the variable.
         install = f"export HOROVOD_GPU_OPERATIONS=NCCL; {command}" if needs_nccl else command
         if launcher in tried:
             yield from _trial(tried[launcher], facts, install)

@@ -153,7 +153,8 @@ def _wait(
     while process.poll() is None:
         time.sleep(_PAUSE_S)
         now_s = time.monotonic()
-        # Until then a signal would miss some ranks, or kill a launcher that has no handler yet.
+        # Until all ranks have started, a signal would miss some of them, or kill a launcher that
+        # has no handler yet.
         is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
         for number in received[handled:]:
             if number == signal.SIGINT:

@@ -39,7 +39,8 @@ def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
         return None
     has_rank = "RANK" in environ or environ.get("NODE_RANK", "0") != "0"
     if not has_rank and environ.get("WORLD_SIZE") == str(processes):
-        # As in `tfdist run -np $WORLD_SIZE`, it counts the command's own processes.
+        # Here WORLD_SIZE counts this command's own processes, as in `tfdist run -np $WORLD_SIZE`,
+        # so ignore it.
         environ = {name: value for name, value in environ.items() if name != "WORLD_SIZE"}
     launch = read_launch(environ)
     if launch is None or launch.size == 1 or is_inherited(launch, environ):
@@ -177,7 +178,7 @@ def without_outer_launcher(environ: Mapping[str, str], launcher: str) -> dict[st
 def isolating_variables(job: Job, launcher: str, environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables with which a job's ranks join each other, and no job around them."""
     if job.size > 1 or launcher == "tensorflow":
-        # Such a launcher takes precedence by itself, unless its ranks inherit the switch.
+        # This launcher already takes precedence, unless its ranks inherit `INDEPENDENT`.
         return {INDEPENDENT: "0"} if is_independent(environ) else {}
     try:
         launch = read_launch(environ)

@@ -260,7 +260,7 @@ def _mpirun_options(job: Job, hosts: str, environ: Mapping[str, str]) -> list[st
     if ssh_options:
         argv += ["--prtemca", "plm_ssh_args", " ".join(ssh_options)]
     if "@" in hosts:
-        # Otherwise it may cut me@10.0.0.1 at the first dot, like a domain name.
+        # mpirun may cut me@10.0.0.1 at the first dot, like a domain name, so keep full names.
         argv += ["--prtemca", "prte_keep_fqdn_hostnames", "1"]
     if len(job.hosts) > _MPI_FAN_OUT:
         # Only this host is known to have the keys for the others.

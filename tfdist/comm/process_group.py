@@ -539,8 +539,8 @@ class LocalGroup(ProcessGroup):
     """The single-process group that lets our optimizers and callbacks use other strategies."""
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
-        # It may be created while a step is traced, so it has none of the variables that only our
-        # steps use.
+        # This group may be created while a step is traced, so it omits the variables that only
+        # tfdist's steps use.
         self._strategy = strategy
         self._subgroups = {}
         self._control, self._backend = connect(None)

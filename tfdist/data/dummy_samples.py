@@ -111,8 +111,8 @@ class DummySamples:
     ) -> _Batch:
         """Returns the shard, or the dummy if it is empty.
 
-        If no sample of its shape was received, it gets one of ones with `may_invent`, which needs a
-        shard for which `is_numeric` holds. Otherwise it stays empty.
+        If no sample of its shape was received, `may_invent` allows a dummy filled with ones, which
+        needs a shard for which `is_numeric` holds. Otherwise the shard stays empty.
         """
         components = _batched(shard)
         is_static = components[0].shape[0] == 0

@@ -51,7 +51,7 @@ class Node:
 
     kind: str  # such as "map"
     inputs: tuple[Node, ...] = ()
-    # Why it needs all samples, or a whole batch; called once, and only if it matters.
+    # Returns why the transformation needs all samples, or a whole batch; called at most once.
     why_global: Callable[[], str] = lambda: ""
     # None if elements differ in shape, so that they cannot be batched.
     element_bytes: int | None = 0

@@ -48,16 +48,18 @@ class ElasticControlPlane(ControlPlane):
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
         def broadcast() -> np.ndarray:
             received = self.plain.broadcast_array(array, root)
-            # Or the root could be two collectives ahead.
+            # Without this barrier, the root could get two collectives ahead of other ranks.
             self.plain.all_gather_array(np.zeros(1, np.int8))
             return received
 
         return self._retried(broadcast)
 
     def send_to_chief(self, array: np.ndarray, source: int) -> np.ndarray:
-        # It is not retried alone, since a loss renumbers the ranks: the caller's transaction is.
+        # Losing a rank renumbers the others, so the caller retries its whole transaction instead of
+        # this send.
         received = self.plain.send_to_chief(array, source)
-        # Or the ranks that wait would see no progress, and evict these two.
+        # Waiting ranks would see no progress, and evict the sender and the chief, so all ranks
+        # synchronize after each send.
         self.plain.all_reduce_array(np.zeros(1, np.int64))
         return received
 

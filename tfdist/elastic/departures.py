@@ -187,7 +187,7 @@ class Departures:
 
     def _leave_or_fail(self) -> None:
         """Leaves the group, or reports by the exit code a failure that ends the job."""
-        # Within a `fit` it counts as lost.
+        # A rank that exits within a `fit` counts as lost.
         if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):
             if self._saves():
                 record_outcome("saved", only_after="saving")

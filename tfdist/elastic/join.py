@@ -83,7 +83,8 @@ class JoinCallback(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch
         self._stage = "epoch begins"
-        # Before this epoch's data, which may share its shuffle.
+        # The training data may share a shuffle with the validation data, so count before this epoch
+        # reads any.
         self._validated = self._times_validated()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:

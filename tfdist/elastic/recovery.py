@@ -167,7 +167,8 @@ class ElasticRecovery(ScriptProgress):
 
     def _train_step(self, step: Callable[[], object], model: keras.Model) -> object:
         """Runs one attempt of a training step."""
-        # `reconfigure` is too early for these: a rank that is behind has another step's shards.
+        # These calls cannot run in `reconfigure`, where a lagging rank still has another step's
+        # shards.
         self._end_if_too_few()
         for state in self._state.recoverables:
             state.rebalance()
@@ -228,7 +229,7 @@ class ElasticRecovery(ScriptProgress):
         callbacks: list[keras.callbacks.Callback],
         on_reconfigure: Callable[[ControlPlane], None],
     ) -> list[keras.callbacks.Callback]:
-        # It subclasses Keras: see `_compat/keras_version.py`.
+        # Imported late because it subclasses Keras: see `_compat/keras_version.py`.
         from tfdist.elastic.join import JoinCallback
 
         self._callback = JoinCallback(self)
@@ -281,11 +282,12 @@ class ElasticRecovery(ScriptProgress):
             network = control.broadcast_bytes(dumps(self._planner.network, _NETWORK_CODECS))
             self._planner.network = cast(Network | None, loads(network, _NETWORK_CODECS))
             self._reducer.reconfigure(self._planner.all_reduce_for(topology))
-        # After local steps a total is this rank's own, until the round ends.
+        # With local steps, each rank keeps its own metric totals until the round ends.
         if not self._runner.sync.steps:
             self._state.redistribute_metrics()
         self._departures.record()
-        # Also after the `fit`: the lost rank may have been writing its last checkpoint.
+        # Notify even after `fit` has ended: the lost rank may have been writing the last
+        # checkpoint.
         self._on_reconfigure(control)
         # A checkpoint needs all shards to be of the same step.
         has_shards = any(state.has_shards for state in self._state.recoverables)

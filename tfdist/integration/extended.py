@@ -123,7 +123,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if step is None or not is_in_step:
             return replicas
         if step.averages:
-            # There is nothing to divide a loss by.
+            # This step averages over replicas, so a loss must not be divided: use a share of 1.
             return BatchShard.of_share(self._world.num_replicas, tf.ones([]))
         if step.shards is None:
             return self._world.num_replicas
@@ -377,7 +377,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         # `tf.function` initializes variables only after tracing. That is too late for metric state,
         # which is read below, and never happens for a global trace that is discarded.
         is_metric_state = kwargs.get("aggregation") == tf.VariableAggregation.SUM
-        # Nor can an XLA function initialize the copies of other devices.
+        # An XLA function cannot initialize the copies on other devices.
         is_primary_only = uses_primary_only(self._container_strategy())
         # Several copies are initialized in a branch, which TensorFlow 2.18's XLA cannot compile.
         is_in_branch = is_compiled() and self._world.num_replicas > self._world.size

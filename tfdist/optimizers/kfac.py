@@ -144,7 +144,7 @@ class KFAC(Wrapper):
             for wrapper in alive(KerasLossScaleOptimizer)
             if any(inner is self for inner in nested(wrapper))
         ]
-        # Closures hide them from Keras's tracking of variables and layers.
+        # Keras would track the variables and layers in these objects, so hide them in closures.
         self._curvature = lambda: curvature
         self._around = lambda: around
         covered = {index for block in blocks for index in (block.kernel, block.bias)}

@@ -24,7 +24,7 @@ def count_sketch(x: tf.Tensor) -> tf.Tensor:
     )
     flat = tf.reshape(tf.cast(x, tf.float32), [-1])
     aligned = (length - 1) // inner.size * inner.size
-    # Padding all of it would copy it.
+    # Padding the whole tensor would copy it, so pad only the last block.
     last = tf.concat([flat[aligned:], tf.zeros([aligned + inner.size - length])], 0)
     sums = tf.concat(
         [

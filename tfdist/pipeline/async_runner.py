@@ -190,7 +190,8 @@ class AsyncRunner:
                 stage_pass.stage == last and stage_pass.direction == FORWARD
                 for stage_pass in active
             ):
-                # Once for each loss, which may all-reduce its divisor.
+                # A loss may all-reduce its divisor, so ranks without the last stage take part once
+                # for each loss.
                 with running.after_last(own.start):
                     stages.update_metrics_empty()
         # Callbacks and `start_step` need one answer on all ranks.

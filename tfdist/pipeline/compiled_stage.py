@@ -188,7 +188,8 @@ class CompiledStage:
             calls = self._factors.take_calls(
                 [variable for variable, gradient in pairs if gradient is not None]
             )
-            # As operations of the backward pass, whose inputs are saved or recomputed.
+            # The identities make these values operations of the backward pass, whose inputs are
+            # saved or recomputed.
             with tf.device(self.device):
                 self.calls = tf.nest.map_structure(
                     lambda value: tf.identity(tf.convert_to_tensor(value)), calls
@@ -241,7 +242,7 @@ class CompiledStage:
     def _check_uses(self, graph: tf.types.experimental.ConcreteFunction) -> None:
         captured = {id(external): internal for external, internal in graph.graph.captures}
         for variable, local in zip(self._model.trainable_variables, self.variables, strict=True):
-            # `handle` would gather it.
+            # `handle` would gather a sharded variable, so read `_handle`.
             handle = captured.get(id(local._handle if is_sharded(variable) else local.handle))
             if handle is not None and handle.consumers():
                 raise UnsupportedError(

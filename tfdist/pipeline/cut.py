@@ -111,7 +111,7 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
     policy may have changed.
     """
     tensors: dict[int, tf.Tensor] = {}
-    # By the mask's id; holding the mask keeps that unique.
+    # Keyed by the mask's id. Each entry holds its mask, so that the id is not reused.
     origins: dict[int, tuple[Part, int, tf.Tensor]] = {}
     numbers: dict[int, int] = {}
 
@@ -207,7 +207,7 @@ def _check(calls: Sequence[LayerCall], stage_of: Sequence[int], may_tie: bool) -
                 stages=(stage_of[first], stage_of[later]),
             )
     for call in calls:
-        # Of Keras 2; it leads to no output, so no stage would run it.
+        # Keras 2's `AddLoss` layer leads to no output, so no stage would run it.
         if type(call.layer).__name__ == "AddLoss":
             raise UnsupportedError(
                 "A pipeline cannot run `model.add_loss`: call `self.add_loss` in a layer.",

@@ -46,7 +46,7 @@ def _accepts_dummy(stage: keras.Model, inputs: list[tf.Tensor]) -> bool:
             isinstance(layer, keras.layers.Embedding) and layer.input_dim == 1
         ):
             return False
-        # 1 may be out of range.
+        # The dummy sample's value, 1, may be out of range for these layers.
         if isinstance(layer, keras.layers.IntegerLookup | keras.layers.CategoryEncoding):
             return False
     return all(tensor.shape.rank and tensor.shape[0] is None for tensor in inputs)

@@ -14,7 +14,7 @@ class InFlight:
     def __init__(self, state: State) -> None:
         self._initial = state
         self._tensors = list[tf.Tensor]()
-        # The last one, which has returned the tensors.
+        # The graph that ran last, and returned `_tensors`.
         self._graph: tf.types.experimental.ConcreteFunction = None
         self._successors: dict[object, tuple[object, tf.types.experimental.ConcreteFunction]] = {}
 

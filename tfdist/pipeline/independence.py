@@ -63,7 +63,8 @@ def _padding(model: keras.Model) -> str:
 def _without_strategy() -> Iterator[None]:
     """Leaves the strategy's scope, in which losses like `tf.nn.compute_average_loss` fail."""
     was_inlining = tf.config.functions_run_eagerly()
-    # Or a layer's `tf.function` would reuse this trace in training, on this rank alone.
+    # A layer's `tf.function` would cache this trace and reuse it in training, on this rank alone,
+    # so inline such functions.
     tf.config.run_functions_eagerly(True)
     distribute_lib._push_per_thread_mode(distribute_lib._get_default_replica_mode())
     try:

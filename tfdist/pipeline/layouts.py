@@ -24,7 +24,7 @@ class Profile(NamedTuple):
 
     layer_s: Sequence[float]  # forward and backward; only their proportions count
     layer_bytes: Sequence[float]  # of weights
-    # Of a sample's activations after each layer, where the model may be cut.
+    # The size of a sample's activations after each layer, where the model may be cut.
     activation_bytes: Sequence[float]
     fixed_s: float  # of a forward and a backward pass of an empty batch
     sample_s: float  # what each sample adds

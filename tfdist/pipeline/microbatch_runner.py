@@ -60,7 +60,8 @@ class MicrobatchRunner:
         for slot in self._slots:
             if slot.direction == FORWARD:
                 if slot.stage == stages.own.start:
-                    # Or slicing later micro-batches could delay the first pass.
+                    # Slicing later micro-batches could delay the first pass, so each slice waits
+                    # for the stage's previous pass.
                     with passes.after_last(slot.stage):
                         microbatch, part = shard_of(batch, slot.minibatch, self._count)
                         passes.enter(microbatch, share, part)

@@ -247,7 +247,8 @@ class PipelineModel(keras.Model):
         self._hidden.sharded_call = None
         is_traced = all(map(tf.is_symbolic_tensor, flat_inputs))
         if scales_sums and is_traced:
-            # Or a sum divided by the shard's size would look like one divided by a constant.
+            # With a static batch size, a sum divided by the shard's size would look like one
+            # divided by a constant, so hide the size.
             flat_inputs = [hide_batch_size(tensor) for tensor in flat_inputs]
         elif scales_sums and tf.executing_eagerly():
             self._hidden.eager_sums = find_sums(self, flat_inputs, training)
@@ -318,7 +319,7 @@ class PipelineModel(keras.Model):
         if KERAS_3:
             jit = jit_compile.resolve_jit(self.model, jit)
         self._hidden.runner = None
-        # Even with True, a stage that XLA cannot compile runs uncompiled.
+        # Even with `jit_compile=True`, a stage that XLA cannot compile runs uncompiled.
         self._hidden.jit = "auto" if jit else False
         # The script may have assigned another schedule in the meantime.
         if self.schedule == self._hidden.default_schedule and self.optimizer is not None:
@@ -376,7 +377,8 @@ class PipelineModel(keras.Model):
         arguments = {name: value for name, value in config.items() if name != "model"}
         is_default_schedule = arguments.pop("is_default_schedule", False)
         if config["schedule"] not in PLANS:
-            # It is saved even if it was never passed, and an asynchronous schedule would warn.
+            # `microbatches` is saved even if it was never passed, and an asynchronous schedule
+            # would warn about it.
             del arguments["microbatches"]
         model = cls(plain, **arguments)
         model.microbatches = config["microbatches"] or model.microbatches
@@ -440,7 +442,8 @@ class PipelineModel(keras.Model):
             with self.distribute_strategy.scope():
                 build(self.optimizer, list(self.model.trainable_variables))
             level = tf.get_logger().level
-            # It warns that a strategy is slow outside of a `tf.function`; this runs once.
+            # TensorFlow warns that a strategy is slow outside of a `tf.function`. This runs only
+            # once, so silence the warning.
             tf.get_logger().setLevel(logging.ERROR)
             try:
                 weights = stage_weights_of(runner_of(self.distribute_strategy).weights)

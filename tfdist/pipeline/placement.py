@@ -43,7 +43,7 @@ def place_stages(
     # The stages of other ranks stay off this rank's devices, and so at first does a layer that
     # spans devices.
     own = range(len(devices)) if owners is None else owners.stages(len(devices))
-    # Then large variables are empty, and cannot be moved.
+    # With weight sharding, large variables are empty, and cannot be moved.
     is_sharded = Feature.WEIGHT_SHARDING in weights.features
     homes = []
     for k, device in enumerate(devices):

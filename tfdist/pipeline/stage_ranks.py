@@ -118,7 +118,7 @@ class StageRanks(PartitionedUpdater):
             elif there.size == 2:
                 self.before = Link(SendQueue(back), Inbox(there))
         self.epoch = 0
-        # And their averages, as in `_held`.
+        # The weights and their moving averages by id, each paired with its weight as in `_held`.
         self._weights: dict[int, tuple[tf.Variable, tf.Variable]] = {}
         self._trained: set[int] = set()
         self._has_loaded = False  # a checkpoint of local weights, with no step since
@@ -247,7 +247,7 @@ class StageRanks(PartitionedUpdater):
             for variables in stages
             for weight in map(unwrap, variables)
         }
-        # The step does so for this rank's stages only.
+        # The step marks only the accumulators of this rank's stages, so mark all of them here.
         set_placement(accumulators_of(model.optimizer), ACCUMULATED)
         for name, slot, variable in _named_slots(model.optimizer, model.trainable_variables):
             VariableInfo(slot).slot_of = variable  # a flat slot is not colocated with it
@@ -286,7 +286,7 @@ class StageRanks(PartitionedUpdater):
         super().on_fit_end(model, completed=completed)
 
     def release(self, optimizer: keras.optimizers.Optimizer) -> None:
-        # Then optimizer state differs by pipeline, also between epochs.
+        # With local state, optimizer state differs by pipeline, even between epochs.
         is_local = self._runner.sync.has_local_state
         self._has_loaded = is_local and not self._weights
         if not self._weights and not is_local:

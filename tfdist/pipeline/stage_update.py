@@ -96,7 +96,7 @@ def _update_over_ranks(
             gradients = (
                 _spread_overflow(optimizer, gradients, owners) if in_local_step else gradients
             )
-            # Of the noise that a callback may add.
+            # Set this rank's share of the gradient noise that a callback may add.
             with runner.context.override_share(tf.constant(1 / exchange.size)):
                 optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return

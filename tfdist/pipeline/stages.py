@@ -83,10 +83,11 @@ class Stages:
         self._like: object = None
         self.weights = stage_weights_of(self._runner.weights)
         self._has_own_data: bool = model._hidden.reader.has_own_data
-        # Such data may leave a micro-batch empty, which makes the statistics and gradients of these
-        # stages NaN.
+        # Per-rank or client data may leave a micro-batch empty, which makes the statistics and
+        # gradients of the stages in `_masked` NaN.
         may_be_empty = self._has_own_data or self._runner.sync.has_client_data
-        # So may a batch with fewer samples than ranks. Synchronous schedules use `unless_empty`.
+        # A batch with fewer samples than ranks may also leave a micro-batch empty. Synchronous
+        # schedules use `unless_empty`.
         if is_asynchronous and self._owners is None and self._replicas > 1:
             may_be_empty = True
         self._masked = {
@@ -281,7 +282,7 @@ class Stages:
             self._cut.outputs,
             itertools.cycle(map(labels.get, names) if is_by_name else tf.nest.flatten(labels)),
         ):
-            # For those that the model leaves unknown.
+            # The model may leave output dimensions unknown, so take those from the label.
             lengths = dict(enumerate(() if label is None else label.shape))
             for i in (output, self._cut.output_masks.get(output, output)):
                 shape = [
@@ -440,7 +441,7 @@ class Stages:
             if not self._runner.group.in_local_step:
                 return shards
             batches = [batch for batch, _ in shards]
-        # A local step, which has one batch.
+        # A local step has only one batch.
         if self._runner.group.in_local_step and (step := self._runner.context.step):
             step.samples = samples = count_samples(batches[0])
             self._runner.sync.record_samples(samples)

@@ -48,7 +48,7 @@ def plan_even_buckets(
     buckets: list[list[int]] = []
     planned = plan_gradients(sizes_bytes, dtypes, fusion_bytes)
     for bucket in planned:
-        # Nothing overlaps with the last one, so that should be tiny.
+        # No computation overlaps with the last bucket, so a tiny last bucket is not merged.
         is_tiny = sum(sizes_bytes[i] for i in bucket) < tiny_bytes and bucket is not planned[-1]
         if is_tiny and buckets and dtypes[buckets[-1][0]] == dtypes[bucket[0]]:
             buckets[-1] += bucket

@@ -28,7 +28,8 @@ class Size(NamedTuple):
 
     unit_bytes: float
     power: int = 1
-    # Of mixed precision; `shard_weights` casts it again instead of saving it.
+    # Whether this is a weight cast for mixed precision, which `shard_weights` casts again instead
+    # of saving.
     is_cast_weight: bool = False
 
     def at(self, samples: int) -> float:

@@ -52,7 +52,8 @@ class Redundant(Owned):
         """Does nothing: the shard store equalizes hosts when it replicates the slots."""
 
     def local_range(self, variable: tf.Variable) -> range:
-        # `model.save` has filled it with another host's values.
+        # `model.save` may have filled the slot with another host's values, which do not count as
+        # local.
         is_borrowed = self._is_by_host() and not self._role.numpy()[0]
         return range(0) if is_borrowed else super().local_range(variable)
 

@@ -161,8 +161,8 @@ class RedundantSharding(Updater, Recoverable):
 
     @contextlib.contextmanager
     def gathered(self, optimizer: keras.optimizers.Optimizer | None) -> Iterator[None]:
-        # It stays whole until the next step, so that a rank can repeat alone the save of one that
-        # is lost meanwhile.
+        # The state stays gathered until the next step, so that if the saving rank is lost, another
+        # can repeat the save alone.
         runner = self._runner
         world, num_committed, num_restores = self._gathered_at
         is_repeated = (

@@ -675,7 +675,7 @@ class ShardStore:
                     chunk = np.empty(len(span), result.dtype)
                 else:
                     chunk = read_chunk(local, (part,))
-                # As bytes, since not every backend has every dtype.
+                # Not every backend supports every dtype, so send bytes.
                 received = self._group.broadcast_array(chunk.view(np.uint8), source.rank)
 
                 start = max(span.start, wanted.start)

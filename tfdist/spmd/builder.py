@@ -381,7 +381,7 @@ class Builder:
             "communicates, so its predicate must not depend on the rank. Received on this rank:"
         )
         with outside_xla():
-            # All selectors are equal exactly if their variance is zero.
+            # All selectors are equal exactly if their variance is zero: n * sum(x^2) == sum(x)^2.
             count, total, squares = (totals[index] for index in range(3))
             is_unanimous = count * squares == total * total
             assertion = tf.raw_ops.Assert(condition=is_unanimous, data=[message, selectors[0]])

@@ -23,7 +23,7 @@ About: TypeAlias = dict[str, Any]
 """JSON metadata: the format, the training position, the model's signature, callback states, and
 where each array is.
 """
-# As in earlier formats, so that their readers say that this one is newer.
+# Earlier formats use the same name, so their readers can report that a file is too new.
 ABOUT_MEMBER = "__about__.npy"
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"

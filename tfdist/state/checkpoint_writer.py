@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _Plain = TypeVar("_Plain")
-# Any other outcome is the text of an error.
+# The outcomes of a write. Any other outcome is the text of an error.
 _WRITTEN = "written"
 _NOT_FINITE = "not finite"
 _ABORTED = "aborted"
@@ -81,7 +81,8 @@ def _copying() -> Iterator[Callable[[np.ndarray], np.ndarray]]:
         for start in range(0, size, _COPY_BYTES):
             part = slice(start, start + _COPY_BYTES)
             pending.append(pool.submit(np.copyto, target[part], source[part]))
-            # Each holds its source, which may be a copy from a GPU.
+            # A pending copy keeps its source alive, which may itself be a copy from a GPU, so limit
+            # their number.
             if len(pending) > _COPY_THREADS:
                 pending.pop(0).result()
         return target.view(values.dtype)
@@ -465,7 +466,7 @@ class _Write(threading.Thread):
         self._storage.write(self._file, self._fill, sum(block.size for block in self._blocks))
         if self.rank == 0:
             names = committed({*before, self._file})
-            # Later ones are damaged, and do not count.
+            # Checkpoints later than this one are damaged, and do not count as kept.
             old = names[: names.index(self._file) + 1][: -self._keep]
             shards = leftovers(set(before) - set(stale), set(names) - {*old, self._file})
             # A checkpoint that is still committed must keep its shards.

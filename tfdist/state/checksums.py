@@ -40,7 +40,7 @@ def _checksums(local: Sequence[tf.Variable], max_words: int | None) -> np.ndarra
     for index, copy in enumerate(local):
         try:
             values = view_of(copy)
-        # The first run of a step initializes it.
+        # Skip a variable that the first run of a step has yet to initialize.
         except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):
             continue
         # A scalar is no larger than its checksum. TensorFlow's int32 kernels use host memory.

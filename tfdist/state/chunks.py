@@ -10,7 +10,7 @@ from tfdist._compat.variables import read_copy
 from tfdist.state.offload import storage_of
 
 CHUNK_BYTES = 4 * 2**20
-# Also on GPUs.
+# The dtypes that TensorFlow can slice on GPUs too.
 SLICEABLE = (tf.float16, tf.bfloat16, tf.float32, tf.float64, tf.int8, tf.uint8, tf.int64)
 Index: TypeAlias = tuple[slice, ...]
 

@@ -102,7 +102,7 @@ class CompressionState:
             if key.startswith("kept ") and key != _LOCAL_ROWS
         }
         lengths = state.get(_LOCAL_LENGTHS, np.empty(0))
-        # On other ranks they start at zero.
+        # If the number of ranks has changed, the per-rank values start at zero.
         if len(lengths) == self._group.size and lengths[self._group.rank]:
             values |= cast(
                 dict[str, np.ndarray],

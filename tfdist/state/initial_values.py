@@ -32,7 +32,8 @@ from tfdist.state.chunks import view_of
 from tfdist.state.store import assign, replicated
 
 _log = logging.getLogger(__name__)
-# Words of each variable before `predict` and `evaluate`, which a script may call often.
+# A script may call `predict` and `evaluate` often, so they compare only this many words of each
+# variable.
 _COMPARED = 1024
 
 
@@ -197,7 +198,7 @@ class InitialValues:
         rate = None
         if optimizer is not None and has_rate_variable(optimizer):
             rate = rate_variable(optimizer)
-        # Keras 2 does not list it.
+        # Keras 2 does not list the learning rate among an optimizer's variables.
         if rate is not None and not any(variable is rate for variable in variables):
             variables = [*variables, rate]
         variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics

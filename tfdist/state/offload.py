@@ -28,7 +28,7 @@ class _Offloaded(ResourceVariable):
     def move_to_device(self) -> None:
         with record.stop_recording():
             tf.raw_ops.AssignVariableOp(resource=self._handle, value=self._read_variable_op())
-        # Only now, so that running out of memory loses nothing.
+        # Restore the class only after the copy, so that running out of memory loses nothing.
         self.__class__ = self.original_class
         del self.on_host, self.original_class
         del _by_handle[id(self._handle)]
@@ -49,7 +49,8 @@ class _Offloaded(ResourceVariable):
 
     @property
     def _distributed_container(self) -> weakref.ref[tf.Variable]:
-        # Without it TensorFlow would ask `handle`. Where it is stored depends on the class.
+        # Without this property TensorFlow would read `handle`. The variable's class decides where
+        # the container is stored.
         return vars(self).get("_distributed_container") or self._handle._distributed_container
 
     def is_initialized(self, name: str | None = None) -> tf.Tensor:

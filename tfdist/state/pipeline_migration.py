@@ -123,7 +123,7 @@ def _initial_state(
             build(inner, named)
             averages = getattr(inner, "_model_variables_moving_average", None) or ()
             for average, weight in zip(averages, named, strict=False):
-                # Keras 3 would initialize it in the first step, which is over.
+                # Keras 3 initializes a moving average only in the first step, which is over.
                 if average is not None:
                     average.assign(weight)
     unsaved = added_slots(copy) if version == 2 else set()
@@ -163,7 +163,8 @@ def _copy(optimizer: keras.optimizers.Optimizer) -> keras.optimizers.Optimizer:
                 (vars(inner), "_learning_rate"),
                 (vars(inner).get("_hyper", {}), "learning_rate"),
             ):
-                # It may have no config, and any schedule leads to the same variables.
+                # The user's schedule may have no config. Any schedule leads to the same variables,
+                # so substitute a built-in one.
                 if callable(settings.get(name)):
                     stack.callback(settings.update, {name: settings[name]})
                     settings[name] = keras.optimizers.schedules.CosineDecay(1.0, 1)

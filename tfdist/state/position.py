@@ -14,5 +14,5 @@ class TrainingPosition(NamedTuple):
     step: int  # finished steps of the epoch
     iterators: int  # earlier passes over the data, each of which reshuffles a dataset
     read: int  # batches read in the current pass
-    # Of the batches in this pass, where it cannot be drawn again; see `BatchOrder`.
+    # The order of the batches in this pass, if it cannot be drawn again; see `BatchOrder`.
     order: Sequence[int] = ()

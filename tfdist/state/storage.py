@@ -292,6 +292,6 @@ def sync(path: str | os.PathLike[str]) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
-        # Some mounts cannot do it.
+        # Some mounts do not support `fsync`.
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EACCES):
             raise

@@ -167,7 +167,7 @@ def load_variables(
             and id(variable) not in reduced
             and (placement is REPLICATED or placement.is_sharded)
         ):
-            # The first step does so too late: all ranks would have rank 0's by then.
+            # The first step would set the placement too late, when all ranks have rank 0's values.
             set_placement([variable], ACCUMULATED)
         saved = saved_by(checkpoint.shapes, index)
         load_variable(
@@ -364,5 +364,5 @@ def saved_variables(model: keras.Model) -> list[keras.Variable]:
     if not KERAS_3:
         return list(model.weights)
     metrics = {id(variable) for variable in model.metrics_variables}
-    # With the seeds of random layers.
+    # Unlike `weights`, `variables` includes the seeds of random layers.
     return [variable for variable in model.variables if id(variable) not in metrics]

@@ -149,7 +149,8 @@ class PartitionedUpdater(Updater):
         try:
             yield
         finally:
-            # Also if the disk is full: the next step updates only a part of the state.
+            # Release even after an error such as a full disk: the next step updates only a part of
+            # the state.
             if is_released:
                 self.release(optimizer)
 

@@ -149,7 +149,7 @@ def assemble(options: Options) -> Assembly:
         )
     if sync is not None:
         runner.sync = policy = policy_for(sync)(sync, runner)
-        # It is saved before "compression", whose residuals it may still be writing.
+        # The policy may still be writing residuals, so its state is saved before "compression".
         runner.state.register(
             "background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy
         )

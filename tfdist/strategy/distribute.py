@@ -93,6 +93,6 @@ def _patch_reset_graph(patch: Patch) -> None:
         if _StrategyInfo.options.is_set(current):
             _set_strategy(current)
 
-    # Keras 3 finds it in the first, Keras 2 in the second.
+    # Keras 3 calls `reset_default_graph` through the first module, Keras 2 through the second.
     for module in (tf.compat.v1, tf.compat.v2.compat.v1):
         patch.set(module, "reset_default_graph", reset_and_set_again)

@@ -120,7 +120,7 @@ class Options(StepOptions):
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
             Feature.INPUT_SHARDING: self.shard_input,
             Feature.ELASTIC: backend.is_elastic,
-            # Asked only then: it makes tfdist choose a Keras package.
+            # Testing `KERAS_3` makes tfdist choose a Keras package, so only elastic jobs do it.
             Feature.KERAS_2: backend.is_elastic and not KERAS_3,
             Feature.PIPELINE: self.pipelined or None,
             Feature.PIPELINE_OVER_RANKS: self.pipelined > 1 and self.pipelined,

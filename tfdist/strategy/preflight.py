@@ -63,9 +63,11 @@ class Preflight:
         for component in self._runner.components:
             component.on_fit_end(model, completed=completed)
         if completed:
-            # Its arrays may be large, and strategies live as long as the process.
+            # The dataset may hold large arrays, and strategies live as long as the process, so drop
+            # it.
             self._runner.inputs.dataset = None
-            # Else a rank that is lost now would end a training that is done.
+            # Elastic jobs skip the comparison, since losing a rank in it would fail a finished
+            # training.
             if not self._runner.group.global_world.is_elastic:
                 self._runner.compare_weights(model)
 
@@ -115,7 +117,7 @@ class Preflight:
                 # Each rank may have counted the classes of its own samples.
                 settings[call.method].pop("class_weight", None)
             if not self._are_optimizers_alike(call):
-                # Rank 0 broadcasts it, with the rest of its state.
+                # Rank 0 broadcasts the learning rate with the rest of its state.
                 settings["optimizer"].pop("learning_rate", None)
         self._coordinator.compare(call.method if call else "training", settings)
         self._compare_input(dataset)

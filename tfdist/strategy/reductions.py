@@ -77,7 +77,7 @@ def reduce_extremum(
     tensors = []
     for copy in copies:
         if isinstance(copy, int | float):
-            # TensorFlow would round it to 32 bits.
+            # TensorFlow would round a Python number to 32 bits.
             dtype = np.float64 if isinstance(copy, float) else np.int64
             tensor = tf.constant(np.array(copy, dtype))
         else:

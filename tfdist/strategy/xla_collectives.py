@@ -53,7 +53,8 @@ def find_xla_fallback_reason(
     fallback_reasons = {
         f"{XLA_COLLECTIVES}=0": wanted == "0",
         **features,
-        # Their programs wait for each other on the host: see docs/how_it_works/xla_collectives.md.
+        # The programs of one process's GPUs wait for each other on the host: see
+        # docs/how_it_works/xla_collectives.md.
         "several GPUs in one process": len(devices.replicas) > 1,
         "an earlier strategy on another GPU": is_another_gpu_numbered(devices.replicas[0]),
         f"algorithm={algorithm!r}": not is_flat,

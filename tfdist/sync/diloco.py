@@ -67,7 +67,7 @@ class DiLoCo(LocalSGD):
 
 
 def _nesterov_sgd() -> keras.optimizers.Optimizer:
-    # Not earlier: a script may not have chosen Keras's settings.
+    # Imported late, so that a script can choose Keras's settings first.
     from tfdist._compat.keras_version import keras
 
     return keras.optimizers.SGD(0.7, momentum=0.9, nesterov=True)

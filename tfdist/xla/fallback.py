@@ -244,7 +244,7 @@ def _trial_function(
     function.signature.name = f"tfdist_trial_{trial.run_token}"
     function.signature.is_stateful = True
     function.signature.input_arg.extend(segment.signature.input_arg)
-    # Inlined, it would cost time in every step.
+    # Inlining the trial function would cost time in every step.
     function.attr["_noinline"].b = True
 
     def add(name: str, op: str, sources: Sequence[str], **dtypes: tf.DType) -> None:

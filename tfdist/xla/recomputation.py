@@ -63,7 +63,7 @@ def _cost(op: tf.Operation) -> Cost | None:
         return Cost.SHAPE
     if op.type in _FUSED or all(tensor.dtype == tf.int32 for tensor in op.inputs):
         return Cost.FUSED
-    # Repeating it for the shape of one result would compute the others again.
+    # Repeating an operation for the shape of one output would recompute its other outputs.
     return Cost.KERNEL if len(op.outputs) == 1 else None
 
 

@@ -132,7 +132,7 @@ def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Opera
         op: op for op, placed in graph.operations.items() if placed.is_cut
     }
     for number, segment in enumerate(segments):
-        # One without variables, which only prepares the batch, can be run again.
+        # A segment without variables only prepares the batch, and can be run again.
         if any(placed.op._is_stateful for placed in segment):
             owner.update((placed.op, number) for placed in segment)
     late: set[tf.Operation] = set()

@@ -21,7 +21,8 @@ from tfdist._compat.variables import (
 )
 from tfdist.errors import UnsupportedError
 
-# They divide their moments by 1 - beta^t, which is right only if t started with the moments.
+# These optimizers divide their moments by 1 - beta^t, which is right only if the step count t
+# started with the moments.
 _BIAS_CORRECTED = (
     "Adam",
     "AdamW",
@@ -244,7 +245,7 @@ class Slots:
             self._create_slot(variable, name, flat) if is_wanted else None
             for variable, is_wanted in zip(variables, wanted, strict=True)
         ]
-        # A function hides them from TensorFlow, which would track each variable twice.
+        # TensorFlow would track each slot twice, so hide the list in a closure.
         setattr(self, f"_slots_{name}", lambda: slots)
 
     def _create_slot(

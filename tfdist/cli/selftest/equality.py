@@ -118,7 +118,7 @@ def _train(
     )
     before = _flat_weights(model)
     after = []
-    # Before the end of the epoch, at which `fit` would make the ranks' weights equal.
+    # `fit` makes the ranks' weights equal when the epoch ends, so record them after each batch.
     record = keras.callbacks.LambdaCallback(
         on_batch_end=lambda batch, logs: after.append(_flat_weights(model))
     )

@@ -16,7 +16,7 @@ def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Resul
 
     This is a collective: every rank must call it and exhaust the iterator.
     """
-    # They import Keras, whose import may start TensorFlow.
+    # These modules import Keras, which may initialize TensorFlow, so they are imported late.
     from tfdist.cli.selftest import equality, speed, step_cost
 
     gpus = {

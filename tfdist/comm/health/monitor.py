@@ -34,7 +34,8 @@ _log = logging.getLogger(__name__)
 _DEFAULT_TIMEOUT_S = 1800  # as PyTorch's for Gloo
 _WARN_AFTER_S = 60.0
 _ANSWER_S = 3.0
-# Until then a rank may be only slower than the failed one, and about to raise alike.
+# The delay before interrupting a rank, which may just be slower than the failed one, and about to
+# raise the same error.
 _INTERRUPT_S = 1.9
 _ABORT_S = 2.7
 # The time for a call to return if it does not need the lost rank, or notices the loss.
@@ -365,7 +366,8 @@ class Monitor:
         if failures:
             self._stuck_s += _POLL_S
         if wait.is_request:
-            # It is served in the next barrier, which the failed rank's script may soon enter.
+            # A request is served in the next barrier, which the failed rank's script may soon
+            # enter.
             number += 1
         for rank, failure in failures:
             if number > failure.barriers and (not wait.is_request or self._stuck_s > _INTERRUPT_S):

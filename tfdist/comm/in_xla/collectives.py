@@ -85,7 +85,8 @@ class XlaCollectives:
         values = tensors + self._deferred
         buckets = list(buckets)
         if self._deferred:
-            # It overlaps with computing the last full bucket, and never precedes the first one.
+            # Place the bucket of deferred values so that its all-reduce overlaps with computing the
+            # last full bucket, but never first.
             sizes = [sum(size_bytes(values[index]) for index in bucket) for bucket in buckets]
             full = [number for number, size in enumerate(sizes) if size >= median(sizes)]
             buckets.insert(max([1, *full]), range(len(tensors), len(values)))
@@ -149,7 +150,8 @@ class XlaCollectives:
             group_size=self._group.size,
             group_key=self._group.key,
             instance_key=1,  # XLA ignores it
-            # These order it after the barrier, and among the messages outside of XLA.
+            # The tokens order this all-reduce after the barrier, and among the messages outside of
+            # XLA.
             ordering_token=[self._device_token.handle, self._host_token.handle],
             merge_op="Add",
             final_op="Id",

@@ -83,7 +83,7 @@ class _Matrix:
         self._copies = copies
         self._shape = shape
         self._is_on_device = bool(device)
-        # Of a matrix on a GPU, only the messages leave it.
+        # A matrix on a GPU stays there; only the messages leave the device.
         self._device = device or copies[0].device or "CPU:0"
         self._variable = functools.partial(state.variable, device=self._device)
         self._residual: list[tf.Variable] = []

@@ -93,8 +93,8 @@ class Packer:
             for start, end, length in zip(offsets, offsets[1:], lengths, strict=False)
         ]
         flat = []
-        # In a compiled step it belongs to the segment of its values, and not after the messages
-        # before it.
+        # In a compiled step, packing belongs to the segment of its values, so clear the control
+        # dependencies on earlier messages.
         with tf.control_dependencies(None if is_compiled() else []):
             with outside_xla():
                 zero = tf.cast(self._no_constant.read_value(), first.dtype)

@@ -137,8 +137,8 @@ def is_unordered(dataset: tf.data.Dataset) -> bool:
     if "ParallelInterleave" not in type(dataset).__name__:
         return getattr(dataset, "_deterministic", None) == "false"
     if not DatasetInfo.is_unordered.is_set(dataset):
-        # Only its graph has the argument. Its input, such as file names, is small enough to
-        # serialize.
+        # A parallel interleave keeps `deterministic` only in its graph. Its input, such as file
+        # names, is small enough to serialize.
         nodes = [
             node for node in graph_of(dataset).node if node.op.startswith("ParallelInterleave")
         ]

@@ -179,7 +179,7 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
     """
 
     def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
-        # The next `fit` finds them filled.
+        # Keep the replacement caches, so that the next `fit` finds them filled.
         replacements = DatasetInfo(cache).shard_caches
         if suffix not in replacements:
             file = requested_file(cache)

@@ -86,7 +86,8 @@ class SplitInput(BatchSource):
         options.autotune.enabled = False
         options.experimental_optimization.apply_default_optimizations = False
         options.experimental_optimization.inject_prefetch = False
-        # It waits for the pipeline, which may need the only inter-op thread.
+        # A read waits for the input pipeline, which may need the only inter-op thread, so reads get
+        # a thread of their own.
         options.threading.private_threadpool_size = 1
         return dataset.with_options(options)
 

@@ -99,7 +99,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
                         result = method(*bound.args, **bound.kwargs)
                         files.close()
                 except BaseException as error:
-                    # After Ctrl-C all ranks are here, and can gather what the script may save.
+                    # After Ctrl-C all ranks reach this handler, and can gather what the script may
+                    # save.
                     is_shared = _is_raised_on_all_ranks(error, self)
                     if not is_shared:
                         # Announce first: closing the files waits for a checkpoint being written.

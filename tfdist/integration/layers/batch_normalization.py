@@ -77,7 +77,8 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
             outputs = normalize(self, with_sharded_gradient(inputs), *args, **kwargs)
             return with_sharded_gradient(outputs)
         if in_replica() and step_context().sync_batch_norm and not current_step().is_whole_batch:
-            # On a copy, so that the saved model keeps its configuration.
+            # The saved model must keep its configuration, so synchronize a shallow copy of the
+            # layer.
             synchronized = object.__new__(type(self))
             vars(synchronized).update(vars(self), synchronized=True, fused=False)
             return normalize(synchronized, inputs, *args, **kwargs)

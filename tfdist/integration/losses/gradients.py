@@ -221,7 +221,7 @@ def _defer(
     gradients: list[Gradient],
 ) -> None:
     if any(getattr(inner, "sees_layers", False) for inner in nested(optimizer)):
-        # It reads the tensors of layers, which only a replica's own trace has.
+        # K-FAC reads the tensors of layers, which only a per-replica trace has.
         record_replica_use(Reason.KFAC)
     defer_update(apply, gradients)
 

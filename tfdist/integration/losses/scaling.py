@@ -267,7 +267,7 @@ def patch_average_loss(patch: Patch) -> None:
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
 
-        # The label keeps the analysis from taking it for a factor of the user's.
+        # The analysis would take this constant for a factor of the user's, so label it replicated.
         one = tf.constant(1)
         per_replica.label_replicated(one)
         total = original(per_example_loss, sample_weight, one)

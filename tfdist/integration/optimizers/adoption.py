@@ -110,7 +110,7 @@ def patch_nadam(patch: Patch) -> None:
         if copy == 0:
             _NadamInfo(self).counter = self._u_product_counter
         self._u_product_counter = _NadamInfo(self).counter
-        # Bypasses Keras's attribute tracking, which would add it to checkpoints.
+        # Keras's attribute tracking would add this copy to checkpoints, so bypass it.
         attributes["_u_product"] = product.values[copy]
         try:
             update(self, gradient, variable)

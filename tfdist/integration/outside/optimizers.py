@@ -92,7 +92,7 @@ def allow_outside_steps(method: Callable[..., object]) -> Callable[..., object]:
     wrapper: Callable[..., object] = apply_gradients
     if method.__name__ == "apply":
         wrapper = apply
-    # AutoGraph leaves it alone, yet stays enabled for a custom `update_step`.
+    # This attribute makes AutoGraph skip the wrapper, yet still convert a custom `update_step`.
     vars(wrapper)["autograph_info__"] = None
     return functools.wraps(method)(wrapper)
 

@@ -60,7 +60,7 @@ def patch_mixed_strategies(patch: Patch) -> None:
         try:
             create(self, *args, **kwargs)
         except RuntimeError as error:
-            # It cannot start its cluster, since our strategy has initialized TensorFlow.
+            # The other strategy cannot start its cluster once ours has initialized TensorFlow.
             if is_ours(tf.distribute.get_strategy()):
                 raise leftover_strategy_error(self) from error
             raise

@@ -55,7 +55,7 @@ _REGISTRY_WRITES = ("copy_", "delete_", "rename_", "set_", "transition_", "updat
 def patch_mlflow(patch: Patch) -> None:
     """Routes the calls of MLflow's tracking stores, and leaves its model registry to rank 0."""
     if is_rank_zero():
-        # It stays rank 0 for as long as it lives.
+        # Rank 0 keeps its rank for as long as it lives, so it never needs the patch.
         return
     stores = importlib.import_module("mlflow.tracking._tracking_service.registry")
     get_store = stores.TrackingStoreRegistry.get_store

@@ -134,8 +134,8 @@ class Analysis:
         if dependence.form in (Form.MAXIMUM, Form.MINIMUM):
             return self.conversions.extremum(value)
         if (gradient := self._derived.get(id(value.tensor))) is not None:
-            # All gradients are all-reduced at once, and what was made of them is made again, the
-            # same on all replicas.
+            # All-reduce all gradients at once, then recompute the values derived from them, so that
+            # these are equal on all replicas.
             self.exact(self.resolve(gradient))
             for key in [key for key, source in self._derived.items() if id(source) in self._totals]:
                 del self._derived[key], self._unchanged[key]
@@ -293,8 +293,8 @@ class Analysis:
             is_call or (tensor.shape.is_fully_defined() and tensor.dtype != tf.variant)
         ):
             return None
-        # What the graphs were given stays as it is, so an argument that had to be rebuilt is of no
-        # use to them.
+        # The called graphs keep their original arguments, so use the dependence of the original
+        # where an input was rebuilt.
         pairs = zip(inputs, operation.inputs, strict=True)
         given = [new.dependence if new.tensor is old else self.peek(old) for new, old in pairs]
         try:

@@ -418,7 +418,7 @@ class Corrector:
         tensor, result = value.tensor, Dependence()
         if found.form is Form.PARTIAL and found.degree in (0, 1) and tensor.dtype.is_floating:
             if found.degree == 0:
-                # 1 if the batch divides evenly.
+                # The factor `share * replicas` is 1 if the batch divides evenly.
                 tensor = multiply(tensor, self.replica.share * replicas)
             factor = found.scale[1] * replicas ** (1 - found.degree - is_mean)
             result = result if math.isclose(factor, 1) else Dependence(Form.PARTIAL, factor=factor)
@@ -430,7 +430,7 @@ class Corrector:
         self, copy: tf.Variable, update: tf.Tensor | tf.IndexedSlices
     ) -> tuple[tf.Tensor | tf.IndexedSlices, bool]:
         """Returns the update of a replica's copy, and whether to average copies after the step."""
-        # A gradient.
+        # Slices with labeled indices are a sparse gradient.
         if isinstance(update, tf.IndexedSlices) and label_of(update.indices) is not None:
             term = self.convert(
                 update.values,
@@ -458,7 +458,7 @@ class Corrector:
         if not (dependence.is_invariant and dependence.is_random):
             return self.as_degree(value, 0)
         if self.replica.can_communicate():
-            # One draw, as in one process.
+            # One process would draw only once, so all replicas take the first one's draw.
             return Value(self.conversions.first(value.tensor), Dependence())
         self.replica.warn(
             "it writes random numbers into a variable inside a branch or loop, where each "

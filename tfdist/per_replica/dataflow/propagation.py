@@ -176,7 +176,7 @@ class Propagation:
                 arg for arg, each in enumerate(inputs) if each.dependence.form is Form.PARTIAL
             ]
             is_quotient = operation.type in _QUOTIENTS
-            # The largest stays local, so that the least is sent.
+            # The largest factor of a product stays local, to minimize communication.
             kept = (
                 0
                 if is_quotient
@@ -222,7 +222,7 @@ class Propagation:
         variable = [each for each in found if not each.is_constant] or found
         degree, factor = found[0].scale if len(found) > 1 else (found[0].degree, found[0].factor)
         sets = [each.constants for each in variable if each.constants is not None]
-        # Those that all terms have.
+        # Keep only the constants that all terms share.
         constants = frozenset.intersection(*sets) if len(sets) == len(variable) else None
         return inputs, Dependence(
             degree=degree, factor=factor, constants=constants, summed=variable[0].summed

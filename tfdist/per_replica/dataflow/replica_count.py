@@ -64,7 +64,8 @@ class _Tracked:
             else function(plain, self._tracked_use())
         )
         if power == 1 and isinstance(result, int):
-            # Such as a global batch size, which is a constant of the training like any other.
+            # An integer multiple, such as a global batch size, is an ordinary constant, so it is
+            # not tracked.
             return result
         return _track(result, self.read, self.factor**power)
 

@@ -55,7 +55,7 @@ def with_contents(
     evaluate(Operands(operation, values), outputs)
     contents = outputs[index].contents
     if operation.type == "Slice" and contents is not None and set(inputs[0].degrees) == {0, 1}:
-        # Its bounds may be computed from the rank, and so be unknown to `sizes`.
+        # The slice's bounds may be computed from the rank, and so be unknown to `sizes`.
         degrees = tuple(float(isinstance(dim, Multiple)) for dim in contents.flat)
         result = result.but(degrees=degrees) if any(degrees) else Dependence()
     return result.but(symbolic=outputs[index])

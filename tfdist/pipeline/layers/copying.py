@@ -176,7 +176,8 @@ def _match_attribute(
             wanted not in (None, id(item)) for wanted, item in zip(expected, others, strict=True)
         ):
             raise _not_copied(layer, f"holds other layers or weights in {name!r} than its copy")
-    # Keras 3 does not count it as a weight, so nothing trains it.
+    # Keras 3 does not count a `tf.Variable` as a weight, so nothing trains it, and the copy can
+    # share it.
     elif isinstance(value, tf.Variable):
         vars(copy)[name] = value
 
@@ -284,7 +285,7 @@ def _attributes_of(layer: keras.layers.Layer) -> dict[str, object]:
         for name, value in vars(layer).items()
         if name not in _bookkeeping() and not name.startswith("_self_")
     }
-    # Its graph refers to objects by their ids.
+    # The graph of a functional or sequential model refers to objects by their ids.
     if hasattr(layer, "_nodes_by_depth") or isinstance(layer, keras.Sequential):
         attributes = {
             name: value

@@ -83,6 +83,7 @@ def _alias(
 
     alias.__name__ = name
     if not KERAS_3 and isinstance(layer, keras.layers.Lambda):
-        # It stores the bytecode of a plain function, and the name of any other callable.
+        # Keras 2's `Lambda` stores the bytecode of a plain function, but the name of any other
+        # callable, so wrap the alias in a `partial`.
         return functools.update_wrapper(functools.partial(alias), alias)
     return alias

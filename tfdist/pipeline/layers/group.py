@@ -42,8 +42,8 @@ class LayerGroup(keras.layers.Layer):
 
     def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
         tensors = dict(zip(self._graph.inputs, tf.nest.flatten(inputs), strict=True))
-        # `stateless_call` opens none, and a layer's second call would clear the losses of its
-        # first.
+        # `stateless_call` opens no call context, so a layer's second call would clear the losses of
+        # its first. Open one here.
         if KERAS_3:
             self._get_call_context().training = training
         try:

@@ -142,7 +142,8 @@ class _Recording:
         call = self._classes[id(layer)].__call__
         if self._is_inside:
             return call(layer, *args, **kwargs)
-        # It may leave no operation, as dropout that gets `training` from Keras.
+        # Check the call itself, since a layer may leave no operation in the graph, like dropout
+        # that gets `training` from Keras.
         if id(layer) not in self._named:
             _refuse(self._model, f"{layer.name!r} is called but not listed")
         if kwargs.get("training") not in (None, self._training):

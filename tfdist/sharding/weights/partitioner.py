@@ -280,7 +280,7 @@ class Partitioner:
         """
         for value in inputs:
             if isinstance(value, Lazy) and value.is_replicated:
-                # What one branch computes, nothing else could use.
+                # A shard computed inside a branch is unusable outside it, so compute it first.
                 self._schedule.shard(value, value.layout)
 
         operands: list[Value] = []

@@ -123,7 +123,8 @@ class Schedule:
     def _next_block(self) -> None:
         for gradient in self._previous.gradients:
             self.shard(gradient, gradient.layout)
-        # Only the last operations: one that another waits for cannot be fused with the next.
+        # An operation that another waits for cannot be fused with the next, so wait only for those
+        # without consumers.
         last = [
             op
             for op in self._current.operations

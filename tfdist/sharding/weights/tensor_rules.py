@@ -117,7 +117,8 @@ class TensorRules:
             isinstance(value, Lazy) and value.is_replicated for value in inputs
         )
         dtype = op.outputs[0].dtype
-        # So a weight travels in its compute dtype.
+        # Gather the result instead of the inputs, so that a cast weight is sent in its compute
+        # dtype.
         is_gathered = is_replicated and dtype.is_floating and dtype.size > 1
         return Lazy(
             like.shape,
@@ -145,7 +146,7 @@ class TensorRules:
                 if op.type == "Fill":
                     return tf.fill([len(rows), width], inputs[1])
                 indices = full(inputs[1]) - rows.start
-                # -1 is dropped.
+                # Map rows outside this shard to -1, which `unsorted_segment_sum` drops.
                 kept = tf.where(
                     (indices >= 0) & (indices < len(rows)), indices, -tf.ones_like(indices)
                 )
@@ -153,7 +154,7 @@ class TensorRules:
 
         if op.type == "Fill" or (op.type == "UnsortedSegmentSum" and shape == result.layout[:2]):
             return dataclasses.replace(result, compute_shard=shard)
-        # A regularizer's gradient.
+        # A regularizer's gradient shows as a broadcast scalar, or as a product of weights.
         is_repeated = op.type in ("BroadcastTo", "Tile") and op.inputs[0].shape.num_elements() == 1
         if is_repeated or (op.type in PRODUCTS and all(map(is_weight, op.inputs))):
             return result

@@ -112,7 +112,7 @@ class ShardedPlacement(Placement):
     def _create_shard(self) -> tf.Variable:
         if self.store.is_fixed:
             return UninitializedVariable(shape=self.shard_shape, dtype=self.dtype, trainable=False)
-        # It has no static shape, since callbacks keep functions that change it.
+        # Callbacks keep functions that change the shard, so it has no static shape.
         return ResourceVariable(tf.zeros([0, 0], self.dtype), trainable=False, shape=[None, None])
 
     def arrange(self, num_shards: int, index: int) -> None:

@@ -117,7 +117,7 @@ class WeightSharding(Weights, Recoverable):
             and placement_of(variable) is REPLICATED
         ):
             with tf.init_scope():
-                # Else the first run of a traced step initializes it.
+                # Skip a variable that the first run of a traced step has yet to initialize.
                 if first_copy(variable).is_initialized():
                     self._sharded.add(ShardedPlacement(variable, self._store))
 
@@ -357,7 +357,7 @@ class TableSharding(WeightSharding):
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         needs_owners = Feature.KFAC in optimizer_features(getattr(call.model, "optimizer", None))
-        # These use unsharded tables, which must start as rank 0's.
+        # K-FAC and eager steps use unsharded tables, which must start with rank 0's values.
         if needs_owners or call.model.run_eagerly or tf.config.functions_run_eagerly():
             self.reshard(training_variables_of(call.model))
         if needs_owners:

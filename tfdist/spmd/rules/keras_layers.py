@@ -30,7 +30,7 @@ def is_per_sample_model(model: keras.Model) -> bool:
     if has_user_code(model):
         return False
     for loss in tf.nest.flatten(getattr(model, "loss", None)):
-        # Its array may not have one row for each sample.
+        # The result of an unreduced loss may not have one row for each sample.
         is_unreduced = getattr(loss, "reduction", "sum") in (None, "none")
         if is_unreduced and not is_per_sample_loss(loss, None):
             return False

@@ -49,7 +49,8 @@ def _with_new_axis(op: Operands, axis: int, count: int) -> Signature:
 def _remove_axes(op: Operands) -> Signature:
     removed = op.attr("squeeze_dims") if op.type == "Squeeze" else [op.attr("axis")]
     if not removed:
-        # It removes every axis of length 1, which a shard may have where the batch does not.
+        # Without axes, `Squeeze` removes every axis of length 1, which a shard may have where the
+        # batch does not.
         raise UnknownError
     axes = labels(op.rank(), [axis % op.rank() for axis in removed])
     kept = [label for label in axes if label is not None]

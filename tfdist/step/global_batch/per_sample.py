@@ -116,7 +116,7 @@ def call_per_sample(
     def trace() -> tf.types.experimental.ConcreteFunction:
         return tf.function(on_tensors, autograph=False).get_concrete_function(specs)
 
-    # It is traced now, since the Python variables that it uses may change later.
+    # Trace the function now, since the Python variables that it uses may change later.
     traces = [trace()]
     graph = traces[0].graph
     result = graph.structured_outputs

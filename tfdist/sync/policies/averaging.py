@@ -111,7 +111,7 @@ class WeightAveraging(LocalStepPolicy):
                 Feature.LOCAL_WEIGHTS: type(self._sync).__name__,
             }
             if not any(placement_of(slot) is PARTIAL for slot in optimizer_state(optimizer)):
-                # Where all layers are below `dense_below`, it is momentum SGD.
+                # If all layers are below `dense_below`, DGC is plain momentum SGD.
                 features[Feature.DGC] = None
             check_compatible(features)
         self._localize_slots()

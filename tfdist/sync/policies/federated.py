@@ -63,7 +63,8 @@ class FederatedRounds(WeightAveraging):
         self._client_ends: list[int] = []
         self._client_state: Snapshot = []  # while resuming or retraining
         self._totals: list[tf.Tensor] = []
-        # Of `use_ema` when the round began; empty if the optimizer was not built.
+        # The moving averages of `use_ema` when the round began; empty if the optimizer was not
+        # built.
         self._averages: list[tf.Tensor] = []
         self._initial_slots: weakref.WeakKeyDictionary[
             keras.optimizers.Optimizer, list[tf.Tensor]

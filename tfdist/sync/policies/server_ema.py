@@ -38,8 +38,8 @@ def update_ema(model: keras.Model, partition: ModelPartition) -> None:
                 if average is not None:
                     pairs.append((partition.held(unwrap(average)), partition.held(unwrap(weight))))
 
-            # Keras 3 starts them at zero, and knows their first update by the step count, which
-            # each client resets.
+            # Keras 3 recognizes the first update of the averages by the step count, which each
+            # client resets. They start at zero, so test for that instead.
             is_first = KERAS_3 and not any(
                 tf.math.count_nonzero(first_copy(average)) for average, _ in pairs
             )

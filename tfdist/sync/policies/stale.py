@@ -50,7 +50,8 @@ class StaleGradients(LocalStepPolicy):
         self._mean_squares = {}
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        # Its thread must not write residuals after `fit`, or run at exit.
+        # The background exchange must not write residuals after `fit`, or run at exit, so wait for
+        # it.
         if completed:
             concurrent.futures.wait(
                 [pending.total for sent in self._in_flight.values() for pending in sent]
@@ -115,7 +116,7 @@ class StaleGradients(LocalStepPolicy):
         self.exchange_s += time.perf_counter() - self._sent_at_s
         mean = total[:-1] / np.maximum(total[-1:], 1)
         before = self._mean_squares.get(number)
-        # Loss scaling skips it.
+        # Loss scaling skips a non-finite gradient, so return it uncorrected.
         if self._sync.compensation == "delay" and not np.isfinite(mean).all():
             return mean
         gradient, self._mean_squares[number] = self._sync.correct(

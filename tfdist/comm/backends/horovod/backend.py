@@ -74,7 +74,7 @@ class HorovodBackend(Backend):
         return call_on_host(self.control.all_reduce_array, tensor, name, tensor.shape)
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        # Lengths differ between ranks, which could not agree on how to split it while they trace.
+        # Lengths differ by rank, so ranks cannot agree on how to split the tensor while tracing.
         return all_gather_within_limit(self._all_gather, self._no_constant, tensor, name, self.size)
 
     def _all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:

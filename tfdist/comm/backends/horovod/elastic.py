@@ -141,7 +141,7 @@ class ElasticHorovod:
             ),
             "HOROVOD_ELASTIC": "1",  # makes it abort pending NCCL operations
             "HOROVOD_CYCLE_TIME": cycle_time,
-            # It logs each lost rank as an uncaught exception.
+            # Horovod logs each lost rank as an uncaught exception, so show only fatal errors.
             "HOROVOD_LOG_LEVEL": os.environ.get("HOROVOD_LOG_LEVEL", "fatal"),
         }
 

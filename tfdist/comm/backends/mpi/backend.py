@@ -43,7 +43,7 @@ def connect(launch: Launch | None) -> tuple[MpiControlPlane, HostBackend]:
             comm.Allreduce(part, result)
         return total
 
-    # So do point-to-point messages, since plans run in another thread.
+    # Plans run in another thread, so point-to-point messages get their own communicator too.
     transport = MpiTransport(mpi, mpi.COMM_WORLD.Dup(), interrupt)
     backend = HostBackend("mpi", MpiControlPlane(comm, interrupt), transport, all_reduce_array)
     return control, backend

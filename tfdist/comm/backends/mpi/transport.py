@@ -181,8 +181,8 @@ def wait_until(
     sleep_s = _MIN_SLEEP_S
     while not (answer := poll()):
         if interrupt and interrupt.reason:
-            # It holds the pending requests, whose buffers MPI may use until it is finalized, after
-            # Python has freed its objects.
+            # MPI may use the buffers of pending requests until it is finalized, after Python has
+            # freed its objects. Leak a reference to `poll`, which holds the requests.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(poll))
             interrupt.check()
         time.sleep(sleep_s)

@@ -363,7 +363,8 @@ class ElasticMesh(SocketMesh):
 
     def _send(self, ranks: Iterable[int], message: Message) -> None:
         for rank in [rank for rank in ranks if rank in self._watched]:
-            # It counts as lost only once its last messages are read: one may be "out".
+            # Ignore a failed send: a peer counts as lost only once its last messages are read,
+            # since one may be "out".
             with contextlib.suppress(OSError):
                 send_message(self._watched[rank], {"epoch": self.epoch, **message})
 

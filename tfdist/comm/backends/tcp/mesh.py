@@ -151,7 +151,7 @@ class SocketMesh:
         family, host = self._resolved.get(rank, (family, host))
         connection = configure(socket.socket(family))
         self._channels[channel].append(connection)
-        # It returns before it is connected, and a failure shows in the handshake.
+        # `connect` returns before the connection is open; a failure shows in the handshake.
         with contextlib.suppress(OSError):
             connection.connect((host, port))
         return ClientHandshake(connection, self._hello(channel), self._secret)

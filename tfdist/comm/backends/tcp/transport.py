@@ -196,7 +196,7 @@ class Request:
 class _Link:
     """One connection and its queues of requests."""
 
-    # The transport sets it once it is open.
+    # Set by the transport once the connection is open.
     connection: socket.socket
 
     def __init__(self, mesh: SocketMesh, rank: int) -> None:
