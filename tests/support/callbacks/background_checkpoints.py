@@ -1,4 +1,4 @@
-"""What `callbacks/test_background_checkpoints.py` shares with other tests."""
+"""Compares a preempted run with an undisturbed one."""
 
 import keras
 import numpy as np

@@ -1,4 +1,4 @@
-"""What `callbacks/test_checkpoint_and_resume.py` shares with other tests."""
+"""Training runs that crash and resume from checkpoints."""
 
 import os
 import pathlib

@@ -1,4 +1,4 @@
-"""What `callbacks/test_interruptions.py` shares with other tests."""
+"""A restartable script, and a callback that interrupts its `fit`."""
 
 import contextlib
 import random

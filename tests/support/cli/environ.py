@@ -1,3 +1,3 @@
-"""What `cli/test_environ.py` shares with other tests."""
+"""An environment value that is hard to quote for a shell."""
 
 AWKWARD = ' it\'s "$HOME" `pwd` $1 \\n * ; a=b café\n\nlast\n'

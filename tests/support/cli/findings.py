@@ -1,4 +1,4 @@
-"""What `cli/test_findings.py` shares with other tests."""
+"""Builders of the facts from which findings are derived."""
 
 import dataclasses
 

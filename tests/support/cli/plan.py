@@ -1,4 +1,4 @@
-"""What `cli/test_plan.py` shares with other tests."""
+"""Network figures and a command runner for tests of `tfdist plan`."""
 
 from typer.testing import CliRunner
 

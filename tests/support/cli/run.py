@@ -1,4 +1,4 @@
-"""What `cli/test_run.py` shares with other tests."""
+"""Helpers that invoke the command line for tests of `tfdist run`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""What `cli/test_signals.py` shares with other tests."""
+"""Jobs for signal tests, and helpers that watch their logs and processes."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-"""What `comm/test_executor.py` shares with other tests."""
+"""A fake backend and a fake coordinator."""
 
 import threading
 import time

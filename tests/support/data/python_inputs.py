@@ -1,4 +1,4 @@
-"""What `data/test_python_inputs.py` shares with other tests."""
+"""A check that all ranks fail when they read different data."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What `data/test_sharded_map.py` shares with other tests."""
+"""Helpers that read a dataset's batches, and join the shards of all ranks."""
 
 import numpy as np
 import tensorflow as tf

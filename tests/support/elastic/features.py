@@ -1,4 +1,4 @@
-"""What `elastic/test_features.py` shares with other tests."""
+"""An elastic job in which one worker joins and another is killed."""
 
 import os
 import pathlib

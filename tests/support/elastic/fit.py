@@ -1,4 +1,4 @@
-"""What `elastic/test_fit.py` shares with other tests."""
+"""Training runs and callbacks for elastic jobs that lose or gain ranks."""
 
 import os
 import signal

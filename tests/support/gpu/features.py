@@ -1,4 +1,4 @@
-"""What `gpu/test_features.py` shares with other tests."""
+"""Training runs on GPUs, and checks of their compilation and gradient transfers."""
 
 from tests.gpu.cases import CASES, Reference
 from tests.gpu.launch import HAS_XLA_COLLECTIVES, in_plain_process, on_cpus

@@ -1,4 +1,4 @@
-"""What `integration/test_losses.py` shares with other tests."""
+"""Custom losses, with labels and sample weights for them."""
 
 import keras
 import numpy as np

@@ -1,4 +1,4 @@
-"""What `integration/test_metrics.py` shares with other tests."""
+"""Custom metrics with various update rules."""
 
 import keras
 import tensorflow as tf

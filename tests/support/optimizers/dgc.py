@@ -1,4 +1,4 @@
-"""What `optimizers/test_dgc.py` shares with other tests."""
+"""DGC optimizers, gradients for them, and a traced step."""
 
 import numpy as np
 import tensorflow as tf

@@ -1,4 +1,4 @@
-"""What `per_replica/test_losses.py` shares with other tests."""
+"""Losses that combine samples, and the `Towers` layer."""
 
 import keras
 import tensorflow as tf

@@ -1,4 +1,4 @@
-"""What `per_replica/test_operations.py` shares with other tests."""
+"""Losses that exercise the per-replica analysis, grouped by expected outcome."""
 
 import tensorflow as tf
 

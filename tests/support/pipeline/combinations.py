@@ -1,4 +1,4 @@
-"""What `pipeline/test_combinations.py` shares with other tests."""
+"""Helpers that train, interrupt and resume pipelines combined with other features."""
 
 import keras
 import numpy as np

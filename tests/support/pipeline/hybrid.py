@@ -1,4 +1,4 @@
-"""What `pipeline/test_hybrid.py` shares with other tests."""
+"""A model with two batch normalization layers."""
 
 import keras
 

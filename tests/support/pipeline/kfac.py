@@ -1,4 +1,4 @@
-"""What `pipeline/test_kfac.py` shares with other tests."""
+"""A K-FAC optimizer, and a reference pipeline that preconditions its gradients."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What `pipeline/test_masks.py` shares with other tests."""
+"""Zero-padded token sequences for tests of masks."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What `pipeline/test_microbatches.py` shares with other tests."""
+"""Reference pipelines that accumulate micro-batches, with SGD or Adam."""
 
 import keras
 import numpy as np

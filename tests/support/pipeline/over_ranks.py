@@ -1,4 +1,4 @@
-"""What `pipeline/test_over_ranks.py` shares with other tests."""
+"""A builder of pipelines whose stages span ranks."""
 
 import tfdist
 from tests.support.pipeline.pipeline_model import (

@@ -1,4 +1,4 @@
-"""What `pipeline/test_pipeline_model.py` shares with other tests."""
+"""Small models, and helpers that compare their pipelines with plain Keras."""
 
 import keras
 import numpy as np

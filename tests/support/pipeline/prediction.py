@@ -1,4 +1,4 @@
-"""What `pipeline/test_prediction.py` shares with other tests."""
+"""A chain of tanh layers, and a reference implementation of its pipeline."""
 
 import keras
 import numpy as np

@@ -1,4 +1,4 @@
-"""What `plans/test_memory.py` shares with other tests."""
+"""Dense models and job options for tests of memory estimates."""
 
 from tfdist.plans.memory import (
     estimate_options,

@@ -1,4 +1,4 @@
-"""What `preemption/test_stopping.py` shares with other tests."""
+"""A small model, callbacks and checks for stopping `fit` from each hook."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What `scripts/test_whole_scripts.py` shares with other tests."""
+"""Launches whole user scripts on two ranks, and checks their results."""
 
 import importlib.metadata
 import importlib.util

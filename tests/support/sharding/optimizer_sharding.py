@@ -1,4 +1,4 @@
-"""What `sharding/test_optimizer_sharding.py` shares with other tests."""
+"""Training with gradient accumulation, and its comparison with one process."""
 
 import keras
 import numpy as np

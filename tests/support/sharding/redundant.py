@@ -1,4 +1,4 @@
-"""What `sharding/test_redundant.py` shares with other tests."""
+"""Helpers that kill ranks, make them fall behind, or replace them."""
 
 import os
 import pathlib

@@ -1,4 +1,4 @@
-"""What `sharding/test_weight_sharding.py` shares with other tests."""
+"""Data, checks and a record of traced collectives for weight sharding."""
 
 import collections
 import contextlib

@@ -1,4 +1,4 @@
-"""What `state/test_checkpoint_storage.py` shares with other tests."""
+"""Helpers that save an array as a sharded checkpoint."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What `step/test_single_thread.py` shares with other tests."""
+"""Finds the ancestors of a graph operation."""
 
 
 def ancestors(op):

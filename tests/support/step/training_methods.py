@@ -1,4 +1,4 @@
-"""What `step/test_training_methods.py` shares with other tests."""
+"""The EMA overwrite frequency to test with the installed Keras."""
 
 from tests.support.versions import keras_3_before
 

@@ -1,4 +1,4 @@
-"""What `strategy/test_tensorflow_cluster.py` shares with other tests."""
+"""A job without a launcher, and a check that a rank exits when its peer dies."""
 
 import contextlib
 import json

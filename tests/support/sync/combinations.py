@@ -1,4 +1,4 @@
-"""What `sync/test_combinations.py` shares with other tests."""
+"""Helpers that train and resume sync policies combined with other features."""
 
 import keras
 import numpy as np

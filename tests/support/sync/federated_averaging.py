@@ -1,4 +1,4 @@
-"""What `sync/test_federated_averaging.py` shares with other tests."""
+"""Client data, a linear model and a NumPy reference for federated averaging."""
 
 import itertools
 

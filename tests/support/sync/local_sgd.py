@@ -1,4 +1,4 @@
-"""What `sync/test_local_sgd.py` shares with other tests."""
+"""Training runs, a resumption check and fake hosts for local SGD."""
 
 import contextlib
 import os

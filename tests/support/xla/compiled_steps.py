@@ -1,4 +1,4 @@
-"""What `xla/test_compiled_steps.py` shares with other tests."""
+"""A strategy whose ranks appear to be on two hosts."""
 
 import os
 import socket

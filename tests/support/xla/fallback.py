@@ -1,4 +1,4 @@
-"""What `xla/test_fallback.py` shares with other tests."""
+"""Models that XLA cannot compile, and checks that they fall back."""
 
 import keras
 import pytest

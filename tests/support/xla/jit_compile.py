@@ -1,4 +1,4 @@
-"""What `xla/test_jit_compile.py` shares with other tests."""
+"""A layer that calls Python."""
 
 import keras
 import numpy as np

@@ -1,4 +1,4 @@
-"""What `comm/backends/test_backends.py` shares with other tests."""
+"""A check of each collective of a subgroup."""
 
 import numpy as np
 import tensorflow as tf

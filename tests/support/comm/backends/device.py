@@ -1,4 +1,4 @@
-"""What `comm/backends/test_device.py` shares with other tests."""
+"""A strategy that uses device collectives."""
 
 import os
 

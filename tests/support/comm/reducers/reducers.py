@@ -1,4 +1,4 @@
-"""What `comm/reducers/test_reducers.py` shares with other tests."""
+"""Helpers that fake hosts, and sum gradients over replicas."""
 
 import socket
 

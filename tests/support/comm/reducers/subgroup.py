@@ -1,4 +1,4 @@
-"""What `comm/reducers/test_subgroup.py` shares with other tests."""
+"""Records the bytes that a rank sends to other hosts."""
 
 import contextlib
 from unittest import mock

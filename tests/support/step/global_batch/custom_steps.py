@@ -1,4 +1,4 @@
-"""What `step/global_batch/test_custom_steps.py` shares with other tests."""
+"""A model with a masked loss, and a check that its step is partitioned."""
 
 import keras
 import tensorflow as tf

@@ -1,4 +1,4 @@
-"""What `step/global_batch/test_data_parallel.py` shares with other tests."""
+"""A custom training loop that uses `tfdist.data_parallel`."""
 
 import keras
 import tensorflow as tf

@@ -1,4 +1,4 @@
-"""What `comm/backends/tcp/test_elastic_mesh.py` shares with other tests."""
+"""Runs the ranks of an elastic mesh in threads, and retries their all-reduces."""
 
 import concurrent.futures
 import contextlib

@@ -1,4 +1,4 @@
-"""What `comm/backends/tcp/test_mesh.py` shares with other tests."""
+"""Runs the ranks of a TCP mesh in threads."""
 
 import concurrent.futures
 import contextlib
