@@ -29,7 +29,7 @@ from tfdist.comm.backends.local import LocalControlPlane
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers import to_owner
 from tfdist.integration.optimizers.update_hook import hook_updates
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.xla.scopes import COMPILED
 
 BLOCK = [(4096,), *[(4096, 4096)] * 4, (4096,), (4096, 11008), (4096, 11008), (11008, 4096)]
@@ -228,7 +228,7 @@ def trace_sharded_weights(shapes: Sequence[Sequence[int]], ranks: int) -> dict[s
 
     def step(gradients: list[tf.Tensor]) -> None:
         for gradient, shape in zip(gradients, shapes, strict=True):
-            layout = ShardLayout.of(shape, ranks)
+            layout = RowLayout.of(shape, ranks)
             number = collectives.add_gradient(gradient, None)
             shard = collectives.reduce_scatter(gradient, layout, number)
             for _ in range(2):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.plans.owners import bucket_bytes
-from tfdist.plans.shards import min_sharded_bytes, MIN_TABLE_BYTES, ShardLayout
+from tfdist.plans.shards import min_sharded_bytes, MIN_TABLE_BYTES, RowLayout
 
 # Graphs, kernels and threads. Only these two are calibrated, on benchmarks/results/memory.json; the
 # rest counts tensors.
@@ -389,7 +389,7 @@ def _gradient_bytes(job: Training, weight: Weight) -> float:
 
 
 def _shard_bytes(weight: Weight, ranks: int) -> int:
-    layout = ShardLayout.of(weight.shape, ranks)
+    layout = RowLayout.of(weight.shape, ranks)
     return len(layout.rows_of(0)) * layout.width * weight.itemsize
 
 

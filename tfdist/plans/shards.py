@@ -20,13 +20,13 @@ def split_rows(rows: int, holders: int) -> list[slice]:
     ]
 
 
-class ShardLayout(NamedTuple):
+class RowLayout(NamedTuple):
     """A tensor as a matrix, of which each rank has a run of rows.
 
     Only the last ranks may have fewer, or none.
 
     Example:
-        >>> [ShardLayout.of((10, 4), 3).rows_of(rank) for rank in range(3)]
+        >>> [RowLayout.of((10, 4), 3).rows_of(rank) for rank in range(3)]
         [range(0, 4), range(4, 8), range(8, 10)]
     """
 
@@ -35,7 +35,7 @@ class ShardLayout(NamedTuple):
     ranks: int
 
     @classmethod
-    def of(cls, shape: Sequence[int], ranks: int) -> "ShardLayout":
+    def of(cls, shape: Sequence[int], ranks: int) -> "RowLayout":
         """Divides a matrix by rows, which allows lookups, and any other tensor by elements."""
         if len(shape) == 2 and shape[0] >= ranks:
             return cls(shape[0], shape[1], ranks)

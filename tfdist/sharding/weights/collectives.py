@@ -11,7 +11,7 @@ from tfdist.comm.reducers.oversized import slice_along
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import with_lengths
 from tfdist.plans.buckets import message_spans
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.step.context import StepContext
 from tfdist.xla.scopes import Outside, outside_xla
 
@@ -64,7 +64,7 @@ class ShardCollectives:
         if self._compressed is None or not is_worth_compressing([wide]):
             state = None
         elif state is not None:
-            layout = ShardLayout.of(tuple(gradient.shape), self.size)
+            layout = RowLayout.of(tuple(gradient.shape), self.size)
             for span in self._spans(layout.padded_rows * layout.width, wide.dtype):
                 self._compressed.create_residuals(len(span) * self.size, _state_of(span, state))
         self.states.append(state)
@@ -74,7 +74,7 @@ class ShardCollectives:
         """Returns the result of the current graph's latest collective, if there is one."""
         return _GraphInfo(tf.compat.v1.get_default_graph()).last_message
 
-    def all_gather(self, shard: tf.Tensor, layout: ShardLayout, shape: Sequence[int]) -> tf.Tensor:
+    def all_gather(self, shard: tf.Tensor, layout: RowLayout, shape: Sequence[int]) -> tf.Tensor:
         """Returns the full tensor, of which each rank passes its shard."""
         with tf.device(self._group.device), outside_xla():
             flat = _padded(shard, layout.padded_rows * layout.width)
@@ -96,7 +96,7 @@ class ShardCollectives:
         columns = [tf.reshape(part, [self.size, -1]) for part in parts]
         return tf.reshape(tf.concat(columns, 1), [-1])
 
-    def reduce_scatter(self, tensor: tf.Tensor, layout: ShardLayout, number: int) -> tf.Tensor:
+    def reduce_scatter(self, tensor: tf.Tensor, layout: RowLayout, number: int) -> tf.Tensor:
         """Returns this rank's shard of the sum over all ranks.
 
         Half precision is summed as float32, since it could overflow.
@@ -158,7 +158,7 @@ class ShardCollectives:
             ]
 
     def look_up(
-        self, read_rows: Callable[[tf.Tensor], tf.Tensor], layout: ShardLayout, indices: tf.Tensor
+        self, read_rows: Callable[[tf.Tensor], tf.Tensor], layout: RowLayout, indices: tf.Tensor
     ) -> tf.Tensor:
         """Looks up rows of a sharded table.
 

@@ -18,7 +18,7 @@ from tfdist.graph.op_types import (
     UNARY_IDENTITIES,
 )
 from tfdist.graph.traversal import body_of, sources_of
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.sharding.weights import operations
 from tfdist.sharding.weights.operations import writes
 from tfdist.sharding.weights.schedule import Lazy, Schedule
@@ -136,11 +136,11 @@ class Partitioner:
             total = self._schedule.reduce_scatter(gradient, tuple(op.outputs[0].shape), number)
             return [total], after
         if isinstance(marker, operations.Stash):
-            layout = ShardLayout.of(op.inputs[0].shape, self._schedule.collectives.size)
+            layout = RowLayout.of(op.inputs[0].shape, self._schedule.collectives.size)
             return [self._schedule.shard(inputs[0], layout)], after
         if isinstance(marker, operations.Unstash):
             shape = tuple(op.outputs[0].shape)
-            layout = ShardLayout.of(shape, self._schedule.collectives.size)
+            layout = RowLayout.of(shape, self._schedule.collectives.size)
             shard = self._schedule.materialize(inputs[0])
             shard.set_shape(
                 [len(layout.rows_of(self._schedule.collectives.group_rank)), layout.width]

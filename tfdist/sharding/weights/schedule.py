@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.xla.scopes import end_segment, is_compiled
 
@@ -26,7 +26,7 @@ class Lazy:
     """
 
     shape: tuple[int, ...]
-    layout: ShardLayout
+    layout: RowLayout
     compute_shard: Callable[[], tf.Tensor] | None
     compute_full: Callable[[], tf.Tensor] | None = None
     is_replicated: bool = True
@@ -75,7 +75,7 @@ class Schedule:
         self._current.materialized[value] = full
         return full
 
-    def shard(self, value: Lazy | tf.Tensor, layout: ShardLayout) -> tf.Tensor:
+    def shard(self, value: Lazy | tf.Tensor, layout: RowLayout) -> tf.Tensor:
         """Returns this rank's shard of a tensor."""
         if isinstance(value, Lazy) and value.layout == layout and value.compute_shard:
             if value.shard is None:
@@ -88,7 +88,7 @@ class Schedule:
 
     def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...], number: int) -> Lazy:
         """Returns the sum over all ranks, sent with the next block's gathers at the latest."""
-        layout = ShardLayout.of(shape, self.collectives.size)
+        layout = RowLayout.of(shape, self.collectives.size)
         gradient.set_shape(shape)
         total = Lazy(
             shape,

@@ -11,7 +11,7 @@ from tfdist.graph.copying import copy_operation
 from tfdist.graph.op_types import (
     RESHAPES,
 )
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.sharding.weights.operations import (
     ELEMENTWISE,
     is_weight,
@@ -95,7 +95,7 @@ class TensorRules:
             )
         return None
 
-    def operand(self, value: Operand, shape: tuple[int, ...], layout: ShardLayout) -> tf.Tensor:
+    def operand(self, value: Operand, shape: tuple[int, ...], layout: RowLayout) -> tf.Tensor:
         """Returns what an elementwise operation on shards takes in place of an input."""
         value_shape = value.shape if isinstance(value, Lazy) else static_shape(value)
         if value_shape == shape:
@@ -165,7 +165,7 @@ class TensorRules:
     ) -> Lazy:
         return Lazy(
             shape,
-            ShardLayout.of(shape, self._collectives.size),
+            RowLayout.of(shape, self._collectives.size),
             None,
             self._again(op, inputs),
             is_replicated=False,
@@ -198,7 +198,7 @@ class TensorRules:
         )
 
 
-def is_lookup(op: tf.Operation, shape: tuple[int, ...], layout: ShardLayout) -> bool:
+def is_lookup(op: tf.Operation, shape: tuple[int, ...], layout: RowLayout) -> bool:
     """Returns whether a gather takes rows of floats from a matrix that is sharded by rows."""
     is_by_rows = not op.get_attr("batch_dims") and (
         op.type == "ResourceGather" or tf.get_static_value(op.inputs[2]) == 0

@@ -19,7 +19,7 @@ from tfdist._compat.variables import fill, first_copy, read_copy
 from tfdist.attached import Field, Record
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
-from tfdist.plans.shards import ShardLayout
+from tfdist.plans.shards import RowLayout
 from tfdist.state.placement import Placement, set_placement
 from tfdist.xla.scopes import is_compiled
 
@@ -117,7 +117,7 @@ class ShardedPlacement(Placement):
 
     def arrange(self, num_shards: int, index: int) -> None:
         """Sets which shard this rank is to hold; none if `index` is `num_shards`."""
-        self.layout = ShardLayout.of(self.shape, num_shards)
+        self.layout = RowLayout.of(self.shape, num_shards)
         self.rows = self.layout.rows_of(index)
         self.shard_shape = len(self.rows), self.layout.width
 
