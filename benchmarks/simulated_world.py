@@ -30,7 +30,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers import to_owner
 from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.plans.shards import RowLayout
-from tfdist.xla.scopes import COMPILED
+from tfdist.xla.scopes import XlaInfo
 
 BLOCK = [(4096,), *[(4096, 4096)] * 4, (4096,), (4096, 11008), (4096, 11008), (11008, 4096)]
 SHAPES = [*BLOCK * 32, (4096,), (4096, 32000)]
@@ -150,7 +150,7 @@ def trace(
 
     @tf.function(autograph=False)
     def traced(gradients: list[tf.Tensor]) -> None:
-        setattr(tf.compat.v1.get_default_graph(), COMPILED, ("GPU:0",) if xla else ())
+        XlaInfo(tf.compat.v1.get_default_graph()).compiled_devices = ("GPU:0",) if xla else ()
         step(gradients)
 
     specs = [tf.TensorSpec(shape) for shape in shapes]

@@ -216,11 +216,11 @@ def test_what_nccl_refuses(machine):
         assignment.names_same_gpu(control, ("a", "a"), names) for names in (None, ["GPU:0"])
     ] == [False, True]
     assert [
-        bool(assignment._fallback_reason(names, is_shared=False))
+        bool(assignment._nccl_fallback_reason(names, is_shared=False))
         for names in (["GPU:0"], ["CPU:0", "GPU:0"])
     ] == [False, True]
     machine.limits[GPUS[0]] = ["1 GB", "1 GB"]
-    assert assignment._fallback_reason(["GPU:0", "GPU:1"], is_shared=False)
+    assert assignment._nccl_fallback_reason(["GPU:0", "GPU:1"], is_shared=False)
 
 
 def test_a_rank_without_gpus_is_named():

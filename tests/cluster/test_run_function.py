@@ -8,7 +8,14 @@ import pytest
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import launch_environ
-from tfdist.errors import ArgumentTypeError, InvalidArgumentError, LaunchError, UsageError
+from tfdist.cluster.model_pickling import dumps
+from tfdist.errors import (
+    ArgumentTypeError,
+    CheckpointError,
+    InvalidArgumentError,
+    LaunchError,
+    UsageError,
+)
 
 
 def train(samples):
@@ -112,3 +119,18 @@ def test_ranks_get_the_state_of_earlier_cells_and_return_a_model(tmp_path):
     environ = launch_environ(tmp_path)
     job = subprocess.run([sys.executable, "-c", kernel], input=NOTEBOOK, text=True, env=environ)
     assert job.returncode == 0
+
+
+def test_a_model_with_two_functions_of_one_name_is_refused(tmp_path, monkeypatch):
+    import keras
+
+    def scaling(factor):
+        def scale(x):
+            return factor * x
+
+        return keras.layers.Activation(scale)
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with pytest.raises(CheckpointError, match="name='scale'"):
+        dumps(keras.Sequential([keras.Input((1,)), scaling(2), scaling(5)]))
+    assert list(tmp_path.glob("*/model.weights.h5"))

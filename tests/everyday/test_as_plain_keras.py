@@ -40,6 +40,7 @@ def stepping(descend):
 def minimize(optimizer, loss_of, variables):
     with tf.GradientTape() as tape:
         loss = tf.reduce_mean(tf.square(loss_of()))
+        loss = optimizer.scale_loss(loss)
     optimizer.apply(tape.gradient(loss, variables), variables)
 
 
@@ -59,6 +60,32 @@ def unused_optimizer():
     model.compile(loss="mse")
     fit(model, Y[:10], validation_data=(X, Y))
     return [len(model.optimizer.variables), *(state.numpy() for state in own.variables)]
+
+
+def with_two_optimizers(create, factor_of):
+    own = create()
+
+    def descend(net, x, y):
+        for optimizer in (net.optimizer, own):
+            minimize(optimizer, lambda: factor_of(optimizer) * net(x) - y, net.weights)
+
+    model = stepping(descend)
+    model.compile(create())
+    model.fit(X[:16], Y[:16], batch_size=4, shuffle=False, verbose=0)
+    return model.get_weights()
+
+
+def growing_loss_scale():
+    optimizers = keras.optimizers
+    return with_two_optimizers(
+        lambda: optimizers.LossScaleOptimizer(optimizers.SGD(), dynamic_growth_steps=1), lambda _: 1
+    )
+
+
+def reading_state():
+    return with_two_optimizers(
+        lambda: keras.optimizers.SGD(momentum=0.9), lambda optimizer: len(optimizer.variables)
+    )
 
 
 def unseeded_noise():
@@ -216,3 +243,29 @@ def test_only_a_large_gather_is_logged_and_once_for_all_methods():
         with mock.patch("tfdist.step.global_batch.reports.notice") as notice:
             model.fit(x, Y[:8], batch_size=8, validation_data=(x, Y[:8]), verbose=0)
         assert notice.call_count == expected
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_step_may_use_optimizer_state_before_the_update():
+    tfdist.distribute()
+    assert_as_plain_keras(growing_loss_scale)
+    assert_as_plain_keras(reading_state)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_optimizer_that_is_built_on_first_use_resumes():
+    def train(folder, epochs):
+        model = stepping(lambda net, x, y: minimize(net.optimizer, lambda: net(x) - y, net.weights))
+        model.compile(keras.optimizers.SGD(0.1, momentum=0.9))
+        callbacks = [
+            tfdist.callbacks.LearningRateWarmup(epochs=2),
+            tfdist.callbacks.CheckpointAndResume(folder),
+        ]
+        model.fit(X[:8], Y[:8], 4, epochs, verbose=0, callbacks=callbacks, shuffle=False)
+        return model.get_weights()[0]
+
+    tfdist.distribute()
+    train("resumed", 1)
+    np.testing.assert_allclose(train("resumed", 2), train("whole", 2), atol=1e-6)

@@ -128,7 +128,7 @@ def check_overlap():
     del os.environ[NCCL_OVERLAP]
     tfdist.distribute(fusion_bytes=LAYER_BYTES + 64)
     # The guards of the XLA fallback must not wait for the GPU either.
-    with mock.patch.object(rewriting, "doubtful_operation", return_value="any"):
+    with mock.patch.object(rewriting, "unverified_operation", return_value="any"):
         train(slow_gpu, slow_peer)
     check_dependencies()
 

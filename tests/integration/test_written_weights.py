@@ -14,7 +14,7 @@ from tests.support.references import plain_reference
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import unwrap
-from tfdist.step import runner
+from tfdist.step import execution
 
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
 Y = X.sum(1, keepdims=True)
@@ -89,7 +89,7 @@ class Perturbed(keras.Sequential):
 @on_ranks(Layout(1, 2))
 def test_weights_that_an_optimizer_updates_are_not_reduced_again():
     sent = []
-    publish_variables = runner.publish_variables
+    publish_variables = execution.publish_variables
 
     def noting(step, *args):
         publish_variables(step, *args)
@@ -100,7 +100,7 @@ def test_weights_that_an_optimizer_updates_are_not_reduced_again():
             )
         )
 
-    with mock.patch.object(runner, "publish_variables", noting), without_partitioning():
+    with mock.patch.object(execution, "publish_variables", noting), without_partitioning():
         train(HierarchicalStrategy(), Perturbed)
     assert max(sent) == (2, 0)
 

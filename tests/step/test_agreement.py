@@ -159,6 +159,11 @@ def test_summaries_tolerate_rounding_but_not_another_order(size):
         ("if hvd.rank() == 0:\n    weight = 2", True),
         ("if strategy.rank == 0:\n    model.compile('sgd', make_loss(2))", True),
         ("rng = np.random.default_rng(strategy.local_rank)", True),
+        ("me = int(os.environ['JOB_COMPLETION_INDEX'])\nweight = me", True),
+        ("weight = int(socket.gethostname()[-1])", True),
+        ("self.me = strategy.rank\nprint(self.me)", False),
+        ("self.me = strategy.rank\nweight = trainer.me", True),
+        ("from utils import get_rank\nprint(get_rank())", False),
         ("%magic", True),
     ],
 )

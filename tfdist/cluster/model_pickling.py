@@ -3,6 +3,7 @@
 Keras's own pickling can load only registered ones, and those of a notebook seldom are.
 """
 
+import contextlib
 import importlib
 import inspect
 import io
@@ -11,7 +12,7 @@ import pathlib
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 import cloudpickle
@@ -30,38 +31,39 @@ class _Model(Protocol):
 
 
 class _Pickler(cloudpickle.Pickler):
-    is_result = False
-
     def reducer_override(self, value: object) -> object:
         if inspect.iscode(value):
             # cloudpickle may drop the file name, by which AutoGraph finds the source.
             return marshal.loads, (marshal.dumps(value),)
-        if self.is_result and inspect.isclass(value) and value.__module__ == "__main__":
-            # Unpickling would give the caller's class methods with a copy of their globals.
-            return _callers_class, (value.__qualname__, dumps(value))
         for package in KERAS_PACKAGES:
             keras = sys.modules.get(package)
             if keras is not None and isinstance(value, keras.Model):
-                custom = {part.__name__: part for part in _custom_objects(value, set())}
-                return _load, (package, _archive(value), custom)
+                return _load, (package, *_archive(value))
         return super().reducer_override(value)
 
 
-def dumps(value: object, *, is_result: bool = False) -> bytes:
-    """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file.
-
-    A result goes back to the process that has defined the classes of `__main__`.
-    """
+def dumps(value: object) -> bytes:
+    """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file."""
     stream = io.BytesIO()
-    pickler = _Pickler(stream)
-    pickler.is_result = is_result
-    pickler.dump(value)
+    _Pickler(stream).dump(value)
     return stream.getvalue()
 
 
-def _callers_class(name: str, pickled: bytes) -> object:
-    cls = getattr(sys.modules["__main__"], name, None)
-    return cls if inspect.isclass(cls) else cloudpickle.loads(pickled)
+@contextlib.contextmanager
+def keeping_classes() -> Iterator[None]:
+    """Restores the classes of `__main__` after results have been unpickled.
+
+    cloudpickle replaces their methods by ones that see only a copy of the notebook's variables.
+    """
+    classes = filter(inspect.isclass, list(vars(sys.modules["__main__"]).values()))
+    saved = [(cls, dict(vars(cls))) for cls in classes if cls.__module__ == "__main__"]
+    try:
+        yield
+    finally:
+        for cls, members in saved:
+            for name, member in members.items():
+                if vars(cls).get(name) is not member:
+                    setattr(cls, name, member)
 
 
 def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., object]]:
@@ -91,22 +93,34 @@ def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., obj
         yield from _custom_objects(part, seen)
 
 
-def _archive(model: _Model) -> bytes:
+def _by_name(definitions: Iterable[Callable[..., object]]) -> dict[str, object]:
+    named: dict[str, object] = {}
+    for definition in definitions:
+        name = definition.__name__
+        # Keras stores the code of a lambda, and only the name of anything else.
+        if name != "<lambda>" and named.setdefault(name, definition) is not definition:
+            raise CheckpointError("Different functions or classes have one name.", name=name)
+    return named
+
+
+def _archive(model: _Model) -> tuple[bytes, dict[str, object]]:
+    """Returns a model's `.keras` file, and the custom objects that loading it needs."""
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
     path = folder / "model.keras"
     try:
+        custom_objects = _by_name(_custom_objects(model, set()))
         model.save(str(path))
     except Exception as error:
         weights = str(folder / "model.weights.h5")
         model.save_weights(weights)
         raise CheckpointError(
-            "Keras cannot save this model: implement `get_config`, or return "
-            "`model.get_weights()`. Its weights are kept in a file.",
+            f"Keras cannot save this model ({error}). Return `model.get_weights()` instead. "
+            "Its weights are kept in a file.",
             weights=weights,
         ) from error
     archive = path.read_bytes()
     shutil.rmtree(folder)
-    return archive
+    return archive, custom_objects
 
 
 def _load(package: str, archive: bytes, custom_objects: dict[str, object]) -> object:

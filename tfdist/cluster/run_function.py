@@ -65,7 +65,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         import cloudpickle
     except ImportError as error:
         raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
-    from tfdist.cluster.model_pickling import dumps
+    from tfdist.cluster.model_pickling import dumps, keeping_classes
     from tfdist.cluster.session import Session
 
     if np < 1 or not callable(function):
@@ -99,7 +99,8 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         files = [folder / _RESULT_FILE.format(rank) for rank in range(np)]
         if code or not all(file.exists() for file in files):
             raise LaunchError("A rank has failed; see its output above.", np=np, exit_code=code)
-        outcomes = [cloudpickle.loads(file.read_bytes()) for file in files]
+        with keeping_classes():
+            outcomes = [cloudpickle.loads(file.read_bytes()) for file in files]
     if session.generators is not None:
         # Otherwise a second call would draw the same numbers, unlike a second plain one.
         _, generators = outcomes[0]
@@ -160,7 +161,7 @@ def main() -> None:
         session.generators.restore()
     result = function(*arguments)
     try:
-        pickled = dumps((result, Generators.read()), is_result=True)
+        pickled = dumps((result, Generators.read()))
     except Exception as error:
         raise ArgumentTypeError(
             f"The function's result cannot be pickled ({error}).", result=type(result).__name__

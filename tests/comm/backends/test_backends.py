@@ -178,7 +178,7 @@ def test_the_control_plane_falls_back_to_horovod_without_tcp():
     for is_blocked in (False, True):
         with pytest.MonkeyPatch.context() as monkeypatch:
             if is_blocked:
-                monkeypatch.setattr(control, "Mesh", Blocked)
+                monkeypatch.setattr(control, "SocketMesh", Blocked)
             control._connect.cache_clear()
             comm, backend = create_communicator()
             assert comm.all_reduce_array(np.array([comm.rank, 1])).tolist() == [1, 2]

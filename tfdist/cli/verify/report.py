@@ -59,6 +59,8 @@ def judge(reference: Result, ranks: list[Result]) -> Verdict:
         if result.is_finished and result.steps < reference.steps:
             text = f"DIFFERENT: rank {rank} ended before step {result.steps + 1}."
             return Verdict(DIFFERENT, text)
+        if result.is_finished and result.evaluations < reference.evaluations:
+            return Verdict(DIFFERENT, f"DIFFERENT: rank {rank} has skipped a validation.")
     if not all(result.is_finished for result in ranks):
         return _not_verified("the script ran in plain Keras, but did not finish on the ranks.")
     return Verdict(

@@ -81,7 +81,7 @@ def _named(logs: object) -> dict[str, object]:
     return {"loss": values[:1], "metrics": values[1:]}
 
 
-def average_output_losses(patch: Patch) -> None:
+def average_output_losses(patch: Patch, recorder: Recorder) -> None:
     """Makes plain Keras 3 average per-output losses over samples, as the ranks do.
 
     Keras itself weights a short last batch by 1, which would count as a difference.
@@ -92,7 +92,10 @@ def average_output_losses(patch: Patch) -> None:
     def update(
         original: Function, metric: object, values: object, sample_weight: object = None
     ) -> object:
-        return original(metric, values, output_loss_weight(sample_weight))
+        weight = output_loss_weight(sample_weight)
+        if weight is not sample_weight:
+            recorder.result.notes.add("Averaged per-output losses over samples, as tfdist does.")
+        return original(metric, values, weight)
 
     compiled = keras_module("src.trainers.compile_utils").CompileLoss
     patch.set(compiled, "call", following_outputs(compiled.call))

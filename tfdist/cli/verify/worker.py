@@ -32,7 +32,7 @@ def main() -> None:
     recorder: Recorder
     if side != RANKS:
         recorder = ReferenceRecorder(workspace) if side == REFERENCE else RepeatRecorder(workspace)
-        choice.when_chosen(lambda: steps.average_output_losses(patch))
+        choice.when_chosen(lambda: steps.average_output_losses(patch, recorder))
         strategies.install_stand_ins(patch, recorder)
     else:
         recorder = RankRecorder(workspace)

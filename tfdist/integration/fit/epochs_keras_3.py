@@ -27,7 +27,7 @@ from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
-from tfdist.integration.optimizers.first_use import postponing_optimizer
+from tfdist.integration.optimizers.first_use import noting_reads, postponing_optimizer
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
 from tfdist.step.runner import runner_of
@@ -219,10 +219,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
 
 
 @patch(
-    "`fit` has no hook for its epoch iterator, and builds a model by consuming a batch.",
+    "`fit` has no hook for its epoch iterator, builds a model by consuming a batch, and builds "
+    "its optimizer before a custom step has shown what that trains.",
     targets={
         "keras.src.backend.tensorflow.trainer": ["TFEpochIterator"],
         "keras.Model": ["_maybe_symbolic_build"],
+        "keras.optimizers.Optimizer": ["variables"],
     },
 )
 def patch_epoch_iterator(patch: Patch) -> None:
@@ -266,6 +268,8 @@ def patch_epoch_iterator(patch: Patch) -> None:
         with postponing_optimizer(self):
             build_by_shapes(self, iterator, data_batch)
 
+    optimizer = keras.optimizers.Optimizer
+    patch.set(optimizer, "variables", noting_reads(optimizer.variables))
     patch.set(keras.Model, "_maybe_symbolic_build", build_model)
 
 

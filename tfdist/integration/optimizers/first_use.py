@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import is_ours
 from tfdist.integration.optimizers.adoption import adopt
@@ -21,12 +22,20 @@ from tfdist.step.runner import runner_of
 
 # The variables for which Keras would have built each optimizer.
 _postponed: weakref.WeakKeyDictionary[object, list[keras.Variable]] = weakref.WeakKeyDictionary()
+# A step has read their state before it existed, which only TensorFlow's second trace repairs.
+_read_early: weakref.WeakSet[object] = weakref.WeakSet()
 
 
-def builds_on_first_use(strategy: tf.distribute.Strategy) -> bool:
-    """Returns False for features that place or copy optimizer state before the first step."""
-    if not is_ours(strategy):
+def builds_on_first_use(
+    optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy
+) -> bool:
+    """Returns whether an optimizer is unbuilt, and nothing needs its state before its update."""
+    if optimizer is None or optimizer.built or optimizer in _read_early or not is_ours(strategy):
         return False
+    # Until it is built, `scale_loss` multiplies by a constant.
+    if any(isinstance(inner, keras.optimizers.LossScaleOptimizer) for inner in nested(optimizer)):
+        return False
+    # Sharding and the like place or copy optimizer state before the first step.
     runner = runner_of(strategy)
     return not runner.features and not runner.options.pipelined
 
@@ -36,8 +45,7 @@ def postponing_optimizer(model: keras.Model) -> Iterator[None]:
     """Hides from Keras that the compiled optimizer of a custom step is not built."""
     optimizer = getattr(model, "optimizer", None)
     is_custom = type(model).train_step is not keras.Model.train_step
-    is_unbuilt = optimizer is not None and not optimizer.built
-    if not (is_custom and is_unbuilt and builds_on_first_use(model.distribute_strategy)):
+    if not (is_custom and builds_on_first_use(optimizer, model.distribute_strategy)):
         yield
         return
     model.optimizer.built = True
@@ -46,6 +54,21 @@ def postponing_optimizer(model: keras.Model) -> Iterator[None]:
     finally:
         model.optimizer.built = False
     _postponed[optimizer] = list(model.trainable_variables)
+
+
+def noting_reads(variables: property) -> property:
+    """Wraps `Optimizer.variables`, since a step that reads it is a use of the optimizer too."""
+
+    def read(optimizer: keras.optimizers.Optimizer) -> list[keras.Variable]:
+        if not tf.executing_eagerly() and not optimizer.built:
+            strategy = tf.distribute.get_strategy()
+            if optimizer in _postponed and is_ours(strategy):
+                build_in_step(optimizer, [], strategy)
+            else:
+                _read_early.add(optimizer)
+        return variables.__get__(optimizer)
+
+    return variables.getter(read)
 
 
 def build_in_step(

@@ -110,7 +110,7 @@ def _update(
         return apply()
     if not is_outside_step(strategy):
         _check_replica_state(optimizer, strategy, is_in_step=True)
-        if KERAS_3 and not optimizer.built and builds_on_first_use(strategy):
+        if KERAS_3 and builds_on_first_use(optimizer, strategy):
             build_in_step(optimizer, variables, strategy)
         return apply()
 

@@ -120,6 +120,11 @@ def as_tensor(number: object, dtype: tf.DType) -> object:
     )
 
 
+def is_tracked(value: object) -> bool:
+    """Returns whether a value is the number of replicas, or was derived from it."""
+    return isinstance(value, _Tracked)
+
+
 def is_replica_count(value: object, replicas: int) -> bool:
     """Returns whether a value is the number of replicas, as read from the strategy."""
     return isinstance(value, _TrackedInt) and value.plain() == replicas

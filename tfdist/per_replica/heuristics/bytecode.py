@@ -18,7 +18,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
 from tfdist.graph.user_code import is_library_module
-from tfdist.per_replica.dataflow.replica_count import is_replica_count
+from tfdist.per_replica.dataflow.replica_count import is_replica_count, is_tracked
 
 _REPLICA_API = {"num_replicas_in_sync", "scale_regularization_loss", "replica_id_in_sync_group"}
 _DEPENDS_ON_COUNT = _REPLICA_API | {"compute_average_loss", "topology"}
@@ -30,6 +30,9 @@ def mentions_replicas(call: Call | None) -> bool:
     """Returns whether a model's code mentions the number of replicas, or the id of its replica."""
     if call is None:
         return False
+    # The script may have stored the count on the model, and may do so again when it changes.
+    if any(map(is_tracked, vars(call.model).values())):
+        return True
     return bool(_api_of(_methods(user_classes(call.model))) & _DEPENDS_ON_COUNT)
 
 

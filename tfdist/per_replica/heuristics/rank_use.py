@@ -18,7 +18,7 @@ from tfdist.graph.user_code import is_installed, is_library_module
 
 _RANK = re.compile(
     r"(^|_)(rank|procid|chief|is_main|(replica|task|worker|process|pipeline)_(id|index))($|_)"
-    r"|^task$",
+    r"|^task$|(completion|node|pod)_?(id|index)|hostname",
     re.IGNORECASE,
 )
 # A script may define these for something else, and still read those of the strategy.
@@ -88,6 +88,7 @@ class _Script:
         self._own_attributes: set[str] = set()
         self._own_expressions: set[str] = set()
         self._rank_variables: set[str] = set()
+        self._rank_attributes: set[str] = set()
         nodes = list(ast.walk(tree))
         for node in nodes:
             match node:
@@ -101,6 +102,12 @@ class _Script:
             match node:
                 case ast.Assign(targets=[ast.Name(id=name)]) if self._reads_rank(node.value):
                     self._rank_variables.add(name)
+                case ast.Assign(targets=[target]) if _is_of_self(target):
+                    if self._reads_rank(node.value):
+                        self._rank_variables.add(ast.unparse(target))
+                        self._rank_attributes.add(_name(target))
+                case ast.alias(name=name) if self._is_rank_attribute(name):
+                    self._rank_variables.add(node.asname or name)
 
     def computes_with_rank(self, node: ast.AST) -> bool:
         return self._is_rank(node) or any(map(self.computes_with_rank, self._relevant_parts(node)))
@@ -108,7 +115,7 @@ class _Script:
     def _relevant_parts(self, node: ast.AST) -> Iterable[ast.AST]:
         """Returns the parts of a statement or expression whose values could reach a model."""
         match node:
-            case ast.Assign(targets=[ast.Name(id=name)]) if name in self._rank_variables:
+            case ast.Assign(targets=[target]) if ast.unparse(target) in self._rank_variables:
                 if self._reads_rank(node.value):
                     return ()  # the uses of the variable decide
             case ast.keyword(arg="verbose"):
@@ -137,14 +144,22 @@ class _Script:
             case ast.Attribute() if _name(node.value) in ("shape", "tf"):
                 return False  # the rank of a tensor
             case ast.Attribute() if ast.unparse(node) in self._own_expressions:
-                return False  # what was assigned to it decides
-            case ast.Attribute(attr=name) | ast.alias(name=name):
-                if name in self._rank_variables or name in _STRATEGY_ATTRIBUTES:
-                    return True
-                return name not in self._own_attributes and _names_rank(name)
+                return ast.unparse(node) in self._rank_variables
+            case ast.Attribute(attr=name):
+                return self._is_rank_attribute(name)
             case ast.Constant(value=str(key)):
                 return _names_rank(key)
         return False
+
+    def _is_rank_attribute(self, name: str) -> bool:
+        """Returns whether this attribute of another object or module may be the rank."""
+        if name in self._rank_variables | self._rank_attributes | _STRATEGY_ATTRIBUTES:
+            return True
+        return name not in self._own_attributes and _names_rank(name)
+
+
+def _is_of_self(target: ast.expr) -> bool:
+    return isinstance(target, ast.Attribute) and _name(target.value) == "self"
 
 
 def _names_rank(name: str) -> bool:

@@ -134,7 +134,7 @@ class WeightSharding(Weights, Recoverable):
                 mib = sum(size_bytes(sharded.variable()) for sharded in weights) / 2**20
                 notice(
                     _log,
-                    "ShardedPlacement %d variables (%.1f MiB) over %d ranks.",
+                    "Sharded %d variables (%.1f MiB) over %d ranks.",
                     len(weights),
                     mib,
                     self._store.num_shards,
