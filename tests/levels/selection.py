@@ -117,7 +117,12 @@ def main():
         candidates = {test: max(seconds[test], 0.001) for test in eligible}
         required = cheap_tests(candidates) | (collect("essential") & eligible)
         chosen = choose(candidates, branches, required, arguments.choose)
-        mark_slow(seconds, chosen | cheap_tests(seconds))
+        # A case that has not passed in the record keeps its level.
+        unrecorded = collect("slow or not slow") - seconds.keys()
+        functions = {split_id(test)[0] for test in seconds}
+        others = {test for test in unrecorded if split_id(test)[0] in functions}
+        chosen |= cheap_tests(seconds) | (others & collect("not slow"))
+        mark_slow(seconds.keys() | others, chosen)
     report(seconds, branches, collect(FAST))
 
 

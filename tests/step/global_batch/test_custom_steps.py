@@ -70,6 +70,7 @@ def modes(strategy):
 
 @pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "tensorflow"))
+@mock.patch("tfdist.step.global_batch.reports._COSTLY_BYTES", 0)
 def test_a_contrastive_loss_logs_each_gather_once():
     strategy = tfdist.HierarchicalStrategy()
     with logged(logging.INFO) as lines, logged() as warnings:
@@ -77,7 +78,7 @@ def test_a_contrastive_loss_logs_each_gather_once():
     assert not warnings
     assert len(lines) == strategy.is_chief
     line = contrastive.__code__.co_firstlineno + 1
-    assert all("8 bytes per sample" in text and f"test_losses.py:{line}" in text for text in lines)
+    assert all("8 bytes per sample" in text and f"losses.py:{line}" in text for text in lines)
     assert reports_of(strategy)[0].sharded_fraction == 1
 
 
