@@ -80,6 +80,7 @@ def test_the_source_holds_what_tests_need(built):
     } <= names
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_the_packages_and_no_more(built):
     with zipfile.ZipFile(next(built.glob("*.whl"))) as archive:
         names = archive.namelist()

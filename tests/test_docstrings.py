@@ -32,6 +32,24 @@ def test_examples_are_found():
     } <= set(MODULES)
 
 
+@pytest.mark.slow(
+    except_for=[
+        "tfdist.callbacks._parts.report_writers",
+        "tfdist.callbacks.gradient_noise",
+        "tfdist.callbacks.optimizer_handover",
+        "tfdist.cluster.outcome",
+        "tfdist.cluster.settings",
+        "tfdist.compression.power_sgd",
+        "tfdist.plans.assignment",
+        "tfdist.plans.buckets",
+        "tfdist.plans.fragments",
+        "tfdist.plans.samples",
+        "tfdist.step.global_batch.per_sample",
+        "tfdist.strategy.hierarchical",
+        "tfdist.sync.federated_averaging",
+        "tfdist.sync.local_sgd",
+    ]
+)
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name):
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])

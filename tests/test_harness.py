@@ -163,6 +163,7 @@ def prints_and_exits():
     os._exit(1)
 
 
+@pytest.mark.slow
 def test_the_report_shows_what_ranks_printed():
     with pytest.raises(RanksFailed, match="(?s)--- 0.log.*the last words"):
         run_on_ranks(prints_and_exits, Layout(), timeout_s=60)

@@ -19,6 +19,7 @@ def test_nothing_imports_a_test_module():
     assert importers == []
 
 
+@pytest.mark.slow
 def test_modules_import_each_other_without_a_cycle():
     graph = pytest.importorskip("grimp").build_graph("tfdist", cache_dir=None)
     # The top-level package imports its public names on first use.

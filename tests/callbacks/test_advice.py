@@ -59,6 +59,7 @@ def schedule():
     return keras.optimizers.schedules.CosineDecay(0.1, 100)
 
 
+@pytest.mark.slow
 def test_unknown_length():
     warmup = ours.LearningRateWarmup(2)
     with advises('unit="step"', "assert_cardinality", "before `rampable`"):
@@ -101,6 +102,7 @@ def test_input_that_cannot_grow():
     assert train(ramp(method="accumulate"), optimizer=accumulating()) == 4
 
 
+@pytest.mark.slow
 def test_a_ramp_without_effect():
     batches = rampable(samples(), 4)
     zipped = tf.data.Dataset.zip((batches, rampable(samples(), 4))).map(lambda _, second: second)
@@ -210,6 +212,7 @@ def test_keras_2(tmp_path):
     assert train(saver, ramp(), data=rampable(samples(), 4)) == 8
 
 
+@pytest.mark.slow
 def test_the_noise_scale_needs_a_monitor_and_replicas():
     with advises("NoiseScaleMonitor before it"):
         train(ours.BatchSizeRamp("noise_scale"), data=rampable(samples(), 4))

@@ -75,7 +75,7 @@ def test_a_slow_write_is_committed_when_fit_raises(tmp_path, monkeypatch):
     assert [path.name for path in files(tmp_path)] == ["epoch-000001.tfdist"]
 
 
-@pytest.mark.slow(except_for=["steps_per_epoch"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "moments"),
     [
@@ -119,6 +119,7 @@ def test_fit_resumes_from_a_bucket_after_an_outage(tmp_path):
     assert_same_weights(parts, run(tmp_path, 3)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_ranks_that_are_lost_while_they_write_are_replaced():

@@ -34,6 +34,7 @@ def rate_of(model):
     return float(np.array(model.optimizer.learning_rate))
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_file_has_the_base_whenever_it_is_saved(order, tmp_path):
@@ -49,6 +50,7 @@ def test_a_file_has_the_base_whenever_it_is_saved(order, tmp_path):
         assert rate_of(keras.models.load_model(tmp_path / f"{hook}.keras", {"push": push})) == 1
 
 
+@pytest.mark.slow
 def test_an_error_leaves_the_base():
     model = build()
     for hook in HOOKS:
@@ -82,6 +84,7 @@ def test_batch_hooks_read_and_change_the_rate_of_the_step(kind):
     assert rate_of(model) == 1 / 16
 
 
+@pytest.mark.slow
 def test_logs_have_the_rate_that_was_used_and_min_lr_bounds_the_base(tmp_path):
     model = build()
     for order in (1, -1):
@@ -107,12 +110,14 @@ def test_a_custom_loop_may_call_the_hooks_itself():
     assert (weight(model), rate_of(model)) == (0.5 + 0.75, 1)
 
 
+@pytest.mark.slow
 def test_a_new_fit_does_not_inherit_the_correction_for_a_next_epoch():
     model = build(SGD(1.0, 0.5))
     fit(model, [ours.StepDecay({1: 0.1})])
     assert moves(model, []) == pytest.approx([1.75, 1.875])
 
 
+@pytest.mark.slow
 def test_loading_the_last_checkpoint_does_not_correct_momentum_twice(tmp_path):
     model = build(SGD(1.0, 0.5))
     path = str(tmp_path / "last.weights.h5")
@@ -123,6 +128,7 @@ def test_loading_the_last_checkpoint_does_not_correct_momentum_twice(tmp_path):
     assert seen == pytest.approx([0.175, 0.1875], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_finished_model_is_not_saved_with_the_momentum_of_a_restart():
     model = build(SGD(1.0, 0.5))
     seen = []
@@ -131,6 +137,7 @@ def test_a_finished_model_is_not_saved_with_the_momentum_of_a_restart():
     assert seen[0].item() == pytest.approx(last, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_users_factor_is_not_asked_about_an_epoch_before_it_begins():
     class Table(ours.StepDecay):
         def factor(self, epoch):
@@ -140,6 +147,7 @@ def test_a_users_factor_is_not_asked_about_an_epoch_before_it_begins():
     assert moves(build(), [Table({0: 1})], epochs=2) == [0.5] * 4
 
 
+@pytest.mark.slow
 def test_a_step_that_a_batch_hook_takes_has_the_same_rate():
     model = build()
     batch = next(iter(samples().batch(8)))
@@ -151,6 +159,7 @@ def halving():
     return keras.optimizers.schedules.ExponentialDecay(1.0, 1, 0.5)
 
 
+@pytest.mark.slow(except_for=["SGD-True"])
 @pytest.mark.every_stack
 @pytest.mark.parametrize(("kind", "is_eager"), list(itertools.product(KINDS, [False, True])))
 def test_factors_multiply_a_schedule(kind, is_eager):
@@ -164,6 +173,7 @@ def test_factors_multiply_a_schedule(kind, is_eager):
     assert model.optimizer.get_config() == config
 
 
+@pytest.mark.slow
 def test_steps_count_updates_on_data_of_unknown_length():
     model = build(GradientAccumulation(SGD(1.0), 2))
     data = samples().batch(4).filter(lambda x, y: True)
@@ -181,6 +191,7 @@ def assert_fits_continue(strategy):
     assert weight(model) == pytest.approx(rates @ (2 - 0.5 ** np.arange(6)))
 
 
+@pytest.mark.slow
 def test_one_fit_per_epoch_equals_one_long_fit():
     assert_fits_continue(tf.distribute.get_strategy())
 

@@ -165,6 +165,7 @@ def test_where_a_schedule_would_have_cut_the_rate():
     )
 
 
+@pytest.mark.slow
 def test_plateau():
     plateau = Plateau("loss", 2)
     assert [plateau.is_reached({"loss": x}) for x in (3, 2, 2, 2, 2, 1, 1, np.nan)] == [
@@ -254,6 +255,7 @@ def test_wrong_arguments(make, facts):
         make()
 
 
+@pytest.mark.slow
 def test_batches_that_cannot_grow():
     x, y = some_data()
     with refused(UnsupportedError, optimizer="SGD"):

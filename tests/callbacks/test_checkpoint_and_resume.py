@@ -137,6 +137,7 @@ def test_callback_state_resumes(tmp_path):
     assert whole_history.history["batch_size"][-1] > 4
 
 
+@pytest.mark.slow
 def test_a_batch_stays_grown_where_its_callback_stands_first(tmp_path):
     def batch_sizes(folder, epochs):
         callbacks = [
@@ -280,6 +281,7 @@ def test_a_damaged_file_is_named_and_the_one_before_is_used(tmp_path, caplog):
     assert older not in before
 
 
+@pytest.mark.slow
 def test_checkpoints_of_another_model_are_refused(tmp_path):
     run(tmp_path, 1)
     with pytest.raises(CheckpointError, match="SGD in the file, Adam here"):
@@ -341,6 +343,7 @@ def test_rerunning_a_finished_run_gives_the_same_weights(tmp_path, caplog):
         assert_same_weights(run(tmp_path / "runs", 4)[0], uninterrupted)
 
 
+@pytest.mark.slow
 def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
     def stop():
         return keras.callbacks.EarlyStopping(
@@ -354,6 +357,7 @@ def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
     class Forgetful(keras.callbacks.Callback):
         def __init__(self):

@@ -127,6 +127,7 @@ def new_model():
     return reset
 
 
+@pytest.mark.slow(except_for=["0-CheckpointAndResume", "1-CheckpointAndResume"])
 @pytest.mark.parametrize("kind", ["ModelCheckpoint", "BackupAndRestore", "CheckpointAndResume"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_resumed_run_has_the_rates_of_its_twin(seed, kind, new_model, tmp_path):

@@ -234,6 +234,7 @@ def test_keras_callbacks_change_the_base():
     assert rates == pytest.approx([0.02, 0.02, 0.01, 0.01])
 
 
+@pytest.mark.slow
 def test_a_fit_that_was_interrupted_leaves_nothing_behind():
     class Interrupt(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):

@@ -106,7 +106,7 @@ def test_one_may_scale_the_loss(tmp_path):
     np.testing.assert_array_equal(resumed, train(strategy, kind=Scaled, epochs=2))
 
 
-@pytest.mark.slow(except_for=["not yet built"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every_steps", "good_samples"), [(1, 4), (100, 0)], ids=["built", "not yet built"]
 )
@@ -119,6 +119,7 @@ def test_all_roll_back(every_steps, good_samples):
     np.testing.assert_allclose(actual, train(strategy, x=X[indices], y=Y[indices]), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
     outside = tf.Variable(1.0, name="temperature")
 

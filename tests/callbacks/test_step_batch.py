@@ -50,11 +50,13 @@ def assert_scaling(model):
         assert seen == pytest.approx(sizes * 2, rel=1e-4), name
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_scaling():
     assert_scaling(build())
 
 
+@pytest.mark.slow
 @keras_3_only
 def test_a_subclass_may_limit_the_scale_beside_a_nested_list():
     class Limited(ours.LearningRateScaling):
@@ -67,6 +69,7 @@ def test_a_subclass_may_limit_the_scale_beside_a_nested_list():
     assert moves(build(), [Limited(1), nested], data, epochs=2) == [2] * 8
 
 
+@pytest.mark.slow
 def test_a_ramp_may_be_zipped_with_batches_of_a_fixed_size():
     pairs = tf.data.Dataset.zip((rampable(samples(), 8), samples().batch(2).repeat()))
     data = pairs.map(lambda batch, _: batch)
@@ -109,6 +112,7 @@ def assert_ramp_on_arrays():
         np.testing.assert_allclose(ramped, plain, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_ramp_on_arrays():
     assert_ramp_on_arrays()
@@ -132,6 +136,7 @@ def test_ramp_with_steps_per_epoch():
     assert moves(model, [ours.BatchSizeRamp({1: 2})], X, **arguments) == [4, 4, 4, 4, 8, 8]
 
 
+@pytest.mark.slow
 def test_the_rate_falls_once_the_batch_is_the_whole_dataset():
     history = fit(build(), [ours.BatchSizeRamp({1: 4})], rampable(samples(), 8), epochs=2)
     assert (history["batch_size"], history["learning_rate"]) == ([8, 16], [1, 0.5])
@@ -157,6 +162,7 @@ def test_a_ramp_on_shuffled_arrays_resumes_exactly(steps_per_epoch, tmp_path):
     np.testing.assert_array_equal(train("interrupted"), train("whole"))
 
 
+@pytest.mark.slow(except_for=["val_accuracy-auto-sizes0"])
 @pytest.mark.parametrize(
     ("monitor", "mode", "sizes"),
     [

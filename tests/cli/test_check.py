@@ -28,7 +28,7 @@ def clean_environ(monkeypatch, tmp_path):
             monkeypatch.delenv(name)
 
 
-@pytest.mark.slow(except_for=["mpirun-mpi"])
+@pytest.mark.slow
 @pytest.mark.parametrize(("launcher", "backend"), [("mpirun", "mpi"), ("horovodrun", "horovod")])
 def test_each_backend_is_tried(launcher, backend, clean_environ, tmp_path):
     skip_unless_installed(backend)
@@ -190,6 +190,7 @@ def full_answer():
     return answer("Open MPI", {"a": [], "b": []}) | {"ranks": 2, "sum_bytes": 8e6, "sum_s": 0.01}
 
 
+@pytest.mark.slow
 def test_json_and_the_exit_code(monkeypatch):
     good = facts(
         trials=(Trial("mpirun", 1.0, full_answer()), Trial("horovodrun", 1.0, full_answer()))

@@ -248,6 +248,7 @@ def test_a_saved_network_keeps_its_remark_unless_the_bandwidth_is_overridden(fil
     assert "is assumed" not in text
 
 
+@pytest.mark.slow
 def test_settings_that_exceed_the_memory_are_listed(files):
     argv = [
         "plan",

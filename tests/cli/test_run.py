@@ -298,6 +298,7 @@ def test_a_job_ends_when_its_output_is_closed(tmp_path):
     assert process.wait(timeout=20)
 
 
+@pytest.mark.slow
 def test_mpirun_starts_where_a_killed_one_of_the_same_id_left_its_session(tmp_path):
     """Open MPI 5 says "The PMIx server's listener thread failed to start" there."""
     skip_unless_installed("mpi")

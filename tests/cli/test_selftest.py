@@ -65,6 +65,7 @@ def test_an_unknown_check_is_refused():
     assert set(MODELS) == set(models.FULL_SIZE) == set(models.SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(keras.__version__ < "3", reason="one stack is enough")
 @on_ranks(Layout(1, 2))
 def test_a_wrong_sum_fails():

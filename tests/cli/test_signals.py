@@ -81,9 +81,7 @@ def test_each_rank_gets_a_signal_once_and_has_the_grace_period(job, tmp_path):
     wait_until(lambda: not any(map(is_alive, ranks)))
 
 
-@pytest.mark.slow(
-    except_for=["tensorflow-ssh-launcher", "tensorflow-ssh-tfdist", "tensorflow-tfdist"]
-)
+@pytest.mark.slow(except_for=["tensorflow-ssh-tfdist"])
 @pytest.mark.parametrize("victim", ["tfdist", "launcher"])
 def test_a_stopped_rank_does_not_outlive_a_killed_launcher(job, victim):
     process, ranks = job

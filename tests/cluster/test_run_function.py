@@ -47,6 +47,7 @@ def test_a_function_that_fails(capsys):
     assert "ZeroDivisionError" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_unpicklable_objects_are_named(capsys):
     lock = threading.Lock()
     with refused(ArgumentTypeError, unpicklable="lock (lock)"):

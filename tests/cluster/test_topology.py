@@ -30,6 +30,7 @@ def test_local_ranks():
     assert [topology.turn(rank) for rank in range(5)] == [0, 1, 2, 2, 2]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 64), st.data())
 def test_shares_are_disjoint_and_cover_all_devices(local_size, data):
     count = data.draw(st.integers(local_size, 128))

@@ -26,6 +26,7 @@ def test_a_failure_ends_the_wait():
     assert_waits(FutureWaiter(), future, lambda: future.set_exception(ConnectionError()))
 
 
+@pytest.mark.slow(except_for=["False"])
 @pytest.mark.parametrize("ends_before_the_next_step", [True, False])
 def test_the_future_of_an_aborted_step_ends_no_later_wait(ends_before_the_next_step):
     waiter = FutureWaiter()

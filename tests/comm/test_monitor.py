@@ -72,7 +72,7 @@ def test_a_stalled_rank_is_named(run, caplog, is_stopped, what):
     assert f"has waited 0.3 s for rank 2 ({what}" in caplog.text
 
 
-@pytest.mark.slow(except_for=["True"])
+@pytest.mark.slow
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_by_default_a_rank_may_work_alone_before_fit(run, monkeypatch, is_explicit):
     def work(coordinator, rank):

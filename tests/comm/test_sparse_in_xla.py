@@ -9,6 +9,7 @@ from tfdist.comm.in_xla import sparse
 NUM_ROWS = 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shards", [[[4, 1], [], [1, 2]], [[5, 0, 0, 3], [9, 1, 2, 4, 5]], [[2, 2, 2, 2], [2, 2, 2]]]
 )

@@ -240,6 +240,7 @@ class Nested(keras.layers.Layer):
         return self.inner(x)
 
 
+@pytest.mark.slow
 def test_unfreezing_what_a_plain_clone_had_not_frozen():
     """Keras 3 skips that assignment, so a sublayer that its constructor froze stayed frozen."""
     counts = []
@@ -274,6 +275,7 @@ def test_another_layer_may_set_trainable_before_it_is_initialized():
     assert not Early().trainable
 
 
+@pytest.mark.slow
 def test_it_is_refused_for_another_optimizer(tmp_path):
     with pytest.raises(CheckpointError, match="another model or optimizer"):
         frozen_pipeline.train(unpack("frozen_pipeline/1.0.0", tmp_path), 3, cases.sgd)

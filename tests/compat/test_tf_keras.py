@@ -163,6 +163,7 @@ def keras_3_program():
     assert_refused(strategy, tf_keras)
 
 
+@pytest.mark.slow
 def test_keras_3_trains_as_one_process_though_the_legacy_variable_is_set():
     run_on_ranks(keras_3_program, Layout(2, 1, "mpi"), 240, LEGACY_KERAS)
 

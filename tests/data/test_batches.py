@@ -1,4 +1,5 @@
 import numpy as np
+import pytest
 import tensorflow as tf
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,6 +9,7 @@ from tfdist.data.batches import count_samples, divides_evenly, shard_bounds, tak
 from tfdist.errors import UnsupportedError
 
 
+@pytest.mark.slow
 @given(st.integers(0, 200), st.integers(1, 64))
 def test_every_sample_has_one_replica_and_shards_differ_by_one(size, num_replicas):
     shards = [shard_bounds(size, replica, num_replicas) for replica in range(num_replicas)]
@@ -16,6 +18,7 @@ def test_every_sample_has_one_replica_and_shards_differ_by_one(size, num_replica
     assert max(lengths) - min(lengths) <= 1
 
 
+@pytest.mark.slow
 @given(st.integers(0, 200), st.integers(1, 64))
 def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
     """A rank batches its mapped samples by its shard of a full batch: a larger shard would be cut
@@ -28,6 +31,7 @@ def test_no_shard_of_a_smaller_batch_is_larger(size, num_replicas):
         assert end - start <= last - first
 
 
+@pytest.mark.slow
 def test_components_of_unknown_length_are_each_sharded_by_their_own():
     @tf.function(
         input_signature=[tf.TensorSpec([None, 2, 1]), tf.TensorSpec([None], tf.int64)],

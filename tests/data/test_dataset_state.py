@@ -131,7 +131,7 @@ def nested(dataset):
     return Dataset.range(1).flat_map(lambda _: dataset)
 
 
-@pytest.mark.slow(except_for=["captured dataset", "random map"])
+@pytest.mark.slow(except_for=["captured dataset"])
 @pytest.mark.parametrize("name", FIXED)
 def test_a_fixed_order_is_the_same_whoever_reads_first(name):
     tf.random.set_seed(None)
@@ -140,6 +140,7 @@ def test_a_fixed_order_is_the_same_whoever_reads_first(name):
         assert first(dataset) == second(dataset)
 
 
+@pytest.mark.slow(except_for=["True"])
 @pytest.mark.parametrize("drop_remainder", [False, True])
 def test_a_function_keeps_the_python_values_that_map_saw(drop_remainder):
     scale = 2
@@ -156,6 +157,7 @@ def test_a_large_source_is_not_serialized(monkeypatch):
     assert GlobalInput(samples.shuffle(8).map(abs).batch(4), WORLD).plan.is_sharded
 
 
+@pytest.mark.slow(except_for=["True"])
 @pytest.mark.parametrize("is_filled", [False, True])
 def test_sharding_by_file_leaves_the_cache_to_the_script(is_filled):
     names = files("*.txt")

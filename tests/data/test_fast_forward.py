@@ -128,6 +128,7 @@ def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
     assert "shuffle order" not in caplog.text
 
 
+@pytest.mark.slow(except_for=["steps_per_epoch-<lambda>"])
 @pytest.mark.parametrize(
     ("case", "transform"),
     [

@@ -79,6 +79,7 @@ def test_not_pure(reason):
     )
 
 
+@pytest.mark.slow
 def test_called_functions_are_analyzed():
     twice = tf.function(lambda x: random_inside(x) * 2)
     for function in (

@@ -322,6 +322,9 @@ def test_not_per_sample(name):
     assert why_not_per_sample(traced(*NOT[name])[0].graph)
 
 
+@pytest.mark.slow(
+    except_for=["<lambda>-None-False0", "<lambda>-None-True0", "<lambda>-shape8-False"]
+)
 @pytest.mark.parametrize(
     ("function", "shape", "is_per_sample"),
     [
@@ -346,6 +349,7 @@ def test_dynamic_shapes(function, shape, is_per_sample):
     assert (why_not_per_sample(graph) == "") == is_per_sample
 
 
+@pytest.mark.slow
 def test_reasons():
     def why(function, *batch):
         return why_not_per_sample(traced(function, *batch)[0].graph)

@@ -53,6 +53,7 @@ PARALLEL = {
 }
 
 
+@pytest.mark.slow(except_for=["generator"])
 @pytest.mark.every_stack(only=["branch", "layer"])
 @pytest.mark.parametrize("name", PARALLEL)
 def test_replicas_draw_independently(name):
@@ -70,6 +71,7 @@ def test_a_seeded_sequential_map_keeps_its_numbers():
     np.testing.assert_array_equal(list(joined_batches(create, 2, 1)), batches_of(create))
 
 
+@pytest.mark.slow
 def test_a_parallel_map_leaves_the_numbers_of_a_seeded_one():
     def create():
         return images().map(noise).map(lambda x: x + tf.floor(noise(0.0)), 2).batch(16)
@@ -78,6 +80,7 @@ def test_a_parallel_map_leaves_the_numbers_of_a_seeded_one():
     np.testing.assert_array_equal(list(joined_batches(create, 2, 1)), batches_of(create))
 
 
+@pytest.mark.slow
 def test_masks_stay_paired_with_their_images():
     def flip(x):
         return tuple(tf.image.random_flip_left_right(x, seed=7) for _ in range(2))

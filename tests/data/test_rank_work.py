@@ -22,6 +22,7 @@ def test_a_cache_holds_no_raw_records(shuffles):
     assert tf.string not in [spec.dtype for spec in tf.nest.flatten(cache.element_spec)]
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 def test_only_own_rows_of_arrays_are_gathered():
     x = np.arange(7 * 100, dtype="float32").reshape(7, 100)

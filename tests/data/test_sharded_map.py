@@ -15,19 +15,7 @@ from tfdist.data.sharding_plan import plan_sharding
 LAYOUTS = [(2, 2), (3, 1), (1, 2), (2, 1)]
 
 
-@pytest.mark.slow(
-    except_for=[
-        "enumerate",
-        "examples",
-        "padded_batch to the longest",
-        "ragged samples",
-        "rampable",
-        "random changes",
-        "rebatch",
-        "shuffle of batches",
-        "unbatch",
-    ]
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
     make, is_sharded = CHAINS[chain]

@@ -59,8 +59,8 @@ def of_all_ranks(strategy, reads):
     return sorted(sum(strategy.all_gather_object(reads), []))
 
 
-@pytest.mark.every_stack(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.every_stack(only=["mpi-2x1"])
 @on_ranks(TWO, Layout(3, 2, "tensorflow"), Layout(2, 1, "horovod"))
 def test_each_sample_is_read_once_from_few_or_uneven_files():
     strategy = start()

@@ -28,6 +28,7 @@ def file(tmp_path):
     return str(path)
 
 
+@pytest.mark.slow
 def test_a_bad_record_shifts_no_other(file):
     for rows in (
         tf.data.experimental.CsvDataset(file, [tf.int32]).map(lambda row: row),

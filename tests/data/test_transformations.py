@@ -11,6 +11,7 @@ def sizes(dataset):
     return [int(batch.shape[0]) for batch in dataset]
 
 
+@pytest.mark.slow
 def test_the_batch_size_of_a_rampable_dataset_changes_between_epochs():
     samples = tf.data.Dataset.range(22).shuffle(22, seed=1)
     batches = rampable(samples, 4).map(lambda x: x + 1).prefetch(2)
@@ -28,6 +29,7 @@ def test_a_rampable_dataset_created_in_a_scope_has_one_batch_size():
         assert sizes(rampable(tf.data.Dataset.range(3), 2)) == [2, 1]
 
 
+@pytest.mark.slow
 def test_steps_that_cannot_be_counted():
     batches = rampable(tf.data.Dataset.range(8), 2)
     assert steps_of(batches.repeat()) is None

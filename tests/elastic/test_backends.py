@@ -102,6 +102,7 @@ open(f"done{strategy.rank}", "w").close()
 """
 
 
+@pytest.mark.slow
 def test_mpi_compresses_among_the_remaining_ranks(tmp_path):
     skip_unless_installed("mpi")
     command = [

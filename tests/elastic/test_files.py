@@ -43,6 +43,7 @@ class Death(keras.callbacks.Callback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_the_next_rank_writes_what_the_first_did():
     strategy = tfdist.distribute()

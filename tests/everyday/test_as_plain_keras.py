@@ -106,6 +106,7 @@ def assert_as_plain_keras(program):
 
 
 @pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.essential
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2), Layout(1, 1))
 def test_optimizers_are_built_when_they_are_used():
     tfdist.distribute()
@@ -113,7 +114,7 @@ def test_optimizers_are_built_when_they_are_used():
     assert_as_plain_keras(unused_optimizer)
 
 
-@pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_unseeded_draws_in_and_between_steps_are_one_stream():
     strategy = tfdist.distribute(global_randomness=True)
@@ -126,6 +127,7 @@ def test_unseeded_draws_in_and_between_steps_are_one_stream():
     assert len(set(strategy.all_gather_object(float(keras.random.normal(()))))) == 1
 
 
+@pytest.mark.essential
 @on_ranks(Layout(1, 2))
 def test_the_loss_of_an_output_is_the_mean_over_samples():
     tfdist.distribute(sync_batch_norm=True)
@@ -148,7 +150,7 @@ def fine_tune(distribute=lambda: None):
     return [*model.get_weights(), traced_before(X).numpy(), base.predict(X, verbose=0)]
 
 
-@pytest.mark.slow(except_for=["none-1x2"])
+@pytest.mark.slow
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_a_base_from_before_distribute_is_fine_tuned():
     expected = plain_reference("earlier base", fine_tune)

@@ -37,7 +37,7 @@ def check_traceback():
     assert lengths[0] <= lengths[1] + 5, both
 
 
-@pytest.mark.slow(except_for=["typo_in_step", "index_out_of_range"])
+@pytest.mark.slow(except_for=["index_out_of_range"])
 @pytest.mark.parametrize("name", [mistake.__name__ for mistake in mistakes.MISTAKES])
 def test_a_mistake_reads_as_in_plain_keras(name):
     output = run_on_ranks(check_traceback, Layout(2, 1, "mpi"), 120, {"MISTAKE": name})

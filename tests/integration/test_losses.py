@@ -118,6 +118,7 @@ def test_losses_are_those_of_one_process():
         )
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_a_loss_keeps_the_names_of_its_arguments():
     class ByName(keras.Sequential):

@@ -91,6 +91,7 @@ class Logging(keras.Sequential):
         }
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_what_a_custom_step_logs():
     def evaluate():

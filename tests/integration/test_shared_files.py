@@ -17,6 +17,7 @@ from tfdist._compat.keras_version import KERAS_3
 from tfdist.mixed_precision import LossScaleOptimizer
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_subclasses_run_on_every_rank_and_share_their_files():
     os.chdir(os.environ["TMPDIR"])

@@ -130,6 +130,7 @@ def test_a_manual_sparse_update_is_that_of_one_process():
     np.testing.assert_allclose(model.get_weights()[0].ravel(), [0.95] * 4 + [1], atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_weights_that_diverge_in_the_last_epoch_are_restored_and_logged():
     records = []

@@ -183,6 +183,7 @@ def test_keras_cannot_exclude_variables_from_the_decay_of_lars():
         make(**WITH_LARS).exclude_from_weight_decay(var_names=["bias"])
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
     def fit(**rule):
         model = mlp()

@@ -73,6 +73,7 @@ def test_rules_find_the_axis(name, batch_size):
     assert bool(warnings) == is_ambiguous, warnings
 
 
+@pytest.mark.slow
 def test_a_recurrent_layer_needs_no_assumption():
     layer = keras.layers.GRU(2, return_sequences=True)
     layer.build((None, 4, 6))

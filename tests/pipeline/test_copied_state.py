@@ -83,6 +83,7 @@ def test_frozen_weights_lora_and_changed_attributes():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not KERAS_3, reason="Keras 2 neither quantizes nor keeps the state of dropout in a variable"
 )

@@ -144,7 +144,7 @@ def test_tied_embeddings_and_a_masked_loss_over_ranks():
         ]
 
 
-@pytest.mark.slow(except_for=["nested"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build", [lambda: language_model(has_head=True), Subclassed], ids=["nested", "subclassed"]
 )

@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,6 +34,7 @@ def test_a_sum_and_a_mask_are_smaller_than_their_inputs():
     assert plan_recomputation(values, ["sum", "mask"]) == set()
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(st.data())
 def test_no_kernel_runs_again_for_its_value(data):

@@ -89,7 +89,7 @@ def test_a_preempted_job_saves_and_exits_with_75(tmp_path, options, ranks):
     assert list((tmp_path / "saved").iterdir())
 
 
-@pytest.mark.slow(except_for=["tensorflow -np 3 --min-np 2"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

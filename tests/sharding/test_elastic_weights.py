@@ -183,6 +183,7 @@ def test_a_worker_joins_after_the_first_step():
     assert_close(actual, plain_reference("elastic Nadam", lambda: train(optimizer="nadam")))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0, 1)))
 def test_losing_a_shard_and_its_backup_is_an_error_and_a_checkpoint_resumes():
     strategy = sharding()

@@ -207,6 +207,7 @@ def check_state_of_no_variable_is_refused():
     assert "own" in caught.value.received["variable"]
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_saved_models_hold_the_whole_optimizer_state():
     class Reader(keras.callbacks.Callback):

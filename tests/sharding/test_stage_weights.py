@@ -116,6 +116,7 @@ def varied():
     return keras.Model(tokens, dense(1, 5)(h))
 
 
+@pytest.mark.slow
 @on_ranks(Layout(4, 1, "mpi"))
 def test_xla_loss_scaling_clipping_and_tied_weights():
     def optimizer():

@@ -101,7 +101,7 @@ ACROSS_SHARDS = [
 ]
 
 
-@pytest.mark.slow(except_for=["masked_language_model-7", "last_token-2", "one_row_broadcast-7"])
+@pytest.mark.slow(except_for=["last_token-2", "masked_language_model-7", "one_row_broadcast-7"])
 @pytest.mark.parametrize("size", [7, 2])
 @pytest.mark.parametrize("function", ON_SHARDS + ACROSS_SHARDS)
 def test_values_and_gradients(function, size):

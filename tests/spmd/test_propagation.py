@@ -49,16 +49,19 @@ SEQUENCES = {
 }
 
 
+@pytest.mark.slow(except_for=["uneven-dilation", "uneven-slice"])
 @pytest.mark.parametrize("name", BLOCKS)
 def test_whole_blocks_stay_sharded(name, x):
     assert not compare(BLOCKS[name], x).gathers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACROSS_BLOCKS)
 def test_cutting_through_blocks_gathers(name, x):
     assert compare(ACROSS_BLOCKS[name], x).gathers
 
 
+@pytest.mark.slow(except_for=["uneven-tensordot"])
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_sequences_of_dynamic_length_stay_sharded(name, x):
     assert not compare(SEQUENCES[name], x, dynamic_axes=[1]).gathers
@@ -85,6 +88,7 @@ def test_a_loop_communicates_only_if_it_mixes_samples(axis, x):
     assert not plan.gathers
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_the_global_batch_ends_a_loop(x):
     def halve(x, w):
         return tf.while_loop(lambda h: tf.reduce_sum(h) > 1, lambda h: [h / 2], [x])
@@ -103,6 +107,7 @@ def test_a_branch_communicates_only_if_it_mixes_samples(axis, threshold, x):
     assert not plan.gathers
 
 
+@pytest.mark.slow
 def test_a_condition_guards_a_constant_batch_size(x):
     def guarded(x, w):
         offsets = constant(5, 4, 2)
@@ -111,6 +116,7 @@ def test_a_condition_guards_a_constant_batch_size(x):
     compare(guarded, x)
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_a_nested_function_tests_the_rank(x):
     @tf.function(input_signature=[tf.TensorSpec(None)], autograph=False)
     def first_channel(x):
@@ -119,11 +125,13 @@ def test_a_nested_function_tests_the_rank(x):
     assert not compare(lambda x, w: first_channel(x), x).gathers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threshold", [0.5, 1.0], ids=["some", "none"])
 def test_a_dense_layer_on_selected_samples(threshold, x):
     compare(lambda x, w: tf.boolean_mask(x[:, 0], x[:, 0, 0] > threshold) @ w + w[0], x)
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_counts_are_exact(x):
     def counts(x):
         count = tf.reduce_sum(tf.cast(x > 0, tf.float32))
@@ -136,10 +144,12 @@ def test_counts_are_exact(x):
     assert not plan.gathers
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_recomputation_gathers_nothing(x):
     assert not compare(lambda x, w: tf.recompute_grad(lambda h: tf.tanh(h @ w))(x), x).gathers
 
 
+@pytest.mark.slow(except_for=["uneven-eager_py_func", "uneven-numpy_function"])
 @pytest.mark.parametrize("wrap", [tf.numpy_function, tf.py_function])
 def test_python_is_called_once_with_the_global_batch(wrap, x):
     sizes = []
@@ -153,10 +163,12 @@ def test_python_is_called_once_with_the_global_batch(wrap, x):
     assert sizes == [len(x)]
 
 
+@pytest.mark.slow
 def test_the_gradient_of_a_python_function(x):
     compare(lambda x, w: tf.py_function(tf.cumsum, [x @ w], x.dtype), x)
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_printing_gathers_nothing(x, capfd):
     def printing(x):
         tf.print("printed", x, x[0], tf.reduce_mean(x), tf.sort(x, 0))
@@ -168,6 +180,7 @@ def test_printing_gathers_nothing(x, capfd):
     assert "printed" in capfd.readouterr().err
 
 
+@pytest.mark.slow(except_for=["uneven"])
 def test_a_graph_that_cannot_be_partitioned_runs_on_the_whole_batch(x):
     def concatenated(x):
         return tf.TensorArray(x.dtype, 2).write(0, x).write(1, x * x).concat()

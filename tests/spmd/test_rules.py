@@ -43,6 +43,7 @@ def test_every_linearity_has_a_case():
     assert set(LINEAR) == {op_type for op_type, rule in RULES.items() if rule.linear}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("name", [group_parameter(name) for name in GROUPS])
 def test_equal_on_shards(name, variant):
@@ -51,6 +52,7 @@ def test_equal_on_shards(name, variant):
     assert group.types - sharded_types(plan) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_linear_operations_run_on_partial_sums(variant):
     def run(x):
@@ -63,6 +65,7 @@ def test_linear_operations_run_on_partial_sums(variant):
             assert any(all(map(is_sum, layout.inputs[inputs])) for layout in layouts), op_type
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_range_counts_the_global_batch(variant):
     def weighted(x):
@@ -73,6 +76,7 @@ def test_a_range_counts_the_global_batch(variant):
     assert not plan.gathers
 
 
+@pytest.mark.slow(except_for=["uneven"])
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_each_replica_draws_other_numbers(variant):
     def noisy(x):

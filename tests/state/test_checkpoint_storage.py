@@ -172,6 +172,7 @@ def test_files_that_users_name_by_epoch_stay():
     assert checkpoint_file.leftovers(theirs + ours, []) == ours
 
 
+@pytest.mark.slow
 def test_a_failed_read_is_never_taken_for_damage(tmp_path, monkeypatch):
     for epoch in (1, 2):
         faults.save_epoch(tmp_path, epoch)

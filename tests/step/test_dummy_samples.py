@@ -21,6 +21,7 @@ def test_fit_evaluate_predict_and_a_custom_step():
     assert_matches_plain_keras(dummy_programs.run, "methods", "custom_step")
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_data_composite_inputs_and_eager_steps():
     assert_matches_plain_keras(

@@ -44,6 +44,7 @@ def test_ranks_may_differ_in_their_threads():
     assert_trains_like_one_process(on_two_hosts(**SMALL_BUCKETS), jit_compile=lambda: True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_on_one_host_no_bucket_is_sent_before_all_are_computed():
     tf.config.threading.set_inter_op_parallelism_threads(1)

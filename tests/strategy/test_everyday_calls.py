@@ -137,8 +137,8 @@ def check_rank_zero(strategy):
     assert events() == ["0/2", "1/2", "test"]
 
 
-@pytest.mark.essential(only=["mpi-2x1"])
 @pytest.mark.slow(except_for=["mpi-2x1"])
+@pytest.mark.essential(only=["mpi-2x1"])
 @on_ranks(
     Layout(), Layout(1, 2), Layout(2, 1, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 2, "horovod")
 )

@@ -174,6 +174,7 @@ def test_one_import_gives_all_parts(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_options_without_effect_are_logged(caplog):
     caplog.set_level(logging.INFO, "tfdist")
     tfdist.HierarchicalStrategy()

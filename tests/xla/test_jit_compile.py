@@ -68,6 +68,7 @@ def test_auto_compiles_on_a_gpu_unless_a_layer_cannot(strategy, gpu):
     assert traces.segments()
 
 
+@pytest.mark.slow
 def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     model = calling_python(strategy)
     plain = calling_python(strategy, jit_compile=False)
@@ -79,6 +80,7 @@ def test_auto_falls_back_with_one_line(strategy, gpu, caplog):
     np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_true_names_what_cannot_be_compiled(strategy):
     model = calling_python(strategy, jit_compile=True)
     with pytest.raises(CompilationError) as caught:
@@ -143,6 +145,7 @@ def test_the_length_of_a_list_of_activations_is_no_computed_shape():
     assert computed_shapes(lambda rows: tf.cast(rows.read(0)[0], tf.int32)) == ["Range"]
 
 
+@pytest.mark.slow
 def test_a_failure_of_the_compiler_names_the_remedy(strategy):
     with strategy.scope():
         model = dense()

@@ -145,6 +145,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(
     st.sampled_from([name for name in vars(Roster) if "__" not in name]),

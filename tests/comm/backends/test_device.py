@@ -125,6 +125,7 @@ def test_statistics_metrics_eager_steps_and_local_steps():
         np.testing.assert_allclose(*weights, atol=1e-6)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_after_a_first_tensor_gradients_pass_the_host_and_the_log_says_so():
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
@@ -264,6 +265,7 @@ def test_a_compiled_step_skips_an_overflow_as_one_process_does():
         np.testing.assert_allclose(values, expected * len(values), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow(except_for=["1e+25"])
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e25])
 def test_the_unrolled_qr(scale):
     matrix = np.random.default_rng(0).normal(size=(9, 4))
@@ -278,6 +280,7 @@ def test_the_unrolled_qr(scale):
     assert np.isnan(householder_basis(tf.constant([[np.inf], [1.0]]))).any()
 
 
+@pytest.mark.slow
 def test_padding_adds_an_eighth_at_most_and_has_few_lengths():
     rows = [0, 1, 16, 17, *range(1000, 2000, 37), 10**9]
     padded = np.array([int(padded_length(tf.constant(count, tf.int64))) for count in rows])

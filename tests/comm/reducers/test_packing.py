@@ -33,6 +33,7 @@ def test_small_and_large_tensors_of_several_devices():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [16, 2**16])
 def test_xla_concatenates_no_message_on_a_cpu(length):
     packer = Packer()

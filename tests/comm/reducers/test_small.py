@@ -40,6 +40,7 @@ def create_executor(backend, compressed=None):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [False, True])
 def test_a_few_numbers_are_one_message(backend, graph):
     executor = create_executor(backend)

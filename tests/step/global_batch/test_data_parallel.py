@@ -11,6 +11,7 @@ from tests.support.steps import assert_as_one_process, replicas, X
 from tfdist.errors import UnsupportedStepError, UsageError
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_a_method_with_other_arguments_than_samples():

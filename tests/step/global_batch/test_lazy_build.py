@@ -112,6 +112,7 @@ def check(model_class, expected_size, from_arrays=False, **options):
     return [line for line in warnings if "StoresBatchSize was built" in line]
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_the_size_is_that_of_the_global_batch_or_of_a_shard():

@@ -46,6 +46,7 @@ def check_both_options():
         assert_close(train(samples=13), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_both_options_give_the_result_of_one_process():

@@ -67,6 +67,7 @@ def test_a_missing_rank_is_named_and_the_port_is_released():
             assert f"Received by rank {rank}: nothing from rank 2 at {endpoints[2]}." in str(error)
 
 
+@pytest.mark.slow
 def test_a_lost_rank_is_named():
     def wait_for_rank_1(mesh):
         transport = TcpTransport(mesh)

@@ -76,6 +76,7 @@ def test_the_master_may_restart(start, port):
     assert start(0, 2).result().addresses == task.result().addresses
 
 
+@pytest.mark.slow
 def test_a_timeout_names_the_missing_task_to_all(start, monkeypatch, caplog):
     monkeypatch.setattr(rendezvous, "_WARN_S", 0.05)
     for task in (start(2, 3), start(0, 3, timeout_s=0.7)):
@@ -84,6 +85,7 @@ def test_a_timeout_names_the_missing_task_to_all(start, monkeypatch, caplog):
     assert INDEPENDENT in caplog.text
 
 
+@pytest.mark.slow
 def test_a_master_that_one_task_has_reached_requires_all(start, monkeypatch, caplog):
     monkeypatch.setattr(rendezvous, "_WARN_S", 0.05)
     for task in (start(2, 3), start(0, 3, timeout_s=0.8, first_timeout_s=0.7)):

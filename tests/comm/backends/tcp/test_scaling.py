@@ -25,6 +25,7 @@ from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, RankMismatchError
 
 
+@pytest.mark.slow(except_for=["1", "2", "7"])
 @pytest.mark.parametrize("size", [1, 2, 7, pytest.param(24, marks=pytest.mark.slow)])
 def test_an_all_gather_needs_logarithmically_many_messages_and_connections(size):
     blocks = [np.arange(2 * (rank % 4)).reshape(-1, 2) + 100 * rank for rank in range(size)]
