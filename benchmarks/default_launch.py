@@ -17,7 +17,7 @@ from scaling_sides.jobs import Job
 from scaling_sides.workloads import WORKLOADS
 
 from tools.figures.everyday import launch_ratios
-from tools.figures.scaling import with_range
+from tools.figures.tables import with_range
 
 MODELS = ("mlp", "small_gpt", "small_convnet")
 SIDES = ("by-hand", "default", "by-hand-unpinned")

@@ -27,6 +27,7 @@ import common  # noqa: E402
 
 from tests.programs import CATEGORIES  # noqa: E402
 from tests.support.preloaded import preloaded, Process  # noqa: E402
+from tools.figures.everyday import start_ratio  # noqa: E402
 
 MODULES = [*(f"tests.programs.{name}" for name in CATEGORIES), "first_step_models"]
 
@@ -51,17 +52,12 @@ def main() -> None:
                     sides[side].append(measure(module, name, side, options.profile or ""))
                 order.reverse()
             plain_s = statistics.median(sides["plain"])
-            print(f"{name:32}{ratio(sides):5.2f} x {plain_s:4.1f} s", flush=True)
+            print(f"{name:32}{start_ratio(sides):5.2f} x {plain_s:4.1f} s", flush=True)
 
-    ratios = list(map(ratio, times_s.values()))
+    ratios = list(map(start_ratio, times_s.values()))
     print(f"median {statistics.median(ratios):.2f}, worst {max(ratios):.2f}")
     if not options.programs:
         common.write("first_step", {"import_keras_s": import_keras_s(), "times_s": times_s})
-
-
-def ratio(sides: dict[str, list[float]]) -> float:
-    pairs = zip(sides["tfdist"], sides["plain"], strict=True)
-    return statistics.median(ours / plain for ours, plain in pairs)
 
 
 def import_keras_s() -> float:

@@ -1,5 +1,6 @@
 """Programs that depend on when Keras creates optimizer state, seeds and metrics."""
 
+import tempfile
 from unittest import mock
 
 import keras
@@ -62,30 +63,26 @@ def unused_optimizer():
     return [len(model.optimizer.variables), *(state.numpy() for state in own.variables)]
 
 
-def with_two_optimizers(create, factor_of):
-    own = create()
-
+def with_two_optimizers(compiled, own, factor_of):
     def descend(net, x, y):
         for optimizer in (net.optimizer, own):
             minimize(optimizer, lambda: factor_of(optimizer) * net(x) - y, net.weights)
 
     model = stepping(descend)
-    model.compile(create())
+    model.compile(compiled)
     model.fit(X[:16], Y[:16], batch_size=4, shuffle=False, verbose=0)
     return model.get_weights()
 
 
 def growing_loss_scale():
     optimizers = keras.optimizers
-    return with_two_optimizers(
-        lambda: optimizers.LossScaleOptimizer(optimizers.SGD(), dynamic_growth_steps=1), lambda _: 1
-    )
+    scaled = optimizers.LossScaleOptimizer(optimizers.SGD(), dynamic_growth_steps=1)
+    return with_two_optimizers(scaled, optimizers.SGD(), lambda _: 1)
 
 
 def reading_state():
-    return with_two_optimizers(
-        lambda: keras.optimizers.SGD(momentum=0.9), lambda optimizer: len(optimizer.variables)
-    )
+    optimizers = [keras.optimizers.SGD(momentum=0.9) for _ in range(2)]
+    return with_two_optimizers(*optimizers, lambda optimizer: len(optimizer.variables))
 
 
 def unseeded_noise():
@@ -170,6 +167,28 @@ def test_a_model_of_an_earlier_strategy_is_refused():
     model.compile("sgd", "mse")
     with refused(UnsupportedError, name=base.weights[0].path):
         fit(model, Y[:10])
+
+
+@pytest.mark.essential
+@on_ranks(Layout(1, 2))
+def test_the_weights_of_an_earlier_strategy_can_be_copied_and_saved():
+    def build():
+        return keras.Sequential([keras.Input((4,)), keras.layers.BatchNormalization(), dense(2, 1)])
+
+    tfdist.distribute()
+    old = build()
+    old.compile("adam", "mse")
+    fit(old, Y[:10])
+    trained = old.get_weights()
+    tfdist.distribute(sync_batch_norm=True)
+    new = build()
+    new.set_weights(old.get_weights())
+    np.testing.assert_equal(new.get_weights(), trained)
+    with tempfile.TemporaryDirectory() as folder:
+        old.save(f"{folder}/old.keras")
+        np.testing.assert_equal(
+            keras.saving.load_model(f"{folder}/old.keras").get_weights(), trained
+        )
 
 
 def with_row_sums():

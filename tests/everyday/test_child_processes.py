@@ -29,7 +29,7 @@ def test_children_neither_join_nor_end_the_job(launcher, tmp_path):
         env=launch_environ(tmp_path),
         capture_output=True,
         text=True,
-        timeout=150,
+        timeout=400,  # each child imports TensorFlow
     )
     assert job.returncode == 0, job.stderr
     assert "2 ranks, weight 0.2000" in job.stdout

@@ -48,7 +48,8 @@ def create_like(
         created = ops._create_c_op(graph, definition, captured, after, extract_traceback=False)
         stack = op.traceback
         if stack is not None:
-            pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames())
+            # TensorFlow filters again for an error, which empties a filtered trace but not a slice.
+            pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames()[:])
         copy = graph._create_op_from_tf_operation(created)
     if marker := marker_of(op):
         attach(copy, marker)

@@ -35,6 +35,7 @@ def check_repeat(repeat: Result) -> Verdict | None:
     if not repeat.differences:
         return None
     name, detail = repeat.differences[0]
+    detail = detail.replace("in plain Keras", "in the other run")
     return _not_verified(
         f"the script is not reproducible. Between two runs in plain Keras, {name} {detail}. Seed "
         "its generators, and give random maps and data loaders a single worker."

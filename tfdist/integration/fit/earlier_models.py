@@ -23,9 +23,9 @@ def check_same_strategy(model: keras.Model) -> None:
 def foreign_variable_error(name: str) -> UnsupportedError:
     """Returns the error for a model or variable that belongs to another strategy, or to none."""
     return UnsupportedError(
-        "This was created before the latest call of `tfdist.distribute()`, or outside of the "
-        "strategy's scope. Create the model again after that call; to keep its weights, use "
-        "`new.set_weights(old.get_weights())`.",
+        "This model or weight was created before the latest call of `tfdist.distribute()`, or "
+        "outside of the strategy's scope. Create the model again after that call; to keep its "
+        "weights, use `new.set_weights(old.get_weights())`.",
         name=name,
     )
 

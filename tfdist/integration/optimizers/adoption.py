@@ -39,8 +39,8 @@ def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
     is_built = optimizer.built if KERAS_3 else getattr(optimizer, "_built", False)
     if is_built:
         raise UnsupportedError(
-            "This optimizer was built outside of the strategy's scope, so its state is not "
-            "distributed. Create a new one for this strategy.",
+            "This optimizer was built before `distribute()` or outside of the strategy's scope, so "
+            "its state is not distributed. Create a new one, and pass it to `compile`.",
             optimizer=type(optimizer).__name__,
         )
     if KERAS_3:

@@ -46,6 +46,11 @@ def patch_mixed_strategies(patch: Patch) -> None:
 
     def explain_wrong_scope(strategy: tf.distribute.Strategy, context: object) -> None:
         _check_not_mixed(strategy)
+        if _was_replaced(strategy):
+            raise UsageError(
+                "This belongs to another tfdist strategy than the current one. Use it after "
+                "`tf.distribute.experimental_set_strategy(None)`, or outside of the current scope."
+            )
         raise_wrong_scope(strategy, context)
 
     def explain_and_assert(strategy: tf.distribute.Strategy) -> None:
@@ -53,7 +58,9 @@ def patch_mixed_strategies(patch: Patch) -> None:
             assert_strategy(strategy)
         except RuntimeError:
             _check_not_mixed(strategy)
-            raise
+            # The weights of a model from before a second `distribute()` must stay readable.
+            if not (_was_replaced(strategy) and tf.executing_eagerly()):
+                raise
 
     @functools.wraps(create)
     def create_or_explain(self: tf.distribute.Strategy, *args: object, **kwargs: object) -> None:
@@ -68,6 +75,11 @@ def patch_mixed_strategies(patch: Patch) -> None:
     patch.set(distribute_lib, "_wrong_strategy_scope", explain_wrong_scope)
     patch.set(distribute_lib, "_assert_strategy", explain_and_assert)
     patch.set(multi_worker, "__init__", create_or_explain)
+
+
+def _was_replaced(strategy: tf.distribute.Strategy) -> bool:
+    in_replica = tf.distribute.get_replica_context() is not None
+    return is_ours(strategy) and is_ours(tf.distribute.get_strategy()) and not in_replica
 
 
 def _check_not_mixed(strategy: tf.distribute.Strategy) -> None:

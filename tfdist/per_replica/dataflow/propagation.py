@@ -340,7 +340,9 @@ class Propagation:
             "The step compares samples of a batch with each other, and each replica sees only "
             "its own. Compare them in a keras.losses.Loss, which receives the global batch, or "
             "first collect them with tf.distribute.get_replica_context().all_gather. To compare "
-            f"within each replica on purpose, {OVERRIDE}.",
+            f"within each replica on purpose, {OVERRIDE}. If the step is meant for the global "
+            'batch, pass partition_steps="always"; strategy.explain_step(model) says why it runs '
+            "per replica.",
             operation=operation.type,
             name=operation.name,
             input_shapes=[tuple(each.shape) for each in operation.inputs],
