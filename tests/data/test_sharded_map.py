@@ -15,7 +15,8 @@ from tfdist.data.sharding_plan import plan_sharding
 LAYOUTS = [(2, 2), (3, 1), (1, 2), (2, 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["examples", "unbatch"])
+@pytest.mark.essential(only=["examples", "unbatch"])
 @pytest.mark.parametrize("chain", CHAINS)
 def test_ranks_read_what_one_process_reads(chain):
     make, is_sharded = CHAINS[chain]
