@@ -160,7 +160,7 @@ def test_summaries_tolerate_rounding_but_not_another_order(size):
         ("if strategy.rank == 0:\n    model.compile('sgd', make_loss(2))", True),
         ("rng = np.random.default_rng(strategy.local_rank)", True),
         ("me = int(os.environ['JOB_COMPLETION_INDEX'])\nweight = me\nloss *= weight", True),
-        ("weight = int(socket.gethostname()[-1])", True),
+        ("weight = int(socket.gethostname()[-1])\nloss *= weight", True),
         ("self.me = strategy.rank\nprint(self.me)", False),
         ("self.me = strategy.rank\nweight = trainer.me\nloss *= weight", True),
         ("from utils import get_rank\nprint(get_rank())", False),
