@@ -20,7 +20,7 @@ def build(kind=keras.Sequential):
     return model
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @on_ranks(Layout())
 def test_the_first_callback_may_be_created_in_the_call():
     """Python has looked up `fit` by then.
