@@ -62,6 +62,9 @@ class Recorder:
     def pytest_runtest_logreport(self, report):
         if self._is_worker:
             return
+        if report.failed:  # pytest shows failures only at the end, which can be hours away
+            with open(self._folder / "failures.log", "a") as file:
+                print(f"FAILED {report.nodeid}", report.longreprtext, sep="\n", file=file)
         self._reports[report.nodeid].append(report)
         if report.when != "teardown":
             return
