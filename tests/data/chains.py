@@ -168,6 +168,10 @@ CHAINS = {
     "enumerate": (lambda: samples().map(double).enumerate().batch(8), True),
     "enumerate of batches": (lambda: samples().map(double).batch(8).enumerate(), True),
     "cache": (lambda: samples().map(double).cache().batch(8).repeat(2), True),
+    "map after cache": (
+        lambda: samples().map(double).cache().skip(1).map(double).batch(8).repeat(2),
+        True,
+    ),
     "cache of batches": (lambda: samples().map(double).batch(8).cache().repeat(2), True),
     "batch without its remainder": (
         lambda: samples().map(double).batch(8, drop_remainder=True),

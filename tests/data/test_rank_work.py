@@ -40,3 +40,21 @@ def test_only_own_rows_of_arrays_are_gathered():
     np.testing.assert_array_equal(
         np.concatenate([rows for rows, _ in joined_batches(create, 3, 1)]), x
     )
+
+
+def test_a_rank_caches_only_its_samples_and_augments_them_anew():
+    decoded = []
+
+    def record(number):
+        decoded.append(int(number))
+        return np.float32(number)
+
+    def decode(number):
+        return tf.reshape(tf.numpy_function(record, [number], tf.float32, stateful=False), [])
+
+    cached = tf.data.Dataset.range(8).map(decode).cache()
+    data = cached.map(lambda x: x + tf.random.uniform([], 0, 0.9), num_parallel_calls=2).batch(4)
+    dataset = GlobalInput(data, WORLD).dataset
+    first, second = (np.concatenate([shard for _, shard in dataset]) for _ in range(2))
+    assert sorted(decoded) == np.floor(first).tolist() == np.floor(second).tolist() == [0, 1, 4, 5]
+    assert (first != second).any()

@@ -20,6 +20,8 @@ ORDER = (
     "assert_cardinality",
     "unbatch",
 )
+# After these, a sample has the same position in every pass, and so belongs to the same rank.
+_FIXED_ORDER = ("map", "take", "skip", "shard", "prefetch", "options", "assert_cardinality")
 # The advice for a reason that contains the key.
 _INSTEAD = {
     "modifies state": "pass num_parallel_calls, or put the layer into the model",
@@ -153,12 +155,12 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
 def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
     """Plans a transformation that yields samples.
 
-    `has_fixed_shards` means that they are batched as they are, so a rank can cache its shards.
+    `has_fixed_shards` means that they are batched in this order, so a rank can cache its shards.
     """
     reason = _why_global(node)
     if reason:
         return ShardingPlan(node, "global", reason=reason)
-    are_fixed = has_fixed_shards and node.kind in ("options", "prefetch")
+    are_fixed = has_fixed_shards and node.kind in _FIXED_ORDER
     inputs = tuple(_of_samples(upstream, has_fixed_shards=are_fixed) for upstream in node.inputs)
     if node.kind == "cache" and inputs[0].is_sharded and not has_fixed_shards:
         reason = "a cached sample may belong to another rank in the next epoch"

@@ -97,7 +97,7 @@ class ShardedMap:
             shards = self._map_local_samples(Batching(node), samples)
             # The plan keeps a cache local only if all passes are equal, so this one cannot differ
             # from the user's.
-            return shards.cache() if samples.is_cached else shards
+            return shards.cache() if samples.ends_with_cache else shards
         inputs = [self._elements(subplan) for subplan in plan.inputs]
         if node.kind == "zip":
             return fast_map(
@@ -212,11 +212,16 @@ class Stage(NamedTuple):
 
 
 class Unmapped(NamedTuple):
-    """Samples whose maps, and the cache after these, are deferred."""
+    """Samples whose maps, and a cache among these, are deferred."""
 
     dataset: tf.data.Dataset
     stages: tuple[Stage, ...] = ()
-    is_cached: bool = False
+    cached_stages: int = 0  # how many precede the cache
+
+    @property
+    def ends_with_cache(self) -> bool:
+        """Whether whole batches can be cached, which are cheaper to read than samples."""
+        return 0 < self.cached_stages == len(self.stages)
 
     @property
     def maps(self) -> list[Node]:
@@ -229,8 +234,14 @@ class Unmapped(NamedTuple):
 
     def map_tagged(self, pairs: tf.data.Dataset) -> tf.data.Dataset:
         """Maps pairs of a sample and its tag, by as few transformations as possible."""
-        for _, stages in itertools.groupby(self.stages, lambda stage: stage.draws_in_order):
-            pairs = self._fused(stages, pairs)
+        if not self.cached_stages or self.ends_with_cache:
+            return self._mapped(self.stages, pairs)
+        cached = self._mapped(self.stages[: self.cached_stages], pairs).cache()
+        return self._mapped(self.stages[self.cached_stages :], cached)
+
+    def _mapped(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
+        for _, group in itertools.groupby(stages, lambda stage: stage.draws_in_order):
+            pairs = self._fused(group, pairs)
         return pairs
 
     def _fused(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
@@ -261,7 +272,7 @@ def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
         stage = Stage(node, lambda sample: call_mapped(node.dataset, sample, stream))
         return upstream._replace(stages=(*upstream.stages, stage))
     if node.kind == "cache":
-        return upstream._replace(is_cached=True)
+        return upstream._replace(cached_stages=len(upstream.stages))
     return upstream._replace(dataset=reapply(node, upstream.dataset))
 
 
