@@ -1,8 +1,10 @@
+import pickle
 import re
 import subprocess
 import sys
 import threading
 
+import numpy as np
 import pytest
 
 import tfdist
@@ -135,3 +137,38 @@ def test_a_model_with_two_functions_of_one_name_is_refused(tmp_path, monkeypatch
     with pytest.raises(CheckpointError, match="name='scale'"):
         dumps(keras.Sequential([keras.Input((1,)), scaling(2), scaling(5)]))
     assert list(tmp_path.glob("*/model.weights.h5"))
+
+
+def test_layers_may_hold_functions_of_one_name_that_are_not_in_their_config():
+    import keras
+
+    class Scaling(keras.layers.Layer):
+        def __init__(self, factor, **options):
+            super().__init__(**options)
+
+            def scale(x):
+                return factor * x
+
+            self.scale = scale
+
+        def call(self, x):
+            return self.scale(x)
+
+    model = pickle.loads(dumps(keras.Sequential([keras.Input((1,)), Scaling(2), Scaling(5)])))
+    assert model(np.ones((1, 1))).numpy().item() == 10
+
+
+@pytest.mark.slow
+def test_a_function_can_set_variables_before_it_imports_keras(tmp_path):
+    script = """
+import sys, keras, tfdist
+
+def work():
+    was_imported = "tensorflow" in sys.modules
+    import keras
+    return was_imported, keras.mixed_precision.global_policy().name
+
+keras.mixed_precision.set_global_policy("mixed_bfloat16")
+assert tfdist.run(work, np=2) == [(False, "mixed_bfloat16")] * 2
+"""
+    assert not subprocess.call([sys.executable, "-c", script], env=launch_environ(tmp_path))

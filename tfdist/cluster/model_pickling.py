@@ -9,9 +9,11 @@ import inspect
 import io
 import marshal
 import pathlib
+import re
 import shutil
 import sys
 import tempfile
+import zipfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
@@ -22,6 +24,7 @@ from tfdist.errors import CheckpointError
 KERAS_PACKAGES = ("keras", "tf_keras")
 _KERAS_CLASSES = {"Constraint", "Initializer", "Layer", "Loss", "Metric", "Regularizer"}
 _KERAS_CLASSES |= {"BaseOptimizer", "_BaseOptimizer", "LearningRateSchedule"}
+_STORED_FUNCTION = '"(activation|config)": "{}"'
 
 
 class _Model(Protocol):
@@ -93,13 +96,19 @@ def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., obj
         yield from _custom_objects(part, seen)
 
 
-def _by_name(definitions: Iterable[Callable[..., object]]) -> dict[str, object]:
-    named: dict[str, object] = {}
+def _by_name(definitions: Iterable[Callable[..., object]], config: str) -> dict[str, object]:
+    """Returns the definitions that have a name of their own; Keras must find the others itself."""
+    namesakes: dict[str, set[Callable[..., object]]] = {}
     for definition in definitions:
-        name = definition.__name__
-        # Keras stores the code of a lambda, and only the name of anything else.
-        if name != "<lambda>" and named.setdefault(name, definition) is not definition:
-            raise CheckpointError("Different functions or classes have one name.", name=name)
+        namesakes.setdefault(definition.__name__, set()).add(definition)
+    # Keras stores the code of a lambda, and only the name of any other function.
+    namesakes.pop("<lambda>", None)
+    named: dict[str, object] = {}
+    for name, (definition, *others) in namesakes.items():
+        if not others:
+            named[name] = definition
+        elif inspect.isfunction(definition) and re.search(_STORED_FUNCTION.format(name), config):
+            raise CheckpointError("Different functions have one name.", name=name)
     return named
 
 
@@ -108,8 +117,10 @@ def _archive(model: _Model) -> tuple[bytes, dict[str, object]]:
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
     path = folder / "model.keras"
     try:
-        custom_objects = _by_name(_custom_objects(model, set()))
         model.save(str(path))
+        with zipfile.ZipFile(path) as files:
+            config = files.read("config.json").decode()
+        custom_objects = _by_name(_custom_objects(model, set()), config)
     except Exception as error:
         weights = str(folder / "model.weights.h5")
         model.save_weights(weights)

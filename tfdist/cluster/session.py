@@ -2,15 +2,18 @@
 
 import contextlib
 import dataclasses
+import functools
 import importlib
 import linecache
 import os
 import random
 import sys
+from types import ModuleType
 from typing import NamedTuple
 
 import cloudpickle
 import numpy as np
+import wrapt
 
 from tfdist.cluster.model_pickling import dumps, KERAS_PACKAGES
 
@@ -63,8 +66,9 @@ class Session:
         cells = [name for name in list(linecache.cache) if not os.path.exists(name)]
         context = sys.modules.get("tensorflow.python.eager.context")
         seed = context.global_seed() if context else None
-        # `np.random.seed` discards the seed sequence that NumPy has started with.
-        is_seeded = seed is not None or np.random.mtrand.get_bit_generator().seed_seq is None
+        # `np.random.seed` discards the seed sequence that NumPy has started with. The public way
+        # to read it needs NumPy 1.25.
+        is_seeded = seed is not None or np.random.mtrand._rand._bit_generator._seed_seq is None
         return cls(
             {name: linecache.getlines(name) for name in cells},
             {name: _read_keras(name) for name in KERAS_PACKAGES if sys.modules.get(name)},
@@ -77,7 +81,11 @@ class Session:
         for name, lines in self.sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
         for name, settings in self.keras.items():
-            _restore_keras(name, settings)
+            # Unless it is needed now, Keras is left for the function to import, which may first
+            # set environment variables.
+            if settings.custom_objects or self.tensorflow_seed is not None:
+                importlib.import_module(name)
+            wrapt.register_post_import_hook(functools.partial(_restore_keras, settings), name)
         if self.tensorflow_seed is not None:
             for name in self.keras:
                 sys.modules[name].utils.set_random_seed(int(self.tensorflow_seed) % 2**32)
@@ -99,8 +107,7 @@ def _read_keras(package: str) -> KerasSettings:
     )
 
 
-def _restore_keras(package: str, settings: KerasSettings) -> None:
-    keras = importlib.import_module(package)
+def _restore_keras(settings: KerasSettings, keras: ModuleType) -> None:
     for name, value in settings.values.items():
         getattr(keras.backend, f"set_{name}")(value)
     if settings.policy != settings.values["floatx"]:
