@@ -1,5 +1,7 @@
 """The base class of callbacks that control training."""
 
+from __future__ import annotations
+
 import inspect
 from typing import Any
 
@@ -19,6 +21,7 @@ class ControlCallback(keras.callbacks.Callback):
     is_replicated = True  # a joining worker receives its scalar attributes
     steers = True
     _counts_updates = False
+    _last_optimizer: keras.optimizers.Optimizer | None = None
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,11 +41,14 @@ class ControlCallback(keras.callbacks.Callback):
             )
 
     def _continues_last_fit(self) -> bool:
-        """Returns whether the `fit` that begins does so where this callback's last one ended."""
+        """Returns whether a `fit` begins at the next epoch, and with the same optimizer."""
+        if self._last_optimizer not in (None, self.model.optimizer):
+            return False
         return current_call() is not None and first_epoch() == self._epoch + 1
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch
+        self._last_optimizer = getattr(self.model, "optimizer", None)
 
     def get_config(self) -> dict[str, object]:
         """Returns the constructor arguments stored as `name` or `_name`; ranks compare them."""

@@ -203,3 +203,12 @@ def test_on_ranks():
     assert moves(model, [scaling], own.batch(4)) == pytest.approx([8, 8], rel=1e-4)
     history = fit(model, [scaling, ours.BatchSizeRamp({1: 2})], rampable(own, 2), epochs=2)
     assert history["batch_size"] == history["learning_rate"] == [4, 8]
+
+
+@pytest.mark.slow
+def test_a_ramp_starts_again_with_a_new_optimizer():
+    ramp = ours.BatchSizeRamp("plateau", patience=1, monitor="constant")
+    log = keras.callbacks.LambdaCallback(on_epoch_end=lambda _, logs: logs.update(constant=1.0))
+    data = rampable(samples(), 2)
+    assert fit(build(), [log, ramp], data, epochs=3)["batch_size"] == [2, 2, 4]
+    assert fit(build(), [log, ramp], data, initial_epoch=3, epochs=4)["batch_size"] == [2]
