@@ -27,6 +27,8 @@ from tfdist.state.random_states import mark_as_unseeded, random_state, set_rando
 from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
+HAS_XLA_COLLECTIVES = tf.__version__.startswith("2.22.")
+"""The XLA of 2.19 crashes on a step with several buckets, and other versions have not run one."""
 _SCHEDULER_FLAG = "--xla_gpu_enable_latency_hiding_scheduler"
 
 
@@ -38,7 +40,7 @@ def overlap_collectives_in_xla() -> None:
     """
     flags = os.environ.get("XLA_FLAGS", "").strip()
     names_a_file = flags and not flags.startswith("-")
-    if _SCHEDULER_FLAG not in flags and not names_a_file:
+    if HAS_XLA_COLLECTIVES and _SCHEDULER_FLAG not in flags and not names_a_file:
         os.environ["XLA_FLAGS"] = f"{flags} {_SCHEDULER_FLAG}=true".strip()
 
 

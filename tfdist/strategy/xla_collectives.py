@@ -15,13 +15,12 @@ from tfdist.comm.in_xla.device_ids import can_set_ids, is_another_gpu_numbered
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.iterator import are_gpus
 from tfdist.errors import CommunicationError, RankMismatchError
+from tfdist.integration.tensorflow_settings import HAS_XLA_COLLECTIVES
 from tfdist.strategy.devices import Devices
 from tfdist.strategy.gradient_path import Library
 from tfdist.xla.compiler import run_compiled
 
 _log = logging.getLogger(__name__)
-_TESTED_TENSORFLOW = "2.22."
-"""The XLA of 2.19 crashes on a step with several buckets, and other versions have not run one."""
 
 
 def find_xla_fallback_reason(
@@ -49,7 +48,6 @@ def find_xla_fallback_reason(
     # A program has one group of GPUs, so a hierarchy must have only one level.
     has_one_level = topology.num_hosts in (1, topology.num_replicas)
     is_flat = algorithm in ("auto", "engine") or (algorithm == "hierarchical" and has_one_level)
-    is_tested = tf.__version__.startswith(_TESTED_TENSORFLOW)
     fallback_reasons = {
         f"{XLA_COLLECTIVES}=0": wanted == "0",
         **features,
@@ -58,7 +56,7 @@ def find_xla_fallback_reason(
         "several GPUs in one process": len(devices.replicas) > 1,
         "an earlier strategy on another GPU": is_another_gpu_numbered(devices.replicas[0]),
         f"algorithm={algorithm!r}": not is_flat,
-        "this version or build of TensorFlow": not (is_tested and can_set_ids()),
+        "this version or build of TensorFlow": not (HAS_XLA_COLLECTIVES and can_set_ids()),
     }
     own = [*fallback_reasons.values(), True].index(True)
     first = min(coordinator.gather("decide on collectives inside XLA", own))
