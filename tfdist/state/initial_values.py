@@ -32,8 +32,7 @@ from tfdist.state.chunks import view_of
 from tfdist.state.store import assign, replicated
 
 _log = logging.getLogger(__name__)
-# A script may call `predict` and `evaluate` often, so they compare only this many words of each
-# variable.
+# The words of each variable that a comparison reads if a thorough one follows anyway.
 _COMPARED = 1024
 
 

@@ -137,7 +137,7 @@ class Preflight:
         if call is not None:
             # Ranks that exchange in every step compare the rest before the first one.
             runner.initial_values.compare(
-                call.model, is_thorough=call.method == "fit" and runner.sync.has_local_steps
+                call.model, is_thorough=call.method != "fit" or runner.sync.has_local_steps
             )
             finalize_layers(call.model)
 
