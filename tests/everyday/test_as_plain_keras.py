@@ -290,3 +290,69 @@ def test_an_optimizer_that_is_built_on_first_use_resumes():
     tfdist.distribute()
     train("resumed", 1)
     np.testing.assert_allclose(train("resumed", 2), train("whole", 2), atol=1e-6)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_callback_can_restore_the_optimizer_of_a_custom_step():
+    strategy = tfdist.HierarchicalStrategy()
+
+    def train(restore=lambda model: None, epochs=1):
+        with strategy.scope():
+            model = stepping(
+                lambda net, x, y: minimize(net.optimizer, lambda: net(x) - y, net.weights)
+            )
+            model.compile(keras.optimizers.SGD(0.1, momentum=0.9))
+        callback = keras.callbacks.LambdaCallback(on_train_begin=lambda logs: restore(model))
+        fit(model, Y[:10], epochs=epochs, callbacks=[callback])
+        return model
+
+    def copy(model):
+        model.set_weights(first.get_weights())
+        model.optimizer.set_weights([variable.numpy() for variable in first.optimizer.variables])
+
+    first = train()
+    first.save_weights("first.weights.h5")
+    expected = train(epochs=2).get_weights()[0]
+    for restore in (copy, lambda model: model.load_weights("first.weights.h5")):
+        np.testing.assert_allclose(train(restore).get_weights()[0], expected, atol=1e-6)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_teacher_from_outside_the_scope_stays_usable_on_one_rank():
+    strategy = tfdist.HierarchicalStrategy()
+    teacher = keras.Sequential([keras.Input((4,)), dense(2, 2)])
+    teacher.compile("sgd", "mse")
+    expected = teacher.evaluate(X, Y, verbose=0)
+
+    class Distiller(keras.Model):
+        def call(self, x):
+            return self.student(x) - self.teacher(x)
+
+        def train_step(self, data):
+            minimize(self.optimizer, lambda: self(data[0]), self.student.weights)
+            return {}
+
+    with strategy.scope():
+        model = Distiller()
+        model.student = keras.Sequential([keras.Input((4,)), dense(2, 1)])
+        model.teacher = teacher
+        model.compile("sgd")
+    fit(model, Y[:10])
+    if strategy.is_chief:
+        assert teacher.evaluate(X, Y, verbose=0) == expected
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_predict_sees_late_rows_that_only_rank_0_has_loaded():
+    strategy = tfdist.distribute()
+    model = keras.Sequential([keras.Input((), dtype="int32"), keras.layers.Embedding(2000, 1)])
+    last_row = np.full(4, 1999)
+    model.predict(last_row, verbose=0)
+    if strategy.is_chief:
+        (table,) = model.get_weights()
+        table[-1] = 7
+        model.set_weights([table])
+    np.testing.assert_array_equal(model.predict(last_row, verbose=0), 7)

@@ -45,6 +45,8 @@ def adopt_earlier_layers(model: keras.Model) -> None:
     runner = runner_of(strategy)
     # A custom step may never update them, as it does not a teacher's.
     may_leave = type(model).train_step is not keras.Model.train_step
+    if may_leave and not _has_global_strategy():
+        return  # outside of the scope, one rank may still use that teacher alone
     are_in_place = all(_is_on_first_device(unwrap(variable), strategy) for variable in earlier)
     has_own_placement = bool(runner.features or runner.options.pipelined)
     if has_own_placement or not are_in_place or any(map(_strategy_of, foreign)):
@@ -58,6 +60,10 @@ def adopt_earlier_layers(model: keras.Model) -> None:
         if isinstance(layer, keras.Model):
             layer._distribute_strategy = strategy
             layer.train_function = layer.test_function = layer.predict_function = None
+
+
+def _has_global_strategy() -> bool:
+    return tf.compat.v1.get_default_graph()._global_distribute_strategy_scope is not None
 
 
 def _strategy_of(variable: keras.Variable) -> tf.distribute.Strategy | None:

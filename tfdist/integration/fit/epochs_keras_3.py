@@ -27,7 +27,12 @@ from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.fit.step_hooks import StepHooks
-from tfdist.integration.optimizers.first_use import noting_reads, postponing_optimizer
+from tfdist.integration.optimizers.first_use import (
+    building_to_load,
+    building_to_set,
+    noting_reads,
+    postponing_optimizer,
+)
 from tfdist.state.position import TrainingPosition
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size
 from tfdist.step.runner import runner_of
@@ -224,7 +229,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     targets={
         "keras.src.backend.tensorflow.trainer": ["TFEpochIterator"],
         "keras.Model": ["_maybe_symbolic_build"],
-        "keras.optimizers.Optimizer": ["variables"],
+        "keras.optimizers.Optimizer": ["load_own_variables", "set_weights", "variables"],
     },
 )
 def patch_epoch_iterator(patch: Patch) -> None:
@@ -270,6 +275,8 @@ def patch_epoch_iterator(patch: Patch) -> None:
 
     optimizer = keras.optimizers.Optimizer
     patch.set(optimizer, "variables", noting_reads(optimizer.variables))
+    patch.set(optimizer, "load_own_variables", building_to_load(optimizer.load_own_variables))
+    patch.set(optimizer, "set_weights", building_to_set(optimizer.set_weights))
     patch.set(keras.Model, "_maybe_symbolic_build", build_model)
 
 

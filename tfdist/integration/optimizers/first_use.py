@@ -7,8 +7,9 @@ use that one, or may also train variables that the model does not own.
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import tensorflow as tf
@@ -69,6 +70,36 @@ def noting_reads(variables: property) -> property:
         return variables.__get__(optimizer)
 
     return variables.getter(read)
+
+
+def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
+    """Wraps `load_own_variables`, by which a callback may restore slots before the first step."""
+
+    @functools.wraps(load)
+    def run(optimizer: keras.optimizers.Optimizer, store: Mapping[str, object]) -> None:
+        if len(store.keys()) > len(optimizer.variables):
+            _build_postponed(optimizer)
+        load(optimizer, store)
+
+    return run
+
+
+def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
+    """Wraps `set_weights`, which refuses an optimizer that is not built."""
+
+    @functools.wraps(set_weights)
+    def run(optimizer: keras.optimizers.Optimizer, weights: Sequence[object]) -> None:
+        _build_postponed(optimizer)
+        set_weights(optimizer, weights)
+
+    return run
+
+
+def _build_postponed(optimizer: keras.optimizers.Optimizer) -> None:
+    if optimizer in _postponed and not optimizer.built:
+        strategy = optimizer._distribution_strategy
+        if is_ours(strategy):
+            build_in_step(optimizer, [], strategy)
 
 
 def build_in_step(
