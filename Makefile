@@ -37,7 +37,7 @@ REVISION = HEAD
 choice = $(or $(filter $($(1)),$(2)),$(error Set $(1) to one of: $(2)))
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-quick horovod clean
+.PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-core bench-quick horovod clean
 .PHONY: lint-copies pictures $(ALL_PARTS:%=all-%) $(STACKS:%=test-%) $(GPU_STACKS:%=gpu-%) $(SOAKS:%=soak-%) $(SYSTEM_TESTS:%=system-%)
 MAKEFLAGS += --no-print-directory
 
@@ -74,6 +74,9 @@ docs: .venv/ready ## Build the documentation; warnings fail
 
 bench: .venv/tested .venv-gpu/tested .venv-hub/ready .venv-addons/tested .venv-peers/ready ## Run all benchmarks, several hours; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
+
+bench-core: .venv/dev .venv-gpu/ready .venv-addons/tested .venv-peers/ready ## Run the core benchmarks, about an hour
+	.venv/bin/python benchmarks/all.py --core
 
 bench-quick: .venv/tested ## Compare speed with a git revision, REVISION=HEAD by default; cases on test hosts need root
 	.venv/bin/python benchmarks/quick.py --revision $(REVISION)

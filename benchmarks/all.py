@@ -1,6 +1,7 @@
 """Runs all benchmarks in sequence, and lists those that failed at the end.
 
-    sudo make bench                                     several hours
+    make bench-core                                     the core set, about an hour
+    sudo make bench                                     all, several hours
     sudo .venv/bin/python benchmarks/all.py input       only these
 
 Benchmarks between test hosts need root.
@@ -34,6 +35,17 @@ OPTIONS = {
     "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],
     "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],
 }
+# What each release measures again; it needs no root.
+CORE = {
+    "scaling": [
+        *("--models", "mlp", "recommender", "vit", "gpt2", "resnet50"),
+        *("--sides", "tfdist", "tfdist-xla", "by-hand", "by-hand-xla", "jax"),
+        *("ddp", "ddp-unfused", "horovod", "horovod-unfused"),
+    ],
+    "input_work": ["imagenet", "py_dataset", "text"],
+    "first_step": ["--core"],
+    "gpu_cost": ["--models", "resnet50", "--sides", "plain", "2x1"],
+}
 ENVIRON = {
     **os.environ,
     "PATH": f"{pathlib.Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -45,10 +57,10 @@ ENVIRON = {
 
 def main() -> None:
     everything = sorted(file.stem for file in HERE.glob("*.py") if file.stem not in EXCLUDED)
-    names = sys.argv[1:] or everything
-    failed = [name for name in names if not run(name)]
-    if "scaling" in names and not run("scaling", "--first-step"):
-        failed.append("scaling --first-step")
+    if sys.argv[1:] == ["--core"]:
+        failed = [name for name, arguments in CORE.items() if not run(name, *arguments)]
+    else:
+        failed = [name for name in sys.argv[1:] or everything if not run(name)]
     if failed:
         sys.exit(f"These have failed: {', '.join(failed)}.")
 

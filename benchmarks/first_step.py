@@ -30,21 +30,25 @@ from tests.support.preloaded import preloaded, Process  # noqa: E402
 from tools.figures.everyday import start_ratio  # noqa: E402
 
 MODULES = [*(f"tests.programs.{name}" for name in CATEGORIES), "first_step_models"]
+# They span the ratios of the small programs, and include the worst.
+CORE = ("augmented_convnet", "miniature_gpt", "node2vec", "simclr", "vae", "wgan_gp")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times the start of training.")
     parser.add_argument("--programs", nargs="+", help="only these, without storing the results")
+    parser.add_argument("--core", action="store_true", help="only the programs of the core set")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--profile", type=os.path.abspath, help="a file for rank 0's profile")
     options = parser.parse_args()
 
+    chosen = CORE if options.core else options.programs
     times_s = {}
     order = ["plain", "tfdist"]
     for module in MODULES:
         for program in importlib.import_module(module).PROGRAMS:
             name = program.__name__
-            if options.programs and name not in options.programs:
+            if chosen and name not in chosen:
                 continue
             sides = times_s[name] = {"plain": [], "tfdist": []}
             for _ in range(options.rounds):
@@ -57,7 +61,8 @@ def main() -> None:
     ratios = list(map(start_ratio, times_s.values()))
     print(f"median {statistics.median(ratios):.2f}, worst {max(ratios):.2f}")
     if not options.programs:
-        common.write("first_step", {"import_keras_s": import_keras_s(), "times_s": times_s})
+        result = "first_step_core" if options.core else "first_step"
+        common.write(result, {"import_keras_s": import_keras_s(), "times_s": times_s})
 
 
 def import_keras_s() -> float:

@@ -2,15 +2,14 @@
 
     sudo .venv/bin/python benchmarks/scaling.py
     .venv/bin/python benchmarks/scaling.py --models resnet50 --sides tfdist-xla sharded-xla jax
-    .venv/bin/python benchmarks/scaling.py --first-step
 
 tfdist    over MPI                         jax       Keras on JAX with DataParallel
 sharded   tfdist with shard_optimizer      ddp       PyTorch DDP
 by-hand   a minimal loop, for the MLPs     horovod   Horovod with Keras 2
 
 `-xla` compiles the step, and `-10g` runs on two test hosts at 10 Gbit/s, which needs root. A side
-brings its baseline with it. `jax` also alternates with the selected one-host sides of tfdist.
-Without `--sides`, that comparison and `tfdist-10g` use the model's faster XLA setting.
+brings its baseline with it. On one host, each peer also alternates with tfdist at the model's
+faster XLA setting, at which `tfdist-10g` runs too.
 `-unfused` is a second setting of DDP and Horovod; the tables show the better one.
 
 Each comparison is merged into results/scaling.json when it ends. Printed ratios are of times.
@@ -34,6 +33,7 @@ from scaling_sides.workloads import ONLY_DEFAULT_LAUNCH, WORKLOADS
 from tools.figures import scaling as figures
 
 MODELS = [name for name in WORKLOADS if name not in ONLY_DEFAULT_LAUNCH]
+OURS = ("tfdist", "tfdist-xla")
 MLPS = ("mlp", "gated_mlp")
 HELD_OUT = ("mobilenet", "lstm")
 WITHOUT_PEERS = ("gated_mlp", *HELD_OUT)
@@ -41,7 +41,8 @@ SELECTABLE = [name for name, side in SIDES.items() if side.baseline]
 RATE_MBIT = 10_000
 # The machine's speed drifts within seconds, so a fast model takes several short turns in a round.
 TURN_S = 0.15
-TURNS = 3
+ROUND_S = 2.0
+MIN_TURNS = 3
 
 
 def main() -> None:
@@ -49,14 +50,10 @@ def main() -> None:
     # Suspended workers would outlive this process.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results(is_stored=not options.no_store)
-    for model in options.models or (["resnet50"] if options.first_step else MODELS):
+    for model in options.models or MODELS:
         start_s = time.monotonic()
         with contextlib.closing(ModelRun(model, options, results)) as run:
-            if options.first_step:
-                for side in options.sides or ["tfdist-xla"]:
-                    run.compare_first_steps(side)
-            else:
-                run.compare_steps()
+            run.compare_steps()
         print(f"{model} took {time.monotonic() - start_s:.0f} s.", flush=True)
 
     if not options.no_store:
@@ -73,11 +70,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--sides", nargs="+", choices=SELECTABLE)
     parser.add_argument("--skip", nargs="+", choices=SELECTABLE, default=[], metavar="SIDE")
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument(
-        "--first-step",
-        action="store_true",
-        help="time the first step in new processes; by default of resnet50 with tfdist-xla",
-    )
     parser.add_argument("--no-store", action="store_true", help="only print the results")
     parser.add_argument("--no-fork", action="store_true", help="import anew in every worker")
     environments = pathlib.Path(sys.prefix).parent
@@ -109,8 +101,8 @@ class Results:
             "cpu": common.cpu_name(),
         }
 
-    def add(self, kind: str, model: str, times_s: dict[str, list[float]]) -> None:
-        """Takes two sides' times in each round, of a "step" or the "first_step"."""
+    def add(self, model: str, times_s: dict[str, list[float]]) -> None:
+        """Takes two sides' times in each round."""
         pair = " / ".join(times_s)
         ratios = [above / below for above, below in zip(*times_s.values(), strict=True)]
         medians = " / ".join(common.rounded(1000 * statistics.median(s)) for s in times_s.values())
@@ -120,7 +112,7 @@ class Results:
 
         rounded = {side: [round(s, 6) for s in values] for side, values in times_s.items()}
         stored = figures.stored()
-        stored[kind].setdefault(model, {})[pair] = {**self._origin, "times_s": rounded}
+        stored["step"].setdefault(model, {})[pair] = {**self._origin, "times_s": rounded}
         common.write("scaling", stored, threads="one for each rank, pinned to a core")
 
 
@@ -147,47 +139,40 @@ class ModelRun:
             for side in options.sides or SELECTABLE
             if applies(side, self._model, by_default=not options.sides) and side not in options.skip
         ]
-        faster_xla = None if options.sides else self._is_xla_faster()
-        groups = plan_groups(sides, faster_xla)
+        ours = [side for side in OURS if side in sides]
+        pairs = [(side, SIDES[side].baseline) for side in ours]
+        if len(ours) == len(OURS):
+            pairs.append(OURS)
+        times_s = self._compare(pairs)
+        faster = min(
+            (side for side in ours if side in times_s),
+            key=lambda side: statistics.median(times_s[side]),
+            default=None,
+        )
+        groups = plan_groups([side for side in sides if side not in ours], faster)
         for index, pairs in enumerate(groups):
+            needed = {side for group in groups[index:] for pair in group for side in pair}
+            self._end_jobs(keep=needed)
             self._compare(pairs)
-            later = {side for group in groups[index + 1 :] for pair in group for side in pair}
-            self._end_jobs(keep=later)
 
-    def compare_first_steps(self, side: str) -> None:
-        times_s = {side: [], SIDES[side].baseline: []}
-        order = list(times_s)
-        with self._recording_failure(*order):
-            for _ in range(self._options.rounds):
-                for name in order:
-                    with contextlib.closing(self._start(name)) as job:
-                        times_s[name].append(job.first_step_s)
-                order.reverse()
-            self._results.add("first_step", self._model, times_s)
-
-    def _is_xla_faster(self) -> bool:
-        sides = ["tfdist", "tfdist-xla"]
-        if all(self._prepare(side) for side in sides):
-            with self._recording_failure(*sides):
-                times_s = self._alternate(sides, rounds=1)
-                return times_s["tfdist-xla"] < times_s["tfdist"]
-        return "tfdist" in self._failed
-
-    def _compare(self, pairs: list[tuple[str, str]]) -> None:
+    def _compare(self, pairs: list[tuple[str, str]]) -> dict[str, list[float]]:
+        """Alternates all sides of the pairs, and returns their times; none after a failure."""
         pairs = [pair for pair in pairs if all(self._prepare(side) for side in reversed(pair))]
         sides = [side for side in SIDES if any(side in pair for pair in pairs)]
         if not sides:
-            return
+            return {}
         with self._recording_failure(*sides):
             times_s = self._alternate(sides, self._options.rounds)
             for pair in pairs:
-                self._results.add("step", self._model, {side: times_s[side] for side in pair})
+                self._results.add(self._model, {side: times_s[side] for side in pair})
+            return times_s
+        return {}
 
     def _alternate(self, sides: list[str], rounds: int) -> dict[str, list[float]]:
         """Returns each side's median step time in each round."""
         step_s = statistics.median(self._jobs[side].step_s for side in sides)
         steps = max(1, round(TURN_S / step_s))
-        turns = max(1, round(TURNS * TURN_S / max(TURN_S, step_s)))
+        turns = max(MIN_TURNS, round(ROUND_S / (steps * step_s)))
         order = list(sides)
         times_s = {side: [] for side in sides}
         for _ in range(rounds):
@@ -223,7 +208,7 @@ class ModelRun:
             python,
             lab=self._test_hosts() if side.hosts > 1 else None,
             plain_step_s=baseline.step_s if baseline else TURN_S,
-            fork=not (options.no_fork or options.first_step),
+            fork=not options.no_fork,
         )
         print(
             f"  {name} started in {time.monotonic() - start_s:.0f} s: first step "
@@ -261,31 +246,28 @@ def applies(name: str, model: str, *, by_default: bool) -> bool:
     if model not in WITHOUT_PEERS:
         return True
     if by_default:
-        return name in ("tfdist", "tfdist-xla")
+        return name in OURS
     return side.framework in ("tensorflow", "jax")
 
 
-def plan_groups(names: list[str], faster_xla: bool | None) -> list[list[tuple[str, str]]]:
+def plan_groups(names: list[str], faster: str | None) -> list[list[tuple[str, str]]]:
     """Returns groups of pairs to compare; all sides at once would not fit into memory.
 
-    Given `faster_xla`, the other setting gets only the basic comparisons.
+    Args:
+        names: The sides, except `OURS`.
+        faster: The faster one of `OURS`, if any has run.
     """
-    slower, faster, jax, torch, keras2 = groups = [[], [], [], [], []]
-    peers = {"jax": jax, "torch": torch, "keras2": keras2}
+    groups = {}
     for name in names:
         side = SIDES[name]
-        pair = (side.baseline, name) if side.method == "by-hand" else (name, side.baseline)
-        if side.framework in peers:
-            peers[side.framework].append(pair)
+        is_peer = side.framework != "tensorflow"
+        if faster and not is_peer and side.hosts > 1 and side.xla != SIDES[faster].xla:
             continue
-
-        is_slower = faster_xla not in (None, side.xla)
-        if is_slower and (name == "sharded-xla" or side.hosts > 1):
-            continue
-        (faster if side.xla == bool(faster_xla) else slower).append(pair)
-        if "jax" in names and not is_slower and side.method != "by-hand" and side.hosts == 1:
-            jax.append(("jax", name))
-    return groups
+        group = groups.setdefault((side.framework, side.xla), [])
+        group.append((side.baseline, name) if side.method == "by-hand" else (name, side.baseline))
+        if faster and is_peer and side.hosts == 1:
+            group.append((name, faster))
+    return list(groups.values())
 
 
 if __name__ == "__main__":

@@ -184,6 +184,13 @@ def test_the_benchmark_page_names_exactly_the_scripts_that_exist():
     assert documented == scripts - {"all", "common", "hosts"}
 
 
+def test_the_table_of_the_readme_is_current():
+    page = figures.README.read_text()
+    stale, count = figures.TABLE.subn("<!-- figures:stale -->\n", page)
+    assert count == 1
+    assert figures.refresh_readme(stale) == page, "run `python -m tools.figures`"
+
+
 def test_generated_tables_are_current():
     page = figures.PAGE.read_text()
     stale = re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", page)

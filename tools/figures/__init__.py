@@ -9,6 +9,7 @@ import re
 from tools.figures import accuracy, everyday, gpu_cost, input_work, scaling, tables
 
 PAGE = tables.ROOT / "docs" / "reference" / "benchmarks.md"
+README = tables.ROOT / "README.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 
 
@@ -17,7 +18,6 @@ def refresh(text: str) -> str:
     rows = {
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
-        "scaling_second_run": scaling.scaling_second_run(scaling.stored("scaling_noisy")),
     }
     for table in (*tables.TABLES, *everyday.TABLES, gpu_cost.gpu_cost):
         rows[table.__name__] = table(tables.stored(table.__name__))
@@ -35,6 +35,12 @@ def refresh(text: str) -> str:
             f"{sorted(unmatched)}."
         )
     return TABLE.sub(lambda match: _format_table(match[1], rows[match[1]]), text)
+
+
+def refresh_readme(text: str) -> str:
+    """Returns the README's text with its one table regenerated."""
+    table = scaling.scaling_throughput
+    return TABLE.sub(_format_table(table.__name__, table(scaling.stored())), text)
 
 
 def _format_table(name: str, rows: tables.Rows) -> str:

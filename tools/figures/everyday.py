@@ -36,6 +36,15 @@ def first_step(results: dict) -> Rows:
         yield [title, with_range(list(ratios.values())), f"`{worst}`"]
 
 
+def first_step_core(results: dict) -> Rows:
+    yield ["CPU time after `import keras`", "Plain Keras, s", "A rank, s", "Ratio"]
+    for name, times_s in results["times_s"].items():
+        sides = times_s["plain"], times_s["tfdist"]
+        ratios = [ours / plain for plain, ours in zip(*sides, strict=True)]
+        medians = [f"{statistics.median(side):.1f}" for side in sides]
+        yield [f"`{name}`", *medians, with_range(ratios)]
+
+
 def long_run(results: dict) -> Rows:
     windows = len(results["largest"]["threads"])
     ends = [results["epochs"] * (index + 1) // windows for index in range(windows)]
@@ -44,4 +53,4 @@ def long_run(results: dict) -> Rows:
         yield [name, *map(str, values)]
 
 
-TABLES = (default_launch, first_step, long_run)
+TABLES = (default_launch, first_step, first_step_core, long_run)

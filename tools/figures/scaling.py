@@ -1,13 +1,13 @@
 """The tables and the chart of benchmarks/scaling.py. What was not measured stays empty."""
 
 import json
-import math
 import pathlib
 from statistics import median
 
 from tools.figures.tables import milliseconds, MODELS, RESULTS, Rows, with_range
 
 MAIN = ("resnet50", "vit", "recommender", "mlp")
+CORE = ("resnet50", "vit", "gpt2", "recommender", "mlp")
 # A row has a title, and the sides whose times are its numerator and denominator. A trailing "*"
 # stands for the XLA setting at which tfdist is faster on that model.
 BASIC = {
@@ -38,31 +38,21 @@ COLORS = {
 }
 
 
-def stored(name: str = "scaling") -> dict:
-    """Returns the comparisons by kind, model and pair of sides."""
-    path = RESULTS / f"{name}.json"
-    results = json.loads(path.read_text()) if path.exists() else {}
-    return {kind: results.get(kind, {}) for kind in ("step", "first_step")}
+def stored() -> dict:
+    """Returns the comparisons of steps, by model and pair of sides."""
+    path = RESULTS / "scaling.json"
+    return {"step": json.loads(path.read_text())["step"] if path.exists() else {}}
 
 
 def _times(comparisons: dict, pair: tuple[str, str]) -> list[list[float]]:
     """Returns the times of two sides from the rounds in which they alternated, if there are any.
 
-    Of a framework with two settings, it takes the more efficient one.
+    Of a framework with two settings, it takes the one that favors that framework.
     """
     by_sides = {frozenset(c["times_s"]): c["times_s"] for c in comparisons.values()}
 
-    def tfdist_step_s(suffix):
-        times_s = by_sides.get(frozenset({f"plain{suffix}", f"tfdist{suffix}"}))
-        return median(times_s[f"tfdist{suffix}"]) if times_s else math.inf
-
-    def preference(suffix):
-        # The benchmark times both XLA settings in turn, and compares the faster one with JAX.
-        # Their stored step times are minutes apart, so they only break a tie.
-        is_chosen = frozenset({"jax", f"tfdist{suffix}"}) in by_sides
-        return not is_chosen, tfdist_step_s(suffix)
-
-    for suffix in sorted(("", "-xla"), key=preference):
+    ours = by_sides.get(frozenset({"tfdist", "tfdist-xla"}), {})
+    for suffix in sorted(("", "-xla"), key=lambda suffix: median(ours.get(f"tfdist{suffix}", [0]))):
         above, below = (side.replace("*", suffix) for side in pair)
         settings = []
         for sides in ((above, below), (above, f"{below}-unfused")):
@@ -91,24 +81,28 @@ def _table(by_model: dict, title: str, models: tuple, rows: dict, cell=_ratio_ce
 
 
 def scaling(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, one host", MAIN, BASIC | SHARDED_BY_XLA | PEERS)
+    return _table(results["step"], "Efficiency, one host", CORE, BASIC | SHARDED_BY_XLA | PEERS)
 
 
 def scaling_two_hosts(results: dict) -> Rows:
     return _table(results["step"], "Efficiency, 10 Gbit/s", MAIN, TWO_HOSTS)
 
 
-def scaling_step_times(results: dict) -> Rows:
+def scaling_throughput(results: dict) -> Rows:
+    rows = {title: ("tfdist*", side) for title, (_, side) in PEERS.items()}
+    title = "Throughput of tfdist over"
+    return _table(results["step"], title, CORE, rows, lambda ours, peer: _ratio_cell(peer, ours))
+
+
+def scaling_xla(results: dict) -> Rows:
     def cell(*times_s):
         return " / ".join(milliseconds(1000 * median(values), ".1f") for values in times_s)
 
-    title = "Milliseconds, plain / distributed"
-    return _table(results["step"], title, MAIN, BASIC | PEERS, cell)
-
-
-def scaling_jax(results: dict) -> Rows:
-    rows = {"tfdist": ("jax", "tfdist*"), "tfdist, `shard_optimizer`": ("jax", "sharded*")}
-    return _table(results["step"], "Throughput vs. Keras on JAX", MAIN, rows)
+    pair = ("tfdist-xla", "tfdist")
+    title = "tfdist's step with XLA / without"
+    _, *ratios = _table(results["step"], title, CORE, {"Ratio": pair})
+    yield from _table(results["step"], title, CORE, {"Milliseconds": pair}, cell)
+    yield from ratios
 
 
 def scaling_by_hand(results: dict) -> Rows:
@@ -117,27 +111,6 @@ def scaling_by_hand(results: dict) -> Rows:
         "The hand-written loop, with XLA": ("tfdist-xla", "by-hand-xla"),
     }
     return _table(results["step"], "Step time of tfdist vs.", ("mlp",), rows)
-
-
-def scaling_first_step(results: dict) -> Rows:
-    def cell(*times_s):
-        return " / ".join(f"{median(values):.1f}" for values in times_s)
-
-    by_model = results["first_step"]
-    title = "Seconds to the first step, plain / distributed"
-    return _table(by_model, title, tuple(by_model), BASIC | PEERS, cell)
-
-
-def scaling_second_run(results: dict) -> Rows:
-    rows = {
-        "Efficiency of tfdist, one host": ("plain*", "tfdist*"),
-        "Efficiency of Horovod, one host": PEERS["Horovod"],
-        "Efficiency of tfdist, 10 Gbit/s": TWO_HOSTS["tfdist"],
-        "Efficiency of Horovod, 10 Gbit/s": TWO_HOSTS["Horovod"],
-        "Step time of tfdist vs. a hand-written loop, without XLA": ("tfdist", "by-hand"),
-        "Step time of tfdist vs. a hand-written loop, with XLA": ("tfdist-xla", "by-hand-xla"),
-    }
-    return _table(results["step"], "Second run", ("mlp",), rows)
 
 
 def draw(results: dict, path: pathlib.Path) -> None:
@@ -177,8 +150,7 @@ def draw(results: dict, path: pathlib.Path) -> None:
 TABLES = (
     scaling,
     scaling_two_hosts,
-    scaling_step_times,
-    scaling_jax,
+    scaling_throughput,
+    scaling_xla,
     scaling_by_hand,
-    scaling_first_step,
 )

@@ -8,7 +8,13 @@ from statistics import mean, median, pstdev
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 Rows = Iterator[list[str]]
-MODELS = {"resnet50": "ResNet-50", "vit": "ViT", "recommender": "Recommender", "mlp": "MLP"}
+MODELS = {
+    "resnet50": "ResNet-50",
+    "vit": "ViT",
+    "gpt2": "GPT-2",
+    "recommender": "Recommender",
+    "mlp": "MLP",
+}
 
 
 def stored(benchmark: str) -> dict:
