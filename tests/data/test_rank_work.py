@@ -58,3 +58,12 @@ def test_a_rank_caches_only_its_samples_and_augments_them_anew():
     first, second = (np.concatenate([shard for _, shard in dataset]) for _ in range(2))
     assert sorted(decoded) == np.floor(first).tolist() == np.floor(second).tolist() == [0, 1, 4, 5]
     assert (first != second).any()
+
+    def read(derived):
+        return np.concatenate([shard for _, shard in GlobalInput(derived, WORLD).dataset]).tolist()
+
+    assert read(cached.map(tf.negative).batch(4)) == [0, -1, -4, -5]
+    assert len(decoded) == 4
+    assert read(cached.skip(4).map(tf.negative).batch(4)) == [-4, -5]
+    assert read(cached.map(tf.negative).batch(2)) == [0, -2, -4, -6]
+    assert read(cached.batch(4)) == [0, 1, 4, 5]

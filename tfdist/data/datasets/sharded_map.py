@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any, NamedTuple, TypeVar
 
 import tensorflow as tf
@@ -94,10 +94,15 @@ class ShardedMap:
             )
         if node.kind in BATCHES:
             samples = unmapped(self.world.rank, plan.inputs[0])
-            shards = self._map_local_samples(Batching(node), samples)
-            # The plan keeps a cache local only if all passes are equal, so this one cannot differ
-            # from the user's.
-            return shards.cache() if samples.ends_with_cache else shards
+            batching = Batching(node)
+            shards = self._map_local_samples(batching, samples)
+            if not samples.ends_with_cache:
+                return shards
+            if node.kind != "batch":
+                return shards.cache()
+            return samples.cached(
+                shards, ("batches", self, batching.size, batching.drops_remainder)
+            )
         inputs = [self._elements(subplan) for subplan in plan.inputs]
         if node.kind == "zip":
             return fast_map(
@@ -184,7 +189,9 @@ class ShardedMap:
             return tags[0, 1], tuple(shards)
 
         local = fast_map(batching.global_batches(samples.dataset), select, "select", self).unbatch()
-        mapped = samples.map_tagged(local)
+        mapped = samples.map_tagged(
+            local, ("samples", self, batching.size, batching.drops_remainder)
+        )
         return fast_map(
             batching.local_batches(mapped, local_size), split, "split", static_size, world
         )
@@ -217,6 +224,7 @@ class Unmapped(NamedTuple):
     dataset: tf.data.Dataset
     stages: tuple[Stage, ...] = ()
     cached_stages: int = 0  # how many precede the cache
+    cache: Node | None = None  # set while only maps follow it
 
     @property
     def ends_with_cache(self) -> bool:
@@ -232,11 +240,21 @@ class Unmapped(NamedTuple):
             sample = stage.apply(sample)
         return sample
 
-    def map_tagged(self, pairs: tf.data.Dataset) -> tf.data.Dataset:
+    def cached(self, local: tf.data.Dataset, key: Hashable) -> tf.data.Dataset:
+        """Caches a rank's data, once for all datasets that derive it from the user's cache.
+
+        The plan keeps a cache local only if all passes are equal, so this one cannot differ from
+        the user's. `key` identifies how the rank's samples were selected.
+        """
+        if self.cache is None:
+            return local.cache()
+        return DatasetInfo(self.cache.dataset).built.setdefault((key,), local.cache())
+
+    def map_tagged(self, pairs: tf.data.Dataset, cache_key: Hashable) -> tf.data.Dataset:
         """Maps pairs of a sample and its tag, by as few transformations as possible."""
         if not self.cached_stages or self.ends_with_cache:
             return self._mapped(self.stages, pairs)
-        cached = self._mapped(self.stages[: self.cached_stages], pairs).cache()
+        cached = self.cached(self._mapped(self.stages[: self.cached_stages], pairs), cache_key)
         return self._mapped(self.stages[self.cached_stages :], cached)
 
     def _mapped(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
@@ -272,8 +290,8 @@ def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
         stage = Stage(node, lambda sample: call_mapped(node.dataset, sample, stream))
         return upstream._replace(stages=(*upstream.stages, stage))
     if node.kind == "cache":
-        return upstream._replace(cached_stages=len(upstream.stages))
-    return upstream._replace(dataset=reapply(node, upstream.dataset))
+        return upstream._replace(cached_stages=len(upstream.stages), cache=node)
+    return upstream._replace(dataset=reapply(node, upstream.dataset), cache=None)
 
 
 def _apply_to_part(
