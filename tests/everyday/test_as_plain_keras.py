@@ -293,8 +293,8 @@ def test_an_optimizer_that_is_built_on_first_use_resumes():
 
 
 @pytest.mark.slow
-@on_ranks(Layout(1, 2))
-def test_a_callback_can_restore_the_optimizer_of_a_custom_step():
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+def test_rank_0_can_restore_the_optimizer_of_a_custom_step():
     strategy = tfdist.HierarchicalStrategy()
 
     def train(restore=lambda model: None, epochs=1):
@@ -303,7 +303,9 @@ def test_a_callback_can_restore_the_optimizer_of_a_custom_step():
                 lambda net, x, y: minimize(net.optimizer, lambda: net(x) - y, net.weights)
             )
             model.compile(keras.optimizers.SGD(0.1, momentum=0.9))
-        callback = keras.callbacks.LambdaCallback(on_train_begin=lambda logs: restore(model))
+        callback = keras.callbacks.LambdaCallback(
+            on_train_begin=lambda logs: strategy.is_chief and restore(model)
+        )
         fit(model, Y[:10], epochs=epochs, callbacks=[callback])
         return model
 

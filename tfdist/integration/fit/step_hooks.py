@@ -12,6 +12,7 @@ from tfdist.comm.process_group import is_ours
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.split.sources import input_seeds
 from tfdist.data.torch_loaders import TorchInput
+from tfdist.integration.optimizers.first_use import build_if_any_rank_has
 from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.preemption.handler import current_handler
 from tfdist.preemption.stopping import stopper_of
@@ -60,6 +61,8 @@ class StepHooks:
         if preemption:
             preemption.begin_epoch()
         if is_ours(strategy) and not runner.sync.has_local_steps:
+            if not self._has_stepped:
+                build_if_any_rank_has(model)
             runner.compare_weights(model)
         self._steps = steps
         num_steps = runner.sync.begin_epoch(model)  # may differ by rank

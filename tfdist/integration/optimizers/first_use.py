@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
@@ -36,6 +37,10 @@ def builds_on_first_use(
     # Until it is built, `scale_loss` multiplies by a constant.
     if any(isinstance(inner, keras.optimizers.LossScaleOptimizer) for inner in nested(optimizer)):
         return False
+    return _may_postpone(strategy)
+
+
+def _may_postpone(strategy: tf.distribute.Strategy) -> bool:
     # Sharding and the like place or copy optimizer state before the first step.
     runner = runner_of(strategy)
     return not runner.features and not runner.options.pipelined
@@ -93,6 +98,21 @@ def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
         set_weights(optimizer, weights)
 
     return run
+
+
+def build_if_any_rank_has(model: keras.Model) -> None:
+    """Builds a custom step's optimizer if a callback has restored its state on another rank.
+
+    This is a collective: every rank must call it.
+    """
+    strategy = model.distribute_strategy
+    is_custom = type(model).train_step is not keras.Model.train_step
+    if not (is_custom and strategy.size > 1 and _may_postpone(strategy)):
+        return
+    optimizer = getattr(model, "optimizer", None)
+    is_built = np.array([getattr(optimizer, "built", False)], np.int64)
+    if runner_of(strategy).group.all_gather_stacked(is_built, "compare optimizers").any():
+        _build_postponed(optimizer)
 
 
 def _build_postponed(optimizer: keras.optimizers.Optimizer) -> None:
