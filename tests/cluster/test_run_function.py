@@ -3,6 +3,7 @@ import re
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -172,3 +173,21 @@ keras.mixed_precision.set_global_policy("mixed_bfloat16")
 assert tfdist.run(work, np=2) == [(False, "mixed_bfloat16")] * 2
 """
     assert not subprocess.call([sys.executable, "-c", script], env=launch_environ(tmp_path))
+
+
+def test_a_model_with_two_registered_classes_of_one_name_is_refused(tmp_path, monkeypatch):
+    import keras
+
+    def scaling(factor):
+        @keras.utils.register_keras_serializable("namesakes")
+        class Scaling(keras.layers.Layer):
+            def call(self, x):
+                return factor * x
+
+        return Scaling()
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with mock.patch.dict(keras.utils.get_custom_objects()):
+        model = keras.Sequential([keras.Input((1,)), scaling(2), scaling(5)])
+        with pytest.raises(CheckpointError, match="name='Scaling'"):
+            dumps(model)

@@ -3,6 +3,7 @@
 Keras's own pickling can load only registered ones, and those of a notebook seldom are.
 """
 
+import collections
 import contextlib
 import importlib
 import inspect
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable, Iterable, Iterator
+from types import ModuleType
 from typing import Protocol
 
 import cloudpickle
@@ -24,7 +26,6 @@ from tfdist.errors import CheckpointError
 KERAS_PACKAGES = ("keras", "tf_keras")
 _KERAS_CLASSES = {"Constraint", "Initializer", "Layer", "Loss", "Metric", "Regularizer"}
 _KERAS_CLASSES |= {"BaseOptimizer", "_BaseOptimizer", "LearningRateSchedule"}
-_STORED_FUNCTION = '"(activation|config)": "{}"'
 
 
 class _Model(Protocol):
@@ -41,7 +42,7 @@ class _Pickler(cloudpickle.Pickler):
         for package in KERAS_PACKAGES:
             keras = sys.modules.get(package)
             if keras is not None and isinstance(value, keras.Model):
-                return _load, (package, *_archive(value))
+                return _load, (package, *_archive(value, keras))
         return super().reducer_override(value)
 
 
@@ -96,7 +97,9 @@ def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., obj
         yield from _custom_objects(part, seen)
 
 
-def _by_name(definitions: Iterable[Callable[..., object]], config: str) -> dict[str, object]:
+def _by_name(
+    definitions: Iterable[Callable[..., object]], config: str, keras: ModuleType
+) -> dict[str, object]:
     """Returns the definitions that have a name of their own; Keras must find the others itself."""
     namesakes: dict[str, set[Callable[..., object]]] = {}
     for definition in definitions:
@@ -107,12 +110,25 @@ def _by_name(definitions: Iterable[Callable[..., object]], config: str) -> dict[
     for name, (definition, *others) in namesakes.items():
         if not others:
             named[name] = definition
-        elif inspect.isfunction(definition) and re.search(_STORED_FUNCTION.format(name), config):
-            raise CheckpointError("Different functions have one name.", name=name)
+        elif _is_ambiguous([definition, *others], config, keras):
+            raise CheckpointError("Different functions or classes have one name.", name=name)
     return named
 
 
-def _archive(model: _Model) -> tuple[bytes, dict[str, object]]:
+def _is_ambiguous(namesakes: list[Callable[..., object]], config: str, keras: ModuleType) -> bool:
+    """Returns whether a model's config has one name for several definitions."""
+    stored = collections.Counter(map(keras.utils.get_registered_name, namesakes))
+    for name, count in stored.items():
+        # Keras imports a class that is not registered from its module.
+        modules = {definition.__module__ for definition in namesakes}
+        is_imported = inspect.isclass(namesakes[0]) and ">" not in name and len(modules) == count
+        pattern = f'"(activation|config|registered_name)": "{re.escape(name)}"'
+        if count > 1 and not is_imported and re.search(pattern, config):
+            return True
+    return False
+
+
+def _archive(model: _Model, keras: ModuleType) -> tuple[bytes, dict[str, object]]:
     """Returns a model's `.keras` file, and the custom objects that loading it needs."""
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
     path = folder / "model.keras"
@@ -120,7 +136,7 @@ def _archive(model: _Model) -> tuple[bytes, dict[str, object]]:
         model.save(str(path))
         with zipfile.ZipFile(path) as files:
             config = files.read("config.json").decode()
-        custom_objects = _by_name(_custom_objects(model, set()), config)
+        custom_objects = _by_name(_custom_objects(model, set()), config, keras)
     except Exception as error:
         weights = str(folder / "model.weights.h5")
         model.save_weights(weights)
