@@ -33,7 +33,7 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
     )
     about = {
         "date": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
-        "command": "python " + " ".join(sys.argv).replace(f"{RESULTS.parents[1]}/", ""),
+        "command": command(),
         "machine": (
             f"{platform.machine()}, {os.cpu_count()} cores, {platform.system()} "
             f"{platform.release()}"
@@ -49,6 +49,11 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
     }
     (RESULTS / f"{name}.json").write_text(json.dumps({**about, **results}, indent=1) + "\n")
     return RESULTS / f"{name}.png"
+
+
+def command() -> str:
+    """Returns this benchmark's command, with paths relative to the repository."""
+    return "python " + " ".join(sys.argv).replace(f"{RESULTS.parents[1]}/", "")
 
 
 def cpu_name() -> str:

@@ -96,7 +96,7 @@ class Results:
         self.failures = []
         self._is_stored = is_stored
         self._origin = {
-            "command": " ".join(["python benchmarks/scaling.py", *sys.argv[1:]]),
+            "command": common.command(),
             "revision": common.package_commit(),
             "cpu": common.cpu_name(),
         }

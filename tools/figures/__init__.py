@@ -1,12 +1,12 @@
 """Generates the tables of the benchmark page from benchmarks/results: `python -m tools.figures`.
 
-Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in tables.py,
-accuracy.py, everyday.py, gpu_cost.py, input_work.py or scaling.py.
+Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in one of
+this package's modules.
 """
 
 import re
 
-from tools.figures import accuracy, everyday, gpu_cost, input_work, scaling, tables
+from tools.figures import accuracy, everyday, gpu_cost, input_work, scaling, step_costs, tables
 
 PAGE = tables.ROOT / "docs" / "reference" / "benchmarks.md"
 README = tables.ROOT / "README.md"
@@ -19,7 +19,7 @@ def refresh(text: str) -> str:
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
     }
-    for table in (*tables.TABLES, *everyday.TABLES, gpu_cost.gpu_cost):
+    for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, gpu_cost.gpu_cost):
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))

@@ -89,7 +89,11 @@ def scaling_two_hosts(results: dict) -> Rows:
 
 
 def scaling_throughput(results: dict) -> Rows:
-    rows = {title: ("tfdist*", side) for title, (_, side) in PEERS.items()}
+    rows = {
+        "Keras on JAX": ("tfdist*", "jax"),
+        "PyTorch DDP, without `torch.compile`": ("tfdist*", "ddp"),
+        "Horovod, on TensorFlow 2.15 without XLA": ("tfdist*", "horovod"),
+    }
     title = "Throughput of tfdist over"
     return _table(results["step"], title, CORE, rows, lambda ours, peer: _ratio_cell(peer, ours))
 

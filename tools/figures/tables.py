@@ -135,6 +135,7 @@ def simulated_world(results: dict) -> Rows:
     columns = {
         "Largest message (elements)": "{largest_message:,}",
         "Traffic": "{traffic:.3f}",
+        "Seconds to trace, one run": "{trace_s:.0f}",
     }
     yield ["Optimizer", "Ranks", *columns]
     titles = {"Adam": "Adam", "global_clipnorm": "Adam with `global_clipnorm`", "Lamb": "Lamb"}
