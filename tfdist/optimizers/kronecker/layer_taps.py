@@ -75,14 +75,15 @@ def layers_of(
     _unbuilt_readers.discard(reader)
     indices = {id(unwrap(variable)): index for index, variable in enumerate(variables)}
     # Keras's variables do not know their layers, nor do optimizers know the model.
-    layers = [layer for layer in alive(*KINDS) if not isinstance(layer, _UNSUPPORTED)]
+    # Other layers may lack even a name, as while another thread collects them as garbage.
+    layers = [
+        layer
+        for layer in alive(*KINDS)
+        if not isinstance(layer, _UNSUPPORTED) and id(weight_of(layer)) in indices
+    ]
     # If layers share a weight, all ranks must pick the same one.
     layers.sort(key=lambda layer: str(layer.name))
-    by_index = {}
-    for layer in layers:
-        weight = weight_of(layer)
-        if id(weight) in indices:
-            by_index[indices[id(weight)]] = layer
+    by_index = {indices[id(weight_of(layer))]: layer for layer in layers}
 
     for layer in by_index.values():
         _WeightInfo(weight_of(layer)).readers.add(reader)
