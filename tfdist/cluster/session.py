@@ -68,7 +68,8 @@ class Session:
         seed = context.global_seed() if context else None
         # `np.random.seed` discards the seed sequence that NumPy has started with. The public way
         # to read it needs NumPy 1.25.
-        is_seeded = seed is not None or np.random.mtrand._rand._bit_generator._seed_seq is None
+        sequence = np.random.mtrand._rand._bit_generator._seed_seq  # type: ignore[attr-defined]
+        is_seeded = seed is not None or sequence is None
         return cls(
             {name: linecache.getlines(name) for name in cells},
             {name: _read_keras(name) for name in KERAS_PACKAGES if sys.modules.get(name)},
