@@ -47,7 +47,7 @@ def assert_close(actual, expected, path):
 def assert_resumes(release, name, strategy, folder):
     checkpoints = unpack(release, folder) / "checkpoints"
     expected = json.loads((checkpoints / f"{name}.json").read_text())
-    if name == "callbacks":
+    if name == "callbacks" and release in RELEASES[: RELEASES.index("1.3.0")]:
         # Up to 1.2.0, `ReduceLROnPlateau` logged the base instead of the rate that was used. Only
         # Keras 2 has stored both; the weights show the rates on either.
         logs = expected["logs"]
