@@ -75,7 +75,7 @@ def layers_of(
     _unbuilt_readers.discard(reader)
     indices = {id(unwrap(variable)): index for index, variable in enumerate(variables)}
     # Keras's variables do not know their layers, nor do optimizers know the model.
-    # Other layers may lack even a name, as while another thread collects them as garbage.
+    # Other layers may lack even a name, if they are not initialized.
     layers = [
         layer
         for layer in alive(*KINDS)
