@@ -34,6 +34,8 @@ OTHERS |= {"_control_outputs", "_tfdist_waits_for_gpu", "_tfdist_xla_collective"
 OTHERS |= {"_clear_futures"}
 # Of `OrbaxCheckpoint`, whose module older releases of Keras lack.
 OTHERS |= {"_save_checkpoint"}
+# Of NumPy, whose public names for them are newer than the oldest supported release.
+OTHERS |= {"_bit_generator", "_rand", "_seed_seq"}
 # tfdist does without these names on earlier releases of Keras 3.
 ADDED_IN = {"_remat_mode": "3.9", "_flush_futures": "3.12", "_autoconvert_optionals": "3.12"}
 
