@@ -352,7 +352,7 @@ def check_large(strategy, optimizer, *, is_looked_up):
     return slots.share
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_for=["mpi-2x2"])
 @on_ranks(Layout(2, 2, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod"))
 def test_a_large_variable_is_split_by_rows():
     strategy = HierarchicalStrategy(shard_optimizer=True)

@@ -183,10 +183,18 @@ class OptimizerSharding(PartitionedUpdater):
         return [totals[index] for index in own_indices]
 
     def _needs_slices(self, gradient: Gradient) -> bool:
-        """Returns whether a gradient is sparse, and the optimizer may square each slice."""
+        """Returns whether a gradient is sparse, and a dense one would give another update.
+
+        An optimizer may square each slice, and LARS applies no trust ratio or decay to slices.
+        """
         context = self._runner.context
-        is_linear = not KERAS_3 or context.step is None or context.step.merges_slices
-        return not is_linear and isinstance(context.copies(gradient)[0], tf.IndexedSlices)
+        step = context.step
+        if not KERAS_3 or step is None:
+            return False
+        optimizer = getattr(step.model, "optimizer", None)
+        if step.merges_slices and not any(map(is_lars, leaves(optimizer))):
+            return False
+        return isinstance(context.copies(gradient)[0], tf.IndexedSlices)
 
     def can_clip_shards(self) -> bool:
         if not KERAS_3 or self._group.in_local_step or self._runner.options.pipelined:
