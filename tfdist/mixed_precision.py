@@ -100,6 +100,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         Micikevicius et al. 2017, arXiv 1710.03740, section 3.2.
     """
 
+    _is_taken_over = False
+
     def __init__(
         self,
         inner_optimizer: keras.optimizers.Optimizer,
@@ -139,8 +141,14 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     @classmethod
     def take_over(cls, optimizer: keras.optimizers.Optimizer) -> None:
         """Converts Keras's `LossScaleOptimizer` to this class in place, keeping its scale."""
-        optimizer.__class__ = _TakenOver
+        optimizer.__class__ = cls
+        optimizer._is_taken_over = True
         optimizer._set_limits(_DEFAULT_MIN_SCALE, 50)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        # Keras saves this attribute. A script that used Keras's class must load without tfdist.
+        return KerasLossScaleOptimizer if self._is_taken_over else type(self)
 
     @property
     def scale(self) -> float:
@@ -246,6 +254,8 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     def get_config(self) -> dict[str, object]:
         config = super().get_config()
         config.pop("dynamic", None)
+        if self._is_taken_over:
+            return config
         return {
             **config,
             "min_scale": self._min_scale,
@@ -309,19 +319,6 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         )
         with outside_xla(), tf.device("CPU:0"):
             tf.raw_ops.Assert(condition=skipped < self._max_skipped_steps, data=[message])
-
-
-class _TakenOver(LossScaleOptimizer):
-    """Saves itself as Keras's class, so that a script's files load without tfdist."""
-
-    def get_config(self) -> dict[str, object]:
-        return KerasLossScaleOptimizer.get_config(self)
-
-    from_config = KerasLossScaleOptimizer.from_config
-
-
-_TakenOver.__name__ = KerasLossScaleOptimizer.__name__
-_TakenOver.__module__ = KerasLossScaleOptimizer.__module__
 
 
 def _are_finite_on_devices(
