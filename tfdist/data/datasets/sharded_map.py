@@ -248,7 +248,7 @@ class Unmapped(NamedTuple):
         """
         if self.cache is None:
             return local.cache()
-        return DatasetInfo(self.cache.dataset).built.setdefault((key,), local.cache())
+        return DatasetInfo(self.cache.dataset).built.setdefault(key, local.cache())
 
     def map_tagged(self, pairs: tf.data.Dataset, cache_key: Hashable) -> tf.data.Dataset:
         """Maps pairs of a sample and its tag, by as few transformations as possible."""

@@ -44,7 +44,7 @@ class Summary(NamedTuple):
 
 
 class Constant(NamedTuple):
-    """A constant, with its name or the stack that created it, which is slow to decode."""
+    """A constant, with its name or the stack that created it."""
 
     summary: Summary
     stack: Iterable[FrameSummary] = ()
