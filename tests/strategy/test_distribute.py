@@ -24,7 +24,7 @@ from tests.support.training import (
     some_data,
     train,
 )
-from tfdist.errors import LaunchError
+from tfdist.errors import UnsupportedError
 
 
 def script(verbose=0):
@@ -121,12 +121,15 @@ def test_in_a_thread_that_ends():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_model_that_was_created_before_is_refused():
+def test_a_model_that_was_compiled_before_is_refused_until_it_is_compiled_again():
     model = mlp()
     model.compile("sgd", "mse")
     model.save(f"{os.getpid()}.keras")
     loaded = keras.models.load_model(f"{os.getpid()}.keras")
-    tfdist.distribute()
+    strategy = tfdist.distribute()
     for candidate in (model, loaded):
-        with refused(LaunchError, model=candidate.name):
+        with refused(UnsupportedError, compiled_outside_scope=candidate.name):
             candidate.fit(*some_data())
+        candidate.compile("sgd", "mse")
+        candidate.fit(*some_data(), verbose=0)
+        assert_equal_on_all_ranks(strategy, candidate.get_weights())
