@@ -323,5 +323,6 @@ def input_advice(row: Mapping[str, float]) -> str:
     return (
         f"Training waits for its input: {share:.0%} of a step in epoch "
         f"{row['epoch'] + 1:.0f}{where}. Use strategy.explain_input(dataset) to find unsharded "
-        "transformations, and pass num_parallel_calls=tf.data.AUTOTUNE to map."
+        "transformations. If the costly ones are sharded, check that maps have num_parallel_calls "
+        "and that prefetch comes last, or cache the decoded samples with shard_input=True."
     )
