@@ -53,6 +53,7 @@ def run_imagenet(out):
     imagenet = importlib.import_module("imagenet")
     # A dry run computes no values, so there are none to check.
     mock.patch("tfdist.strategy.preflight.check_reduction").start()
+    mock.patch("tfdist.state.checkpoint_writer._Write.is_finite", return_value=True).start()
     StepRunner.compare_weights = control.reading_zeros()(StepRunner.compare_weights)
     with (
         tfdist.distribute(algorithm="hierarchical", shard_input=True).chief_first(),
