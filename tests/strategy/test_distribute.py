@@ -24,7 +24,8 @@ from tests.support.training import (
     some_data,
     train,
 )
-from tfdist.errors import UnsupportedError
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import LaunchError
 
 
 def script(verbose=0):
@@ -128,8 +129,19 @@ def test_a_model_that_was_compiled_before_is_refused_until_it_is_compiled_again(
     loaded = keras.models.load_model(f"{os.getpid()}.keras")
     strategy = tfdist.distribute()
     for candidate in (model, loaded):
-        with refused(UnsupportedError, compiled_outside_scope=candidate.name):
+        with refused(LaunchError, model=candidate.name):
             candidate.fit(*some_data())
-        candidate.compile("sgd", "mse")
-        candidate.fit(*some_data(), verbose=0)
-        assert_equal_on_all_ranks(strategy, candidate.get_weights())
+        if KERAS_3:  # Keras 2 refuses to compile it
+            candidate.compile("sgd", "mse")
+            candidate.fit(*some_data(), verbose=0)
+            assert_equal_on_all_ranks(strategy, candidate.get_weights())
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_earlier_model_whose_optimizer_would_be_sharded_is_refused_with_the_same_error():
+    model = mlp()
+    model.compile("sgd", "mse")
+    tfdist.distribute(shard_optimizer=True)
+    with refused(LaunchError, model=model.name):
+        model.fit(*some_data())

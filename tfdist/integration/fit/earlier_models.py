@@ -5,11 +5,15 @@ from __future__ import annotations
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
+from tfdist._compat.calls import is_compiled_outside
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import UnsupportedError
+from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.step.runner import runner_of
+
+_COMPILE_AGAIN = "Call `compile` after `tfdist.distribute()`, with a new optimizer"
 
 
 def check_same_strategy(model: keras.Model) -> None:
@@ -52,7 +56,10 @@ def adopt_earlier_layers(model: keras.Model) -> None:
     if has_own_placement or not are_in_place or any(map(_strategy_of, foreign)):
         if may_leave:
             return
+        check_distributed(model)
         raise foreign_variable_error(foreign[0].path if foreign else model.name)
+    if is_compiled_outside(model):
+        check_distributed(model, remedy=_COMPILE_AGAIN)
 
     for variable in earlier:
         variable._initialize(_mirrored(unwrap(variable), strategy))

@@ -13,9 +13,13 @@ from tfdist.errors import LaunchError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
 _log = logging.getLogger(__name__)
+_CREATE_AGAIN = (
+    "Call `tfdist.distribute()` before creating the model, or create and compile it in the scope "
+    "of a HierarchicalStrategy"
+)
 
 
-def check_distributed(model: keras.Model) -> None:
+def check_distributed(model: keras.Model, remedy: str = _CREATE_AGAIN) -> None:
     """Refuses to train outside of a multi-worker strategy if several processes were launched."""
     if is_child_of_rank(os.environ):
         _warn_of_training_alone()
@@ -27,10 +31,8 @@ def check_distributed(model: keras.Model) -> None:
         return
     raise LaunchError(
         f"{launch} started {launch.size} processes, and each would train a {type(model).__name__} "
-        "of its own: it was created outside of a multi-worker strategy. Call "
-        "`tfdist.distribute()` before creating the model, or create and compile it in the scope "
-        "of a HierarchicalStrategy; to train independently, use "
-        "HierarchicalStrategy(communicator='local').",
+        f"of its own: it was created outside of a multi-worker strategy. {remedy}; to train "
+        "independently, use HierarchicalStrategy(communicator='local').",
         model=model.name,
     )
 
