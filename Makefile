@@ -135,7 +135,7 @@ all-hub: .venv-hub/ready
 	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(RECORD)
 
 all-oldest all-addons: all-%: .venv-%/tested
-	.venv-$*/bin/$(PYTEST) $(RECORD)
+	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) $(RECORD)
 
 # ---- make test-system NAME=...; see tests/system/README.md
 
