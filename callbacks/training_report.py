@@ -324,5 +324,5 @@ def input_advice(row: Mapping[str, float]) -> str:
         f"Training waits for its input: {share:.0%} of a step in epoch "
         f"{row['epoch'] + 1:.0f}{where}. Use strategy.explain_input(dataset) to find unsharded "
         "transformations. If the costly ones are sharded, check that maps have num_parallel_calls "
-        "and that prefetch comes last, or cache the decoded samples with shard_input=True."
+        "and that prefetch comes last, or cache the decoded samples (docs/training/input.md)."
     )

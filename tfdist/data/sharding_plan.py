@@ -32,10 +32,7 @@ _INSTEAD = {
     "flat_map": "map after it",
     "interleave": "map after it",
     "to a file": "cache in memory",
-    "between passes": (
-        "distribute(shard_input=True), or nothing random before `cache`; `list_files` shuffles "
-        "by default"
-    ),
+    "between passes": "nothing random before `cache`; `list_files` shuffles by default",
     "shuffle cannot": "shuffle before `map`",
     "another rank": "distribute(shard_input=True)",
 }
