@@ -1,3 +1,5 @@
+import os
+import re
 import threading
 import weakref
 
@@ -6,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -140,3 +143,18 @@ def test_strings_are_padded_to_the_longest_sample():
     tokens = tf.data.Dataset.range(4).map(lambda count: tf.fill([count], "word"))
     source = global_input(tokens.padded_batch(4, padding_values="?"), size=2)
     assert source.padding == ((b"?", (1,)),)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_advice_for_a_cache_after_list_files_works():
+    for number in range(4):
+        tf.io.write_file(f"{os.getpid()}/{number}.txt", "text")
+
+    def explained(**arguments):
+        files = tf.data.Dataset.list_files(f"{os.getpid()}/*.txt", **arguments)
+        return strategy.explain_input(files.map(tf.io.read_file).cache().batch(2))
+
+    strategy = HierarchicalStrategy()
+    assert "`list_files` shuffles by default" in explained()
+    assert re.search(r"^map +its own", explained(shuffle=False), re.MULTILINE)
