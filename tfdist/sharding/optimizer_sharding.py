@@ -35,6 +35,7 @@ from tfdist.comm.reducers.packing import join
 from tfdist.comm.tensors import Gradient, host_variable
 from tfdist.compatibility import Feature, Features
 from tfdist.errors import InvalidArgumentError
+from tfdist.integration.optimizers.scaled_rate import allow_unused_rate
 from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.plans.assignment import assign_to_ranks
 from tfdist.plans.owners import SPLIT_BY_ROWS
@@ -312,6 +313,8 @@ class OptimizerSharding(PartitionedUpdater):
                         fill(copy, copy.read_value()[rows])
             if owner in (SPLIT_BY_ROWS, self.group_rank):
                 selected.append((gradient, variable))
+        if not selected:
+            allow_unused_rate(optimizer)
         return selected
 
     def publish(self, variables: Sequence[tf.Variable]) -> None:

@@ -155,6 +155,16 @@ def release_rate(model: keras.Model | None) -> None:
         ScaledRate.of_models[model].release()
 
 
+def allow_unused_rate(optimizer: keras.optimizers.Optimizer) -> None:
+    """Exempts a rank that updates no variable from `check_was_used`, which the others still run.
+
+    Keras 2 reads the rate only when it updates a variable.
+    """
+    multiplier = _Multiplier.of_optimizers.get(innermost(optimizer))
+    if multiplier is not None:
+        multiplier.was_read = True
+
+
 class _Multiplier:
     """The factor of a schedule. It outlives a `fit`, as traced steps do, and is 1 between steps."""
 
