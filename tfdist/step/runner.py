@@ -122,7 +122,9 @@ class StepRunner:
         if self.options.global_randomness and not group.global_world.is_elastic:
             self.global_generator = GlobalGenerator(group)
         self.replica_count_reads = per_replica.ReplicaCountReads()
-        self.partitioning = Partitioning(self.context, self.replica_count_reads)
+        self.partitioning = Partitioning(
+            self.context, self.replica_count_reads, self.expected_facts
+        )
         self.has_global_outputs = False
         self.has_global_metrics = False
         self.is_called_by_keras = False

@@ -153,3 +153,4 @@ def test_a_global_size_in_a_step_for_replicas_is_named():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_local_steps_get_the_size_of_a_shard():
     check(ForOneProcess, BATCH // 2, sync=tfdist.sync.LocalSGD(1))
+    check(ForOneProcess, BATCH // 2, sync=tfdist.sync.LocalSGD(1, start_step=1))

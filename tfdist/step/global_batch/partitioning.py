@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable
 
 from tfdist import per_replica
 from tfdist._compat.calls import Call, current_call
@@ -34,10 +35,16 @@ class Partitioning:
         reports: How each of these steps has run so far.
     """
 
-    def __init__(self, context: StepContext, reads: per_replica.ReplicaCountReads) -> None:
+    def __init__(
+        self,
+        context: StepContext,
+        reads: per_replica.ReplicaCountReads,
+        expected_facts: Callable[[Call], Facts],
+    ) -> None:
         self._context = context
         self._group = context.group
         self._reads = reads
+        self._expected_facts = expected_facts
         self.reporter = Reporter(context.group)
         self.reports = self.reporter.reports
         # What has settled the mode of a model's step, by its name. It need not be collected again.
@@ -154,7 +161,9 @@ class Partitioning:
             return tracer.attempt(tracer.sizes)
         call = current_call()
         if call is not None and has_unbuilt_layers(call.model):
-            return tracer.building_layers(call, for_shard=self.expects_shards(call, facts))
+            # Keras 2 builds layers in a synchronous step, even if all later ones are local.
+            for_shard = self._expected_facts(call).is_local_step or self.expects_shards(call, facts)
+            return tracer.building_layers(call, for_shard=for_shard)
         static = batch_sizes.current_sizes.get()
         return tracer.attempt(static.sizes if static else None)
 
