@@ -89,7 +89,7 @@ def flip(x, y):
         x = -x
     return x, y
 
-def linear(y, p):
+def negated(y, p):
     return -p[:, 0]
 
 def train():
@@ -98,7 +98,7 @@ def train():
     draw = np.random.rand()
     dense = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
     model = keras.Sequential([keras.Input((1,)), dense, Double()])
-    model.compile(keras.optimizers.SGD(0.125), linear)
+    model.compile(keras.optimizers.SGD(0.125), negated)
     x = -np.ones((8, 1), "float32")
     model.fit(tf.data.Dataset.from_tensor_slices((x, x)).map(flip).batch(8), verbose=0)
     return model, draw
@@ -138,6 +138,20 @@ def test_a_model_with_two_functions_of_one_name_is_refused(tmp_path, monkeypatch
     with pytest.raises(CheckpointError, match="name='scale'"):
         dumps(keras.Sequential([keras.Input((1,)), scaling(2), scaling(5)]))
     assert list(tmp_path.glob("*/model.weights.h5"))
+
+
+@pytest.mark.every_stack
+@pytest.mark.parametrize("name", ["relu", "swish"])
+def test_an_activation_may_have_the_name_of_a_built_in_one(name):
+    import keras
+
+    def triple(x):
+        return 3 * x
+
+    triple.__name__ = name
+    layers = [keras.layers.Activation("relu"), keras.layers.Activation(triple)]
+    model = pickle.loads(dumps(keras.Sequential([keras.Input((2,)), *layers])))
+    assert model(np.array([[-1.0, 2.0]])).numpy().tolist() == [[0, 6]]
 
 
 def test_layers_may_hold_functions_of_one_name_that_are_not_in_their_config():

@@ -28,7 +28,13 @@ _KERAS_CLASSES = {"Constraint", "Initializer", "Layer", "Loss", "Metric", "Regul
 _KERAS_CLASSES |= {"BaseOptimizer", "_BaseOptimizer", "LearningRateSchedule"}
 
 
+class _Layer(Protocol):
+    activation: object
+
+
 class _Model(Protocol):
+    def _flatten_layers(self) -> Iterable[_Layer]: ...
+
     def save(self, filepath: str) -> None: ...
 
     def save_weights(self, filepath: str) -> None: ...
@@ -42,7 +48,10 @@ class _Pickler(cloudpickle.Pickler):
         for package in KERAS_PACKAGES:
             keras = sys.modules.get(package)
             if keras is not None and isinstance(value, keras.Model):
-                return _load, (package, *_archive(value, keras))
+                archive, custom_objects = _archive(value, keras)
+                layers = _with_shadowed_activation(value, custom_objects, keras)
+                activations = [layer.activation for layer in layers]
+                return _load, (package, archive, custom_objects, activations)
         return super().reducer_override(value)
 
 
@@ -150,7 +159,24 @@ def _archive(model: _Model, keras: ModuleType) -> tuple[bytes, dict[str, object]
     return archive, custom_objects
 
 
-def _load(package: str, archive: bytes, custom_objects: dict[str, object]) -> object:
+def _with_shadowed_activation(
+    model: _Model, custom_objects: dict[str, object], keras: ModuleType
+) -> list[_Layer]:
+    """Returns the layers whose activation has a name that both Keras and the user define.
+
+    Older versions of Keras save only that name, and load the same function for both.
+    """
+    names = {name for name in custom_objects if hasattr(keras.activations, name)}
+    return [
+        layer
+        for layer in model._flatten_layers()
+        if getattr(vars(layer).get("activation"), "__name__", None) in names
+    ]
+
+
+def _load(
+    package: str, archive: bytes, custom_objects: dict[str, object], activations: list[object]
+) -> object:
     folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist-model-"))
     path = folder / "model.keras"
     path.write_bytes(archive)
@@ -158,6 +184,9 @@ def _load(package: str, archive: bytes, custom_objects: dict[str, object]) -> ob
     try:
         # A `Lambda` needs the unsafe mode. The archive is this program's own, and was pickled.
         model = keras.models.load_model(str(path), custom_objects, safe_mode=False)
+        layers = _with_shadowed_activation(model, custom_objects, keras)
+        for layer, activation in zip(layers, activations, strict=True):
+            layer.activation = activation
     except Exception as error:
         raise CheckpointError(
             "Keras cannot recreate this model from its config. Build it yourself, and call "
