@@ -65,6 +65,7 @@ class Recorder:
         if report.failed:  # pytest shows failures only at the end, which can be hours away
             with open(self._folder / "failures.log", "a") as file:
                 print(f"FAILED {report.nodeid}", report.longreprtext, sep="\n", file=file)
+                print(report.capstderr, file=file)
         self._reports[report.nodeid].append(report)
         if report.when != "teardown":
             return
