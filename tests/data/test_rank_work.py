@@ -43,6 +43,7 @@ def test_only_own_rows_of_arrays_are_gathered():
 
 
 def test_a_rank_caches_only_its_samples_and_augments_them_anew():
+    tf.random.set_seed(None)  # with the seed of an earlier test, tf.data repeats its numbers
     decoded = []
 
     def record(number):
