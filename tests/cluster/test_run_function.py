@@ -12,6 +12,7 @@ import tfdist
 from tests.support.errors import refused
 from tests.support.harness import launch_environ
 from tfdist.cluster.model_pickling import dumps
+from tfdist.cluster.session import Session
 from tfdist.errors import (
     ArgumentTypeError,
     CheckpointError,
@@ -205,3 +206,12 @@ def test_a_model_with_two_registered_classes_of_one_name_is_refused(tmp_path, mo
         model = keras.Sequential([keras.Input((1,)), scaling(2), scaling(5)])
         with pytest.raises(CheckpointError, match="name='Scaling'"):
             dumps(model)
+
+
+def test_ranks_get_the_users_names_for_objects_of_keras(monkeypatch):
+    import keras
+
+    aliases = {"squash": keras.layers.Activation("tanh"), "Linear": keras.layers.Dense}
+    for name, value in aliases.items():
+        monkeypatch.setitem(keras.utils.get_custom_objects(), name, value)
+    assert aliases.keys() <= Session.read().keras["keras"].custom_objects.keys()

@@ -97,7 +97,7 @@ def _read_keras(package: str) -> KerasSettings:
     keras = sys.modules[package]
     custom_objects = {}
     for name, value in keras.utils.get_custom_objects().items():
-        if str(getattr(value, "__module__", "")).startswith(f"{package}."):
+        if ">" in name and isinstance(value, type) and value.__module__.startswith(f"{package}."):
             continue  # Keras 2 registers its own optimizers
         # A rank may not need a class that cannot be pickled; if it does, Keras names the class.
         with contextlib.suppress(Exception):
