@@ -33,7 +33,7 @@ def stepping(descend):
     class Net(keras.Sequential):
         def train_step(self, data):
             descend(self, *data)
-            return {}
+            return {"loss": tf.zeros(())}  # plain Keras 3.8 fails on empty logs
 
     return Net([keras.Input((4,)), dense(2, 1)])
 

@@ -62,7 +62,8 @@ def adopt_earlier_layers(model: keras.Model) -> None:
         check_distributed(model, remedy=_COMPILE_AGAIN)
 
     for variable in earlier:
-        variable._initialize(_mirrored(unwrap(variable), strategy))
+        # Keras 3.8 would copy it in `_initialize`, and earlier traces would keep the old weights.
+        variable._value = _mirrored(unwrap(variable), strategy)
     for layer in model._flatten_layers():
         if isinstance(layer, keras.Model):
             layer._distribute_strategy = strategy
