@@ -77,6 +77,18 @@ def noting_reads(variables: property) -> property:
     return variables.getter(read)
 
 
+def build_if_read_early(
+    optimizer: keras.optimizers.Optimizer, variables: Sequence[keras.Variable]
+) -> None:
+    """Builds an optimizer whose state a step has already read, so that the step is traced again."""
+    if optimizer.built or optimizer not in _read_early or not variables:
+        return
+    # If TensorFlow cannot lift an initializer out of a graph, the first step runs the first trace.
+    with tf.init_scope(), keras.name_scope(optimizer.name, caller=optimizer):
+        optimizer.build(variables)
+    optimizer.built = True
+
+
 def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
     """Wraps `load_own_variables`, by which a callback may restore slots before the first step."""
 

@@ -18,7 +18,11 @@ from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import adopt
-from tfdist.integration.optimizers.first_use import build_in_step, builds_on_first_use
+from tfdist.integration.optimizers.first_use import (
+    build_if_read_early,
+    build_in_step,
+    builds_on_first_use,
+)
 from tfdist.integration.outside.primary import (
     before_each_call,
     default_strategy,
@@ -112,6 +116,8 @@ def _update(
         _check_replica_state(optimizer, strategy, is_in_step=True)
         if KERAS_3 and builds_on_first_use(optimizer, strategy):
             build_in_step(optimizer, variables, strategy)
+        elif KERAS_3:
+            build_if_read_early(optimizer, variables)
         return apply()
 
     _check_supported(optimizer)
