@@ -186,6 +186,8 @@ class Curvature:
         _assign(self._steps, steps + [float(block.kernel in stepped) for block in self.blocks])
         return steps
 
+    # AutoGraph warns of a method whose body is only a docstring, like the default `release_slot`.
+    @tf.autograph.experimental.do_not_convert
     def _release_slots(self, updater: Updater) -> None:
         """Frees the factors and inverses that other ranks own."""
         with tf.init_scope():
