@@ -148,6 +148,7 @@ def fine_tune(distribute=lambda: None):
 
 
 @pytest.mark.slow
+@pytest.mark.every_stack(only=["none-1x2"])
 @on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
 def test_a_base_from_before_distribute_is_fine_tuned():
     expected = plain_reference("earlier base", fine_tune)
@@ -267,6 +268,7 @@ def test_only_a_large_gather_is_logged_and_once_for_all_methods():
 
 
 @pytest.mark.slow
+@pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_a_step_may_use_optimizer_state_before_the_update():
     tfdist.distribute()
