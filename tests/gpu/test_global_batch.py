@@ -12,6 +12,7 @@ from tests.programs.small_steps import check_small_steps
 from tests.support.gpu.features import layout_of
 from tests.support.step.global_batch.custom_steps import check_masked_dataset
 from tests.support.step.global_batch.data_parallel import decorate, train
+from tests.support.step.global_batch.initializers import check_created_variable
 from tests.support.steps import assert_as_one_process, reports_of, X
 
 
@@ -27,6 +28,10 @@ def test_small_steps_equal_one_process(layout):
 
 def test_masks_stay_on_shards():
     on_gpus(layout_of("2x2"), check_masked_dataset)
+
+
+def test_a_step_may_create_a_variable():
+    on_gpus(layout_of("2x2"), check_created_variable)
 
 
 def descend_through_python():

@@ -48,6 +48,7 @@ from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import Pairs
 from tfdist.step.conditions import patch_cond
 from tfdist.step.execution import Keywords
+from tfdist.step.global_batch.initializers import evaluate_initializer
 from tfdist.step.global_batch.mesh import register_copies
 from tfdist.step.global_batch.tracing import is_tracing_globally, without_garbage_collection
 from tfdist.step.replicas import corrector
@@ -382,6 +383,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         # Several copies are initialized in a branch, which TensorFlow 2.18's XLA cannot compile.
         is_in_branch = is_compiled() and self._world.num_replicas > self._world.size
         is_early = is_metric_state or is_tracing_globally() or is_primary_only or is_in_branch
+        if is_tracing_globally() and tf.is_symbolic_tensor(kwargs.get("initial_value")):
+            kwargs["initial_value"] = evaluate_initializer(kwargs["initial_value"])
         can_be_early = not tf.is_symbolic_tensor(kwargs.get("initial_value"))
         with tf.init_scope() if is_early and can_be_early else contextlib.nullcontext():
             variable = super()._create_variable(next_creator, **kwargs)

@@ -22,6 +22,7 @@ from tfdist.step.components import SyncPolicy
 from tfdist.step.context import StepContext
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
 from tfdist.step.global_batch.attempts import Tracer
+from tfdist.step.global_batch.initializers import reporting_lost_initializers
 from tfdist.step.global_batch.partitioning import Partitioning
 from tfdist.step.global_batch.tracing import without_garbage_collection
 from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
@@ -102,7 +103,9 @@ class StepExecution:
             case Mode.WHOLE_BATCH:
                 return self._run_on_whole_batch()
             case Mode.PER_REPLICA:
-                self._runner.partitioning.check_shards(self._tracer, self._facts, self._decision)
+                partitioning = self._runner.partitioning
+                with reporting_lost_initializers(self._step.name):
+                    partitioning.check_shards(self._tracer, self._facts, self._decision)
                 return self._run_per_replica()
 
     def _run_directly(self) -> StepResults:
@@ -116,7 +119,10 @@ class StepExecution:
         """Divides the step's graph, unless its trace shows that it is written for replicas."""
         runner = self._runner
         step = self._step
-        planned = runner.partitioning.plan(self._tracer, self._facts)
+        with reporting_lost_initializers(step.name) as kept:
+            planned = runner.partitioning.plan(self._tracer, self._facts)
+            if planned is not None:
+                kept.append(planned.trace.graph)
         if planned is None:
             return self._run_per_replica()
 

@@ -1,0 +1,55 @@
+"""A variable that a step creates gets its initial value, or is named in a warning."""
+
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.harness import Layout, on_ranks
+from tests.support.step.global_batch.initializers import check_created_variable, fit_step
+from tests.support.steps import KERAS_3, logged, Y
+
+
+@pytest.mark.slow(except_for=["none-1x2"])
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no static batch size for arrays")
+@on_ranks(Layout(1, 2), Layout(2, 1, "mpi"))
+def test_the_initial_value_survives_a_discarded_trace():
+    check_created_variable()
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_initial_values_may_come_from_constants_and_from_the_batch():
+    totals = []
+
+    def step(model, x, y):
+        if not totals:
+            totals.extend([tf.Variable(tf.ones(())), tf.Variable(tf.reduce_sum(y))])
+        for total in totals:
+            total.assign_add(tf.reduce_sum(y))
+
+    tfdist.distribute()
+    with logged() as warnings:
+        fit_step(step)
+    assert not [line for line in warnings if "creates a variable" in line]
+    expected = Y[:16].sum() + np.array([1, Y[:8].sum()])
+    np.testing.assert_allclose([total.numpy() for total in totals], expected, atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no static batch size for arrays")
+@on_ranks(Layout(1, 2))
+def test_a_lost_initial_value_is_reported():
+    latest = []
+
+    def step(model, x, y):
+        if not latest:
+            latest.append(tf.Variable(tf.reduce_sum(y)))
+        latest[0].assign(tf.reduce_sum(y) / y.shape[0])
+
+    tfdist.distribute()
+    with logged() as warnings:
+        fit_step(step)
+    (warning,) = [line for line in warnings if "creates a variable" in line]
+    assert "test_initializers.py" in warning
+    np.testing.assert_allclose(latest[0].numpy(), Y[8:16].sum() / 8, atol=1e-5)

@@ -1,0 +1,63 @@
+"""Initializes the variables that a step creates in a global trace, which may be discarded."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import logging
+from collections.abc import Iterator
+
+import tensorflow as tf
+from tensorflow.python.eager import lift_to_graph
+
+from tfdist.graph.traversal import user_line
+
+_log = logging.getLogger(__name__)
+# Initial values that only a run of their trace can compute.
+_pending: contextvars.ContextVar[list[tf.Tensor]] = contextvars.ContextVar("tfdist_initializers")
+
+
+def evaluate_initializer(value: tf.Tensor) -> tf.Tensor:
+    """Computes a symbolic initial value now; returns it unchanged if it reads data or variables."""
+
+    def compute() -> tf.Tensor:
+        copies = lift_to_graph.lift_to_graph([value], tf.compat.v1.get_default_graph())
+        return copies[value]
+
+    with tf.init_scope():
+        try:
+            lifted = tf.function(compute, autograph=False).get_concrete_function()
+        except lift_to_graph.UnliftableError:
+            _pending.get([]).append(value)
+            return value
+        return lifted()
+
+
+@contextlib.contextmanager
+def reporting_lost_initializers(step_name: str) -> Iterator[list[tf.Graph]]:
+    """Warns of initializers in discarded traces; yields a list for the traces that will run.
+
+    It is not an error, since a step that assigns such a variable before it reads it is right.
+    """
+    kept: list[tf.Graph] = []
+    values: list[tf.Tensor] = []
+    token = _pending.set(values)
+    try:
+        yield kept
+    finally:
+        _pending.reset(token)
+        lines = {user_line(value.op) for value in values if not _is_inside(value.graph, kept)}
+        for line in sorted(lines):
+            _log.warning(
+                "%s creates a variable from its batch or from other variables, at %s. The step "
+                "must be traced again, so that variable stays empty until it is assigned. Create "
+                "it before the step, as in `build`.",
+                step_name,
+                line,
+            )
+
+
+def _is_inside(graph: tf.Graph, outer_graphs: list[tf.Graph]) -> bool:
+    while graph.building_function and graph not in outer_graphs:
+        graph = graph.outer_graph
+    return graph in outer_graphs
