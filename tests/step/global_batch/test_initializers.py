@@ -1,4 +1,4 @@
-"""A variable that a step creates gets its initial value, or is named in a warning."""
+"""A variable that a step creates gets its initial value, or a warning names its line."""
 
 import numpy as np
 import pytest
@@ -53,3 +53,24 @@ def test_a_lost_initial_value_is_reported():
     (warning,) = [line for line in warnings if "creates a variable" in line]
     assert "test_initializers.py" in warning
     np.testing.assert_allclose(latest[0].numpy(), Y[8:16].sum() / 8, atol=1e-5)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_draw_stays_shared_and_an_unknown_shape_stays_open():
+    created = []
+
+    def step(model, x, y):
+        if not created:
+            draw = tf.random.normal([3])
+            distinct = tf.unique(tf.ones(3)).y
+            created.extend([tf.Variable(draw), tf.Variable(2 * draw), tf.Variable(distinct)])
+        created[2].assign(tf.ones(5))
+
+    tfdist.distribute()
+    tf.random.set_seed(None)
+    fit_step(step)
+    drawn, doubled, resized = (variable.numpy() for variable in created)
+    assert drawn.shape == (3,)
+    assert resized.shape == (5,)
+    np.testing.assert_array_equal(doubled, 2 * drawn)

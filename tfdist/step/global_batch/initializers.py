@@ -18,8 +18,16 @@ _pending: contextvars.ContextVar[list[tf.Tensor]] = contextvars.ContextVar("tfdi
 
 
 def evaluate_initializer(value: tf.Tensor) -> tf.Tensor:
-    """Computes a symbolic initial value now; returns it unchanged if it reads data or variables."""
+    """Computes a symbolic initial value now if it is constant, and else returns it unchanged."""
+    # An eager value would give a fixed shape to a variable whose shape may change.
+    constant = _constant_value(value) if value.shape.is_fully_defined() else None
+    if constant is not None:
+        return constant
+    _pending.get([]).append(value)
+    return value
 
+
+def _constant_value(value: tf.Tensor) -> tf.Tensor | None:
     def compute() -> tf.Tensor:
         copies = lift_to_graph.lift_to_graph([value], tf.compat.v1.get_default_graph())
         return copies[value]
@@ -28,8 +36,10 @@ def evaluate_initializer(value: tf.Tensor) -> tf.Tensor:
         try:
             lifted = tf.function(compute, autograph=False).get_concrete_function()
         except lift_to_graph.UnliftableError:
-            _pending.get([]).append(value)
-            return value
+            return None
+        # A random draw stays in the step, where all ranks and all of its users share it.
+        if any(op.op_def.is_stateful for op in lifted.graph.get_operations()):
+            return None
         return lifted()
 
 
@@ -49,7 +59,7 @@ def reporting_lost_initializers(step_name: str) -> Iterator[list[tf.Graph]]:
         lines = {user_line(value.op) for value in values if not _is_inside(value.graph, kept)}
         for line in sorted(lines):
             _log.warning(
-                "%s creates a variable from its batch or from other variables, at %s. The step "
+                "%s creates a variable at %s whose initial value is not a constant. The step "
                 "must be traced again, so that variable stays empty until it is assigned. Create "
                 "it before the step, as in `build`.",
                 step_name,
