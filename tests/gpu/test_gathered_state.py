@@ -9,6 +9,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 from tests.gpu.launch import in_plain_process, on_gpus
 from tests.support.gpu.features import layout_of
@@ -34,6 +35,14 @@ def create_model(rows):
     model.compile(tf.keras.optimizers.Adam(epsilon=1e-3), "mse", jit_compile=False)
     model.optimizer.build(model.trainable_variables)
     return model
+
+
+def allocate_exactly():
+    """By default a tensor may take, and count as, a free chunk of almost twice its size."""
+    config = tf.compat.v1.ConfigProto()
+    # This is between one byte and the smallest chunk, 256 bytes, on GPUs of 0.5 to 128 GB.
+    config.gpu_options.experimental.internal_fragmentation_fraction = 2e-9
+    context.context()._config = config
 
 
 def gpu_bytes(kind="current"):
@@ -103,6 +112,7 @@ def use_state(rows, saves=True, data_parallel=tf.function):
 def use_sharded_state(rows, min_table_bytes):
     import tfdist
 
+    allocate_exactly()
     with mock.patch("tfdist.plans.shards.MIN_TABLE_BYTES", min_table_bytes):
         strategy = tfdist.distribute(shard_optimizer=True)
         return use_state(rows, strategy.is_chief, tfdist.data_parallel)
