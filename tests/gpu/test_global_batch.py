@@ -8,7 +8,7 @@ import tfdist
 from tests.gpu.cases import CASES
 from tests.gpu.launch import on_gpus
 from tests.gpu.training import distribute
-from tests.programs.small_steps import check_small_steps
+from tests.programs.small_steps import check_small_steps, EXPECTED
 from tests.support.gpu.features import layout_of
 from tests.support.step.global_batch.custom_steps import check_masked_dataset
 from tests.support.step.global_batch.data_parallel import decorate, train
@@ -16,14 +16,16 @@ from tests.support.step.global_batch.initializers import check_created_variable
 from tests.support.steps import assert_as_one_process, reports_of, X
 
 
-def check_on_rank(layout):
+def check_on_rank(layout, skipped_half):
     distribute(CASES["plain"], layout)
-    check_small_steps(jit_compile=False)
+    check_small_steps(skip=list(EXPECTED)[skipped_half::2], jit_compile=False)
 
 
+# All programs in one job would take about as long as its timeout.
+@pytest.mark.parametrize("skipped_half", [0, 1])
 @pytest.mark.parametrize("layout", [layout_of("2x1"), layout_of("2x2")], ids=str)
-def test_small_steps_equal_one_process(layout):
-    on_gpus(layout, check_on_rank, layout)
+def test_small_steps_equal_one_process(layout, skipped_half):
+    on_gpus(layout, check_on_rank, layout, skipped_half)
 
 
 def test_masks_stay_on_shards():
