@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import threading
-import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -21,6 +19,7 @@ from tfdist.data.batches import Padding
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
+from tfdist.data.datasets.iterator_cleanup import destroy_in_background
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
 from tfdist.data.sharding_plan import with_advice
@@ -30,7 +29,6 @@ from tfdist.errors import UsageError
 _log = logging.getLogger(__name__)
 _POLICY = tf.data.experimental.AutoShardPolicy
 _State = TypeVar("_State")
-_DROP_S = 0.01
 
 
 def distribute_dataset(
@@ -159,7 +157,7 @@ class RankDataset(input_lib.DistributedDataset):
         with tf.device("CPU:0"):
             iterator = self._create_iterator()
         if tf.executing_eagerly():
-            weakref.finalize(iterator, _drop, iterator.__dict__).atexit = False
+            destroy_in_background(iterator)
         return iterator
 
     def _create_iterator(self) -> RankIterator:
@@ -231,15 +229,3 @@ class _TracedInput(BatchSource):
             "Call `skip` on a distributed dataset before passing it to a `tf.function`.",
             steps=steps,
         )
-
-
-def _drop(attributes: dict[str, object]) -> None:
-    """Destroys what a dead iterator held in a separate thread, and waits only briefly for it.
-
-    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
-    recorded, and sleeps on. The thread that drops the iterator, as Keras does after each epoch,
-    then waits for seconds (TensorFlow 2.22), and all ranks with it.
-    """
-    thread = threading.Thread(target=attributes.clear, name="tfdist-drop-iterator")
-    thread.start()
-    thread.join(_DROP_S)

@@ -1,0 +1,47 @@
+"""Destroys tf.data iterators without stalling the training loop."""
+
+import signal
+import threading
+import weakref
+from types import FrameType
+
+_WAIT_S = 0.01
+_RERAISE_DELAY_S = 0.1
+# Not SIGINT, whose handler the script or `DeferredCtrlC` may replace during the delay.
+_RERAISE_SIGNAL = signal.SIGIO
+
+
+def destroy_in_background(iterator: object) -> None:
+    """Has a separate thread destroy what an iterator holds, once it is garbage collected.
+
+    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
+    recorded, and sleeps on. The thread that drops the iterator, as Keras does after each epoch,
+    would then wait for seconds (TensorFlow 2.22), and all ranks with it.
+    """
+    weakref.finalize(iterator, _destroy, iterator.__dict__).atexit = False
+
+
+def _destroy(attributes: dict[str, object]) -> None:
+    try:
+        thread = threading.Thread(target=attributes.clear, name="tfdist-drop-iterator")
+        thread.start()
+        thread.join(_WAIT_S)
+    except (KeyboardInterrupt, SystemExit) as error:
+        _reraise_after_finalizer(error)
+
+
+def _reraise_after_finalizer(error: BaseException) -> None:
+    """Raises a signal handler's exception again, since Python ignores it within a finalizer.
+
+    It takes a new signal to interrupt the main thread. The script's handler does not run for that.
+    """
+
+    def reraise(number: int, frame: FrameType | None) -> None:
+        signal.signal(_RERAISE_SIGNAL, previous)
+        # Once the script has ended, an exception would stop Python from joining its threads.
+        if threading.main_thread().is_alive():
+            raise error
+
+    previous = signal.signal(_RERAISE_SIGNAL, reraise)
+    arguments = (threading.get_ident(), _RERAISE_SIGNAL)
+    threading.Timer(_RERAISE_DELAY_S, signal.pthread_kill, arguments).start()
