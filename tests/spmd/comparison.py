@@ -283,15 +283,18 @@ class Sweep:
             with open(path, "a") as report:
                 report.write(json.dumps({"id": f"{case}-{variant}", "gathers": gathers}) + "\n")
 
-    def check_without_each_rule(self, case):
+    def check_without_each_rule(self, case, part=0, num_parts=1):
         """Compares a case once for each rule that it uses, with that rule deleted.
 
         A rule is deleted only in the first `CASES_PER_RULE` cases that use it, unless
         `TFDIST_TEST_ALL_RULES=1`. A case that runs alone therefore deletes all of its rules.
+        With `num_parts`, the rules are divided among that many calls.
         """
         if case not in self._rules_by_case:
             self._rules_by_case[case] = self._comparison(case, "uneven").check().rules
-        rules = sorted(self._rules_by_case[case])
+        rules = sorted(self._rules_by_case[case])[part::num_parts]
+        if not rules:
+            pytest.skip("there is no rule to delete")
         if os.environ.get("TFDIST_TEST_ALL_RULES") != "1":
             rules = [rule for rule in rules if self._deletions[rule] < CASES_PER_RULE]
         if not rules:

@@ -14,6 +14,17 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:Layer .* was passed an input with a mask:UserWarning"),
 ]
 
+# Deleting all rules of these cases in one test would take over half of its time limit.
+LONG_CASES = [
+    "RandAugment",
+    "LSTM-dropout",
+    "GRU-dropout",
+    "Bidirectional",
+    "Bidirectional-mask",
+    "ConvLSTM1D",
+]
+NUM_PARTS = 3
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("case", "variant"), LAYERS.parameters())
@@ -22,9 +33,16 @@ def test_equal_on_shards(case, variant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", list(LAYERS.cases))
+@pytest.mark.parametrize("case", [case for case in LAYERS.cases if case not in LONG_CASES])
 def test_equal_with_one_rule_deleted(case):
     LAYERS.check_without_each_rule(case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(NUM_PARTS))
+@pytest.mark.parametrize("case", LONG_CASES)
+def test_long_case_equal_with_one_rule_deleted(case, part):
+    LAYERS.check_without_each_rule(case, part, NUM_PARTS)
 
 
 def test_every_layer_has_a_case():
