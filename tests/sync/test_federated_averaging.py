@@ -27,7 +27,7 @@ from tests.support.sync.federated_averaging import (
 )
 from tests.support.sync.local_sgd import some_rows
 from tests.support.training import assert_equal_on_all_ranks
-from tfdist.callbacks import CheckpointAndResume
+from tfdist.callbacks import CheckpointAndResume, LearningRateWarmup
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.plans.clients import assign_clients, sample_clients
@@ -129,6 +129,8 @@ def check_what_needs_common_steps_is_refused():
     model = linear_model(tfdist.HierarchicalStrategy(sync=FederatedAveraging(clients=datasets())))
     with refused(InvalidArgumentError, x=..., clients=5):
         model.fit(*some_rows(), verbose=0)
+    with refused(UnsupportedError, unit="step"):
+        model.fit(callbacks=[LearningRateWarmup(4, unit="step")], verbose=0)
 
 
 def test_clients_are_sampled_each_round_and_balanced_by_steps():
