@@ -94,7 +94,6 @@ class TrainingReport(keras.callbacks.Callback):
         waiting. With TensorFlow's own strategies the whole step is `compute_s` and `input_s` is
         omitted; likewise with `distribute_datasets_from_function`. With `steps_per_execution` on
         Keras 3, a batch may be read during the previous step, which also counts as input.
-        All-reduces inside XLA do not overlap with the backward pass while they are timed.
     """
 
     is_replicated = True  # a joining worker receives its scalar attributes

@@ -9,7 +9,6 @@ import pickle
 import tempfile
 
 import pytest
-import tensorflow as tf
 
 from tests.gpu import GPUS
 from tests.gpu.emulator.control import is_active
@@ -23,10 +22,6 @@ _NO_GPUS = {"CUDA_VISIBLE_DEVICES": "-1"}
 
 needs_emulator = pytest.mark.skipif(
     not is_active(), reason="needs the emulator's trace or fault injection"
-)
-HAS_XLA_COLLECTIVES = tf.__version__.startswith("2.22.")
-needs_xla_collectives = pytest.mark.skipif(
-    not HAS_XLA_COLLECTIVES, reason="steps run in segments on this TensorFlow"
 )
 
 

@@ -1,6 +1,5 @@
 """A collective that does not finish is an error, and its step changes nothing."""
 
-import logging
 import os
 import threading
 import time
@@ -13,10 +12,9 @@ import tensorflow as tf
 
 import tfdist
 from tests.gpu.emulator import control
-from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus, visible_gpus
+from tests.gpu.launch import needs_emulator, on_gpus, visible_gpus
 from tests.support.harness import Layout, RanksFailed
 from tests.support.strategy.tensorflow_cluster import check_survivor_exits
-from tfdist.cluster.launch import XLA_COLLECTIVES
 from tfdist.comm.backends.device import watchdog
 from tfdist.xla.scopes import outside_xla
 
@@ -86,23 +84,9 @@ def saved_steps(folder):
     ids=str,
 )
 def test_a_timed_out_step_is_neither_applied_nor_saved(layout, step, mode, tmp_path):
-    environ = {XLA_COLLECTIVES: "0"}
-    weights = on_gpus(layout, hang_in_step, step, mode == "segments", tmp_path, environ=environ)
+    weights = on_gpus(layout, hang_in_step, step, mode == "segments", tmp_path)
     assert weights == [step] * layout.processes
     assert min(step, 1) <= max(saved_steps(tmp_path), default=0) <= step
-
-
-def hang_inside_xla(folder):
-    logging.getLogger(watchdog.__name__).addHandler(logging.FileHandler(folder / "log"))
-    hang_in_step(STEPS - 1, True, folder)
-
-
-@needs_xla_collectives
-def test_a_timeout_inside_xla_ends_the_job_and_the_step_is_not_saved(tmp_path):
-    with pytest.raises(RanksFailed, match="exited with code 1"):
-        on_gpus(Layout(2, 1, "tensorflow"), hang_inside_xla, tmp_path)
-    assert "inside XLA has not finished within 2 s" in (tmp_path / "log").read_text()
-    assert 1 <= max(saved_steps(tmp_path)) < STEPS
 
 
 def leave_gpus_idle():

@@ -15,7 +15,6 @@ from tests.gpu.training import (
 from tests.support.gpu.features import (
     assert_gradients_stay_on_gpus,
     layout_of,
-    reduces_in_xla,
     reference_values,
     train_on_rank,
 )
@@ -32,10 +31,7 @@ HOROVOD_CASES = (
     "shard_weights",
     "local_sgd",
 )
-ENVIRONS = {
-    "segments": {"TFDIST_XLA_COLLECTIVES": "0"},
-    "capability_90": {"MOCKGPU_CAPABILITY": "90"},
-}
+ENVIRONS = {"capability_90": {"MOCKGPU_CAPABILITY": "90"}}
 """The modes besides "graph" and "xla"; these compile too."""
 
 
@@ -46,8 +42,6 @@ def combinations():
             if case.compiles:
                 yield name, layout_of(layout), "xla"
     yield "float16_norm_buckets", layout_of("1x2"), "xla"
-    yield "adamw", layout_of("2x1"), "segments"
-    yield "embeddings", layout_of("2x1"), "segments"
     yield "bfloat16", layout_of("2x1"), "capability_90"
     yield "plain", layout_of("2x2", "mpi"), "xla"
     yield "shard_optimizer", layout_of("2x1", "mpi"), "graph"
@@ -84,6 +78,4 @@ def test_equals_its_cpu_reference(name, layout, mode):
             if layout.launcher == "horovod":
                 assert any(sizes(step, "nccl") for step in result.steps)
             if name == "plain":  # as in plain Keras: the loss and the metric, for the logs
-                # Inside XLA, the GPU also reports that its all-reduces were not aborted.
-                checks = reduces_in_xla(layout, mode)
-                assert max(len(sizes(step, "d2h")) for step in result.steps[:-1]) == 2 + checks
+                assert max(len(sizes(step, "d2h")) for step in result.steps[:-1]) == 2

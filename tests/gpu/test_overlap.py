@@ -1,4 +1,4 @@
-"""Which kernels of the backward pass a bucket's all-reduce waits for, outside of XLA.
+"""Which kernels of the backward pass a bucket's all-reduce waits for.
 
 TensorFlow makes NCCL wait for all kernels that were queued before its call, so only later ones can
 overlap with it. The emulator's trace shows that order, and holding kernels back fixes it.
@@ -21,7 +21,7 @@ from tests.gpu.launch import needs_emulator, on_gpus
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
 from tests.xla.programs import recording
-from tfdist.cluster.launch import NCCL_OVERLAP, XLA_COLLECTIVES
+from tfdist.cluster.launch import NCCL_OVERLAP
 from tfdist.graph.traversal import needed_operations
 from tfdist.xla import rewriting
 
@@ -135,4 +135,4 @@ def check_overlap():
 
 @needs_emulator
 def test_buckets_start_within_the_backward_pass_which_does_not_wait_for_them():
-    on_gpus(Layout(2, 1, "tensorflow"), check_overlap, environ={XLA_COLLECTIVES: "0"})
+    on_gpus(Layout(2, 1, "tensorflow"), check_overlap)

@@ -11,7 +11,7 @@ import tensorflow as tf
 import tfdist
 from tests.gpu import tracing
 from tests.gpu.cases import Case
-from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus
+from tests.gpu.launch import needs_emulator, on_gpus
 from tests.gpu.training import BATCH, create_data, create_model, train
 from tests.support.gpu.features import assert_gradients_stay_on_gpus
 from tests.support.harness import Layout
@@ -108,18 +108,9 @@ def count_matmuls_before_barrier(jit_compile):
 @needs_emulator
 @pytest.mark.parametrize("mode", ["graph", "segments"])
 def test_the_backward_pass_does_not_wait_for_the_barrier(mode):
-    environ = {"TFDIST_XLA_COLLECTIVES": "0"}
-    counts = on_gpus(TWO_PROCESSES, count_matmuls_before_barrier, mode != "graph", environ=environ)
+    counts = on_gpus(TWO_PROCESSES, count_matmuls_before_barrier, mode != "graph")
     for early, total in counts:
         assert early == total > 0
-
-
-@needs_emulator
-@needs_xla_collectives
-def test_a_program_with_all_reduces_waits_for_the_barrier():
-    """It also updates the weights, so it must not start before the ranks have agreed."""
-    for early, total in on_gpus(TWO_PROCESSES, count_matmuls_before_barrier, True):
-        assert early == 0 < total
 
 
 def train_through_python():

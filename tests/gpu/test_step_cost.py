@@ -11,7 +11,7 @@ import pytest
 from tests.gpu.launch import needs_emulator
 from tests.support.harness import ROOT
 
-EXTRA_HOST_WAITS = {"1x2": 12, "2x1": 4, "segments": 12}  # 1x2 runs in segments too
+EXTRA_HOST_WAITS = {"1x2": 12, "2x1": 12}
 
 pytestmark = [needs_emulator, pytest.mark.timeout(900)]
 

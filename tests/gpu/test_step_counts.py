@@ -1,14 +1,12 @@
 """Bounds what a compiled step asks of a GPU beyond plain Keras's; with `-s`, prints a table."""
 
 import numpy as np
-import pytest
 
 import tfdist
 from tests.gpu import step_counts
-from tests.gpu.launch import in_plain_process, needs_emulator, needs_xla_collectives, on_gpus
+from tests.gpu.launch import in_plain_process, needs_emulator, on_gpus
 from tests.support.harness import Layout
 from tests.support.references import cached
-from tfdist.cluster.launch import XLA_COLLECTIVES
 
 HEADER = (
     "| Model | Buckets | Kernel launches | Bytes copied on the GPU | NCCL calls "
@@ -23,23 +21,19 @@ def train_distributed():
     return step_counts.train_all(strategy.size)
 
 
-def check_bounds(name, ours, plain, in_xla):
-    # Inside XLA, the check for aborts is one more bucket, which is copied to the host.
-    num_buckets = step_counts.NUM_BUCKETS[name] + in_xla
+def check_bounds(name, ours, plain):
+    num_buckets = step_counts.NUM_BUCKETS[name]
     assert ours.launches <= plain.launches + 4 * num_buckets + 4
     assert ours.copied_bytes <= plain.copied_bytes + METRIC_BYTES + STATISTICS_BYTES.get(name, 0)
     # The custom step updates its metrics after the weights.
     assert ours.nccl_calls == num_buckets + (name == "custom step")
-    assert ours.copies_to_host == plain.copies_to_host + in_xla
-    assert ours.host_waits <= plain.host_waits + (2 if in_xla else 3 * ours.nccl_calls)
+    assert ours.copies_to_host == plain.copies_to_host
+    assert ours.host_waits <= plain.host_waits + 3 * ours.nccl_calls
 
 
 @needs_emulator
-@pytest.mark.parametrize("in_xla", [pytest.param(1, marks=needs_xla_collectives), 0])
-def test_step_counts_stay_close_to_those_of_plain_keras(in_xla):
-    ranks = on_gpus(
-        Layout(2, 1, "tensorflow"), train_distributed, environ={XLA_COLLECTIVES: str(in_xla)}
-    )
+def test_step_counts_stay_close_to_those_of_plain_keras():
+    ranks = on_gpus(Layout(2, 1, "tensorflow"), train_distributed)
     references = cached(
         "step counts", lambda: in_plain_process(step_counts.train_all, 1, on_gpu=True)
     )
@@ -54,4 +48,4 @@ def test_step_counts_stay_close_to_those_of_plain_keras(in_xla):
             plain, expected = references[name]
             for value, reference in zip(values, expected, strict=True):
                 np.testing.assert_allclose(value, reference, atol=1e-5)
-            check_bounds(name, counts, plain, in_xla)
+            check_bounds(name, counts, plain)

@@ -14,7 +14,7 @@ def test_a_later_segment_repeats_the_softmax():
 
     graph = attend.get_concrete_function().graph
     ops = [op for op in graph.get_operations() if op.type not in ("Identity", "Placeholder")]
-    placed = [SimpleNamespace(op=op, device="", bodies=(), is_collective=False) for op in ops]
+    placed = [SimpleNamespace(op=op, device="", bodies=()) for op in ops]
     whole = SimpleNamespace(graph=graph, operations=ops)
     repeated = repeated_operations(whole, placed[-1:], placed[:-1])
     assert [each.op.type for each in repeated] == ["Cast", "Softmax"]

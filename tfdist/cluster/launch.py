@@ -25,7 +25,6 @@ STALL_TIMEOUT = "TFDIST_STALL_TIMEOUT_S"  # how long a job may make no progress
 SILENCE = "TFDIST_SILENCE_S"  # how long a machine may be silent before it counts as lost
 # "device" or "host"; by default the first on GPUs, and the second on CPUs.
 COLLECTIVES = "TFDIST_COLLECTIVES"
-XLA_COLLECTIVES = "TFDIST_XLA_COLLECTIVES"
 NCCL_OVERLAP = "TFDIST_NCCL_OVERLAP"
 # The first of the ports on which TensorFlow connects a host's processes.
 COLLECTIVE_PORT = "TFDIST_COLLECTIVE_PORT"

@@ -4,19 +4,17 @@ import collections
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist.comm.backends.backend import Backend
-from tfdist.comm.backends.device.collectives import CollectiveGroup
 from tfdist.comm.backends.local import connect
 from tfdist.comm.comparison import barrier_with_comparison, Comparison
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.graph_state import distinct, graph_state
-from tfdist.comm.in_xla.collectives import XlaCollectives
 from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
 from tfdist.comm.reducers.base import (
@@ -25,7 +23,6 @@ from tfdist.comm.reducers.base import (
     is_worth_compressing,
     Message,
     Steps,
-    sum_copies,
     when_due,
 )
 from tfdist.comm.reducers.elastic import ElasticReducer
@@ -38,12 +35,11 @@ from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
-from tfdist.plans.buckets import plan_buckets, plan_even_buckets, plan_gradients, plan_large_buckets
+from tfdist.plans.buckets import plan_buckets, plan_gradients, plan_large_buckets
 from tfdist.plans.owners import Route, SPLIT_BY_ROWS
 from tfdist.plans.segments import plan_cuts
 from tfdist.xla.scopes import (
     cut_backward_pass,
-    end_segment,
     identity,
     is_compiled,
     is_compiled_for_gpus,
@@ -317,11 +313,6 @@ def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]
         return None, end.value
 
 
-def _in_later_segment(tensors: list[tf.Tensor]) -> list[tf.Tensor]:
-    with tf.control_dependencies([end_segment(tensors)]):
-        return list(map(identity, tensors))
-
-
 class Executor(Sequencer):
     """Runs collectives on lists of tensors, bucket by bucket.
 
@@ -332,10 +323,7 @@ class Executor(Sequencer):
     Attributes:
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.
-        xla_group: All GPUs of the job, if compiled steps all-reduce inside XLA.
-        in_xla: The all-reduces inside the step that is being traced, if any.
-        overlaps: Whether a compiled backward pass is cut otherwise, so that the network works
-            meanwhile.
+        overlaps: Whether a compiled backward pass is cut, so that the network works meanwhile.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs
             more than overlap gains.
         is_serial: Whether one CPU thread runs all of this rank's operations. Ranks may differ in
@@ -348,8 +336,6 @@ class Executor(Sequencer):
 
     factory: ReducerFactory
     elastic_reducer: ElasticReducer | None = None
-    xla_group: CollectiveGroup | None = None
-    in_xla: XlaCollectives | None = None
 
     def __init__(
         self,
@@ -399,38 +385,9 @@ class Executor(Sequencer):
         """
         if not values:
             return []
-        in_xla = self.in_xla
-        # A length that is unknown here may vary, and each would be compiled.
-        if in_xla and all(in_xla.accepts(value) and size_bytes(value) for value, *_ in values):
-            return reduce_in_parts(values, functools.partial(self._all_reduce_in_xla, in_xla))
         if self._backend.is_alone:
             return self.local.all_reduce(values, overlaps=self.overlaps)
         return reduce_in_parts(values, lambda parts: self._all_reduce_parts(parts, state))
-
-    @contextlib.contextmanager
-    def reducing_in_xla(self) -> Iterator[XlaCollectives | None]:
-        """Encloses the trace of a compiled step, whose all-reduces XLA then runs where it can."""
-        if self.xla_group is None:
-            yield None
-            return
-        in_xla = XlaCollectives(self.xla_group, self._token)
-        self.in_xla = in_xla
-        try:
-            yield in_xla
-            in_xla.finish()
-        finally:
-            self.in_xla = None
-
-    def _all_reduce_in_xla(self, in_xla: XlaCollectives, values: list[Copies]) -> list[tf.Tensor]:
-        on_wire, buckets = self._plan(values, plan_even_buckets)
-        tensors = sum_copies(on_wire)
-        if self.clock is None:
-            sums = in_xla.all_reduce(tensors, buckets)
-        else:
-            # The host can time only whole programs.
-            send = functools.partial(in_xla.all_reduce, _in_later_segment(tensors), buckets)
-            sums = _in_later_segment(self._timed(tensors, send))
-        return [cast(total, copies[0].dtype) for total, copies in zip(sums, values, strict=True)]
 
     def all_reduce_directly(self, tensor: tf.Tensor) -> tf.Tensor:
         """Sums a tensor of varying length over the ranks' first devices, by the backend alone.

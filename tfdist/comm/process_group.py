@@ -1,6 +1,5 @@
 """The process group: all that a feature knows of communication."""
 
-import contextlib
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -16,7 +15,6 @@ from tfdist.comm.comparison import Comparison
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
-from tfdist.comm.in_xla.collectives import XlaCollectives
 from tfdist.comm.mirroring import mirror
 from tfdist.comm.named_subgroup import NamedSubgroup, Partition, Usage
 from tfdist.comm.reducers.elastic import ElasticReducer
@@ -344,7 +342,6 @@ class ProcessGroup:
         *,
         merges_slices: bool = True,
         has_global_batch: bool = False,
-        is_partitioned: bool = False,
     ) -> list[Gradient]:
         """Sums each value over this rank's devices and over all ranks.
 
@@ -361,8 +358,6 @@ class ProcessGroup:
                 added up.
             has_global_batch: Whether the values come from shards of one batch. The number of
                 gathered slices then varies no more than in one process, so XLA may compile for it.
-            is_partitioned: Whether they come from a partitioned step, in which a lookup that all
-                samples share has the same indices on all replicas.
         """
         dense = [
             index
@@ -374,10 +369,9 @@ class ProcessGroup:
         finish_sparse = begin_sparse(
             [values[index] for index in sparse],
             self._executor,
-            self.active_world,
+            has_peers=self.active_world.has_peers,
             merges=merges_slices,
             has_global_batch=has_global_batch,
-            is_partitioned=is_partitioned,
         )
 
         if owners is None:
@@ -389,24 +383,11 @@ class ProcessGroup:
         return [totals[index] for index in range(len(values))]
 
     @property
-    def reduces_in_xla(self) -> bool:
-        """Whether the all-reduces of compiled steps are part of their XLA programs."""
-        return self._executor.xla_group is not None
-
-    def reducing_in_xla(self) -> contextlib.AbstractContextManager[XlaCollectives | None]:
-        """Encloses the trace of a compiled step, whose all-reduces XLA then runs where it can."""
-        return self._executor.reducing_in_xla()
-
-    @property
     def reduces_metrics(self) -> bool:
         """Whether the current step all-reduces metric state, instead of reading all copies."""
         # Each copy from another GPU would make the host wait.
         is_on_gpus = is_compiled_for_gpus() and bool(self.device) and not self.in_local_step
         return self.active_world.has_peers or is_on_gpus
-
-    def stop_reducing_in_xla(self) -> None:
-        """Keeps the remaining all-reduces of the step that is being traced out of XLA."""
-        self._executor.in_xla = None
 
     def sum_locally(self, values: list[Copies]) -> list[tf.Tensor]:
         """Sums each dense value over this rank's devices."""

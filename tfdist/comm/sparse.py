@@ -1,15 +1,12 @@
 """All-reduces sparse gradients by gathering their slices, several tables in each message."""
 
-import functools
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.cluster.world import World
 from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
 from tfdist.comm.executor import Executor
 from tfdist.comm.fused_gather import FusedGather
-from tfdist.comm.in_xla.sparse import begin_sparse_in_xla, combination_of
 from tfdist.comm.slices import SliceMerger
 from tfdist.comm.tensors import Copies
 from tfdist.plans.buckets import plan_buckets
@@ -22,35 +19,20 @@ _ASSUMED_SLICES = 4096
 def begin_sparse(
     values: Sequence[Copies],
     executor: Executor,
-    world: World,
     *,
+    has_peers: bool,
     merges: bool,
     has_global_batch: bool,
-    is_partitioned: bool,
 ) -> Callable[[], list[tf.IndexedSlices]]:
     """Starts the all-reduce; the function that is returned finishes it, after the dense sums.
 
     This is a collective: every rank must call it. See `ProcessGroup.all_reduce` for the flags.
     """
-    in_xla = executor.in_xla
-    gradients = [copies[0] for copies in values]
-    if gradients and has_global_batch and in_xla and all(map(in_xla.accepts, gradients)):
-        choose = functools.partial(
-            combination_of,
-            merges=merges,
-            is_partitioned=is_partitioned,
-            is_on_one_host=world.topology.num_hosts == 1,
-        )
-        combinations = list(filter(None, map(choose, gradients)))
-        if len(combinations) == len(gradients):
-            gather = executor.all_gather_on_host
-            return begin_sparse_in_xla(gradients, combinations, in_xla, gather, world.rank)
-
     # Shapes that depend on values stay out of XLA in either case: those of merged slices, and of
     # the padded messages between devices.
     reason = Outside.HOST if has_global_batch and not executor.local.first else Outside.DYNAMIC
     with outside_xla(reason):
-        finish_outside = _begin_outside(values, executor, has_peers=world.has_peers, merges=merges)
+        finish_outside = _begin_outside(values, executor, has_peers=has_peers, merges=merges)
 
     def finish() -> list[tf.IndexedSlices]:
         # The rows need the whole backward pass. Sent as early as possible, they would pull it into

@@ -27,22 +27,6 @@ from tfdist.state.random_states import mark_as_unseeded, random_state, set_rando
 from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
-HAS_XLA_COLLECTIVES = tf.__version__.startswith("2.22.")
-"""The XLA of 2.19 crashes on a step with several buckets, and other versions have not run one."""
-_SCHEDULER_FLAG = "--xla_gpu_enable_latency_hiding_scheduler"
-
-
-def overlap_collectives_in_xla() -> None:
-    """Turns on XLA's latency-hiding scheduler, unless the user has decided on it.
-
-    The default one may start an all-reduce only when its result is needed. XLA reads its flags only
-    once, so this does nothing after TensorFlow has started.
-    """
-    flags = os.environ.get("XLA_FLAGS", "").strip()
-    names_a_file = flags and not flags.startswith("-")
-    if HAS_XLA_COLLECTIVES and _SCHEDULER_FLAG not in flags and not names_a_file:
-        os.environ["XLA_FLAGS"] = f"{flags} {_SCHEDULER_FLAG}=true".strip()
-
 
 def prepare_tensorflow(processes: int) -> None:
     """Configures TensorFlow for a host with this many ranks.

@@ -33,30 +33,6 @@ def plan_gradients(
     )
 
 
-def plan_even_buckets(
-    sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES
-) -> list[list[int]]:
-    """Plans as `plan_gradients`, but adds tiny buckets, such as a bias, to the previous one.
-
-    This is for all-reduces inside XLA, of which each overlaps only with computing the next bucket.
-
-    Example:
-        >>> plan_even_buckets([2**24, 4, 2**24], ["float32"] * 3)
-        [[2, 1], [0]]
-    """
-    tiny_bytes = full_bytes(sum(sizes_bytes), fusion_bytes) // 16
-    buckets: list[list[int]] = []
-    planned = plan_gradients(sizes_bytes, dtypes, fusion_bytes)
-    for bucket in planned:
-        # No computation overlaps with the last bucket, so a tiny last bucket is not merged.
-        is_tiny = sum(sizes_bytes[i] for i in bucket) < tiny_bytes and bucket is not planned[-1]
-        if is_tiny and buckets and dtypes[buckets[-1][0]] == dtypes[bucket[0]]:
-            buckets[-1] += bucket
-        else:
-            buckets.append(bucket)
-    return buckets
-
-
 def plan_large_buckets(
     sizes_bytes: Sequence[int],
     dtypes: Sequence[str],

@@ -20,16 +20,15 @@ def run_with_xla(
     *,
     is_repeatable: bool,
 ) -> StepResults:
-    """Has XLA compile compute and update, and on GPUs the exchange too if it can."""
+    """Has XLA compile compute and update, in segments between the collectives."""
     notes = graph_state()
     repeated: list[str] = []
 
     def traced() -> StepResults:
         step.restart()
-        with context.group.reducing_in_xla() as in_xla:
-            outputs, logs = run_phases()
+        outputs, logs = run_phases()
         if is_compiled_for_gpus():
-            step.record_compilation(in_xla)
+            step.record_compilation()
         if type(outputs) is dict:
             # XLA would copy each value that is returned twice.
             repeated.extend(name for name in logs if outputs.get(name) is logs[name])

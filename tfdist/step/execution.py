@@ -161,8 +161,6 @@ class StepExecution:
         runner = self._runner
         step = self._step
         self._needs_dummies = may_need_dummies(step, self._shards, runner.group, is_analyzed=True)
-        # Each rank decides whether it traces this in a nested function, where XLA cannot reduce.
-        runner.group.stop_reducing_in_xla()
         replica = StepReplica(
             runner.context, step, runner.inputs, runner.replica_count_reads, runner.all_reduce
         )

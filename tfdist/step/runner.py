@@ -487,7 +487,6 @@ class StepRunner:
             owners,
             merges_slices=step.merges_slices,
             has_global_batch=step.has_global_batch,
-            is_partitioned=self.has_global_outputs,
         )
 
     def _reducer_state(self, step: Step) -> ReducerState:

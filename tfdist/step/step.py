@@ -8,7 +8,6 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.model_code import has_custom_step, may_merge_slices
-from tfdist.comm.in_xla.collectives import XlaCollectives
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.step.agreement.checker import StepComparison
 from tfdist.step.batch_shard import BatchShard
@@ -139,12 +138,9 @@ class Step:
         self._shapes.append(f"gathered {dtype.name}")
         self._describe()
 
-    def record_compilation(self, in_xla: XlaCollectives | None) -> None:
-        """Lets the barrier catch a rank that would send its messages by another communicator."""
-        if in_xla is not None and in_xla.num_messages:
-            details = [f"with {in_xla.num_messages} all-reduces inside XLA", *in_xla.notes]
-            self._description = ", ".join([self._description, *details])
-        elif self._shapes:
+    def record_compilation(self) -> None:
+        """Lets the barrier catch a rank whose step is uncompiled, and so has other buckets."""
+        if self._shapes:
             self._description += ", in compiled segments"
 
     def enter_barrier(self) -> str:

@@ -36,7 +36,6 @@ from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
 from tfdist.strategy.options import Options
 from tfdist.strategy.preflight import versions
-from tfdist.strategy.xla_collectives import find_xla_fallback_reason
 from tfdist.sync.base import create_deferred, eager_arguments, Sync
 from tfdist.sync.federated_averaging import FederatedAveraging
 from tfdist.sync.policies.registry import policy_for
@@ -98,23 +97,11 @@ def assemble(options: Options) -> Assembly:
         }
     )
     sync = _sync_in_effect(options, topology.size, backend)
-    xla_fallback_reason = find_xla_fallback_reason(
-        devices,
-        coordinator,
-        options.algorithm,
-        {
-            "compression": options.compressor != "none" and topology.num_hosts > 1,
-            "sharding": bool(groups),
-            "a pipeline": bool(options.pipelined),
-            "a sync policy": sync is not None,
-        },
-    )
     reduction = Reduction(
         options.algorithm,
         options.compressor,
         options.fusion_bytes,
         [] if options.shard_weights else groups,
-        is_in_xla=xla_fallback_reason is None,
     )
     executor = create_executor(communicator, coordinator, devices, reduction)
     if sync is not None:
@@ -168,7 +155,7 @@ def assemble(options: Options) -> Assembly:
         coordinator,
         devices,
         settings,
-        _report_path(devices, backend, options, control.rank, xla_fallback_reason),
+        _report_path(devices, backend, options, control.rank),
     )
 
 
@@ -262,9 +249,7 @@ def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
     return devices._replace(path=devices.path._replace(reason=reason))
 
 
-def _report_path(
-    devices: Devices, backend: Backend, options: Options, rank: int, xla_fallback_reason: str | None
-) -> str:
+def _report_path(devices: Devices, backend: Backend, options: Options, rank: int) -> str:
     """Returns how gradients travel. Rank 0 logs it, unless the job has a single CPU."""
     on_host = ["what the ranks of a pipeline exchange"] if options.pipelined > 1 else []
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
@@ -285,10 +270,6 @@ def _report_path(
     ):
         on_host.append("the first of the two compressed messages of a bucket")
     is_slow, line = describe_path(devices, backend.name, options.algorithm, on_host)
-    if xla_fallback_reason is None:
-        line += " Compiled steps all-reduce inside XLA."
-    elif xla_fallback_reason:
-        line += f" Compiled steps run in segments, because of {xla_fallback_reason}."
     if rank == 0 and is_slow:
         _log.warning("%s", line)
     elif rank == 0 and not is_child_of_rank(os.environ):

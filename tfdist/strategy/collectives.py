@@ -15,7 +15,6 @@ from tfdist.comm.backends.device.watched import WatchedBackend
 from tfdist.comm.compute_threads import has_one_inter_op_thread
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.executor import Executor
-from tfdist.comm.in_xla.collectives import create_xla_group
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
@@ -46,7 +45,6 @@ class Reduction(NamedTuple):
     compression: str | PowerSGD
     fusion_bytes: int
     shard_groups: list[tuple[int, ...]]
-    is_in_xla: bool = False
 
 
 def create_executor(
@@ -71,8 +69,8 @@ def create_executor(
         and options.algorithm in _ON_DEVICES
         and not backend.is_alone
     )
-    everyone = None
     if is_on_devices:
+        everyone = None
         if collectives is not None and path.connects:
             backend = DeviceBackend(backend, collectives, control.rank)
             everyone = collectives.group(devices.replicas, topology.num_replicas)
@@ -109,8 +107,6 @@ def create_executor(
     executor.elastic_reducer = elastic
     executor.local = local
     executor.host_reducer = by_host
-    if options.is_in_xla and everyone is not None and isinstance(backend, DeviceBackend):
-        executor.xla_group = create_xla_group(everyone, backend.position)
     # On the CPUs of one host, an all-reduce takes the cores that it would overlap with.
     may_overlap = topology.num_hosts > 1 or bool(local.first)
     executor.overlaps = may_overlap and os.environ.get(NCCL_OVERLAP) != "0"

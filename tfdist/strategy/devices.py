@@ -19,14 +19,14 @@ from tfdist.cluster.devices import (
     short_name,
 )
 from tfdist.cluster.driver import expects_gpus
-from tfdist.cluster.launch import COLLECTIVES, local_slot, XLA_COLLECTIVES
+from tfdist.cluster.launch import COLLECTIVES, local_slot
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.coordinator import Coordinator
 from tfdist.errors import UnsupportedError
-from tfdist.integration.tensorflow_settings import overlap_collectives_in_xla, prepare_tensorflow
+from tfdist.integration.tensorflow_settings import prepare_tensorflow
 from tfdist.strategy.checks import check_same_device_type
 from tfdist.strategy.gradient_path import choose_path, GradientPath
 from tfdist.strategy.tensorflow_cluster import connect_cluster, is_cluster_connected
@@ -114,8 +114,6 @@ def agree_on_devices(
         "HierarchicalStrategy",
         {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}},
     )
-    if on_gpus and path.connects and len(names) == 1 and os.environ.get(XLA_COLLECTIVES) != "0":
-        overlap_collectives_in_xla()
     if path.connects and not is_connected:
         connect_cluster(control, backend.hosts or hosts)
     coordinator.monitor.aborts_on_lost_rank = path.connects

@@ -28,7 +28,6 @@ from tfdist.strategy.checks import (
     warn_of_idle_replicas,
     warn_of_keras_distribution,
 )
-from tfdist.strategy.xla_collectives import check_xla_reduction
 
 
 class Preflight:
@@ -46,7 +45,6 @@ class Preflight:
         self._coordinator = coordinator
         self._settings = settings
         self._reduction_checked = False
-        self._is_xla_unchecked = runner.group.reduces_in_xla
 
     def before_fit(self, arguments: dict[str, object]) -> None:
         """Gives all ranks the same seeds, unless each has data of its own."""
@@ -125,9 +123,6 @@ class Preflight:
             self._reduction_checked = True
             if not runner.group.is_joining:  # the others have done so
                 check_reduction(self._strategy)
-        if self._is_xla_unchecked and call is not None and call.model.jit_compile:
-            self._is_xla_unchecked = False
-            check_xla_reduction(runner.group)
         if not runner.runs_directly(call):
             gather = functools.partial(self._coordinator.gather, "compare uses of the size")
             runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)

@@ -15,7 +15,7 @@ from tensorflow.python.ops import control_flow_ops
 
 from tfdist.errors import CompilationError
 from tfdist.xla.placement import Input, PlacedGraph, short_name
-from tfdist.xla.rewriting import LEADING_SEGMENT, rewrite, SEGMENT, WITH_COLLECTIVES
+from tfdist.xla.rewriting import LEADING_SEGMENT, rewrite, SEGMENT
 from tfdist.xla.scopes import XlaInfo
 
 _log = logging.getLogger(__name__)
@@ -36,9 +36,11 @@ def run_compiled(
 ) -> _Result:
     """Traces `step`, and calls it in the current graph, compiled.
 
-    XLA compiles for one device, and runs no collectives but those of `tfdist.comm.in_xla`. So the
-    traced graph is cut at all others, and each part becomes a compiled function. That needs nothing
-    of the step's code, which may be the user's and have several optimizers.
+    The traced graph is cut at its collectives, and each part becomes a compiled function. That
+    needs nothing of the step's code, which may be the user's and have several optimizers.
+
+    No collective may be compiled: TensorFlow starts a thread at each run of an XLA program that has
+    one, and that thread sleeps for 1,000 s.
 
     Args:
         step: Runs all local replicas.
@@ -52,7 +54,6 @@ def run_compiled(
     """
     graph = _trace(step, devices)
     placed = place(graph, devices)
-    _drop_host_tokens(placed)
     if any("GPU" in device for device in devices):
         placed.leave_out_final_wait()
     unsupported = {op.type: op.name for op in placed.unsupported()}
@@ -90,16 +91,6 @@ def place(graph: tf.Graph, devices: Sequence[str]) -> PlacedGraph:
     return PlacedGraph(graph, inputs, replicas, replicas[0])
 
 
-def _drop_host_tokens(graph: PlacedGraph) -> None:
-    """Leaves each all-reduce only its first ordering token, since XLA takes no host variable.
-
-    Tracing has already turned the tokens into control edges.
-    """
-    for op, placed in graph.operations.items():
-        if placed.is_collective and op.type == "CollectiveReduceV2":
-            op._update_input(len(op.inputs) - 1, op.inputs[-2])
-
-
 def structured_like(
     graph: tf.Graph, outputs: Sequence[tf.Tensor]
 ) -> tf.types.experimental.TensorLike:
@@ -121,11 +112,6 @@ def is_compiler_failure(error: tf.errors.OpError, *, is_harmless: bool = False) 
     """
     prefix = LEADING_SEGMENT if is_harmless else SEGMENT
     return prefix in error.message and ("tf2xla" in error.message or "XLA" in error.message)
-
-
-def has_failed_with_collectives(error: tf.errors.OpError) -> bool:
-    """Returns whether the segment that has failed to compile holds all-reduces."""
-    return LEADING_SEGMENT + WITH_COLLECTIVES in error.message
 
 
 def _guarded_kinds(jit: Jit) -> list[str]:

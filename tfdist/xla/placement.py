@@ -10,7 +10,7 @@ from tensorflow.python.framework import kernels
 
 from tfdist.graph.op_types import CONTROL_FLOW
 from tfdist.graph.traversal import function_names, needed_operations
-from tfdist.xla.scopes import is_compiled_collective, Outside, reason_of
+from tfdist.xla.scopes import Outside, reason_of
 
 # The shapes of their results depend on values.
 _DYNAMIC = frozenset(
@@ -63,7 +63,6 @@ class Placed:
         bodies: The placed functions that it calls, by name.
         is_cut: Whether these are compiled in segments of their own.
         is_unsupported: Whether it is the user's, and XLA cannot compile it.
-        is_collective: Whether it belongs to an all-reduce inside XLA.
     """
 
     op: tf.Operation
@@ -73,7 +72,6 @@ class Placed:
     bodies: dict[str, "PlacedGraph"] = dataclasses.field(default_factory=dict)
     is_cut: bool = False
     is_unsupported: bool = False
-    is_collective: bool = False
 
 
 class PlacedGraph:
@@ -156,15 +154,7 @@ class PlacedGraph:
 
     def _place(self, op: tf.Operation) -> Placed:
         node = op.node_def
-        placed = Placed(
-            op,
-            node,
-            self._device_of(op),
-            reason_of(node),
-            is_collective=is_compiled_collective(node),
-        )
-        if placed.is_collective:
-            return placed
+        placed = Placed(op, node, self._device_of(op), reason_of(node))
         self._variables.update(
             (output.name, placed.device) for output in op.outputs if output.dtype == tf.resource
         )
@@ -258,28 +248,6 @@ def _needs_cut(placed: Placed) -> bool:
             if inner.reason is not None or inner.device not in (None, placed.device):
                 return True
     return False
-
-
-def has_dynamic_shape(tensor: tf.Tensor) -> bool:
-    """Returns whether a tensor may have a shape that depends on the values of a batch."""
-    return any(map(_is_dynamic, needed_operations(tensor.graph, [tensor.op])))
-
-
-def needs_unsupported_operation(tensor: tf.Tensor) -> bool:
-    """Returns whether a tensor depends on an operation of the user's that XLA lacks on GPUs."""
-    for op in needed_operations(tensor.graph, [tensor.op]):
-        if op.inputs and op.type not in CONTROL_FLOW and "CPU" not in op.device:
-            node = op.node_def
-            if reason_of(node) is None and not _can_compile(op, node, "GPU"):
-                return True
-    return False
-
-
-def _is_dynamic(op: tf.Operation) -> bool:
-    if op.type in _DYNAMIC or reason_of(op.node_def) is Outside.DYNAMIC:
-        return True
-    bodies = [op.graph._get_function(name).graph for name in _functions_of(op)]
-    return any(_is_dynamic(inner) for body in bodies for inner in body.get_operations())
 
 
 def _is_noise(op: tf.Operation) -> bool:

@@ -55,7 +55,7 @@ def _is_pure(placed: Placed) -> bool:
     has_handles = any(
         tensor.dtype in (tf.resource, tf.variant) for tensor in (*op.inputs, *op.outputs)
     )
-    return not (op._is_stateful or placed.bodies or has_handles or placed.is_collective)
+    return not (op._is_stateful or placed.bodies or has_handles)
 
 
 def _cost(op: tf.Operation) -> Cost | None:

@@ -9,17 +9,9 @@ from tensorflow.core.framework.function_pb2 import FunctionDef
 
 from tfdist.xla.control_edges import relay_control_edges
 from tfdist.xla.fallback import can_guard, guard, merged_result, MUST_COMPILE
-from tfdist.xla.overlap import start_all_reduces_early
 from tfdist.xla.placement import Placed, PlacedGraph
 from tfdist.xla.screening import unverified_operation
-from tfdist.xla.segments import (
-    controls_of,
-    find_segments,
-    has_collectives,
-    inputs_of,
-    Segment,
-    unique,
-)
+from tfdist.xla.segments import controls_of, find_segments, inputs_of, Segment, unique
 
 SEGMENT = "tfdist_segment"
 LEADING_SEGMENT = "tfdist_segment_leading"
@@ -27,8 +19,6 @@ LEADING_SEGMENT = "tfdist_segment_leading"
 
 If a leading one fails to compile, the step has changed nothing yet.
 """
-WITH_COLLECTIVES = "_collectives"
-"""What follows that in the name of one with all-reduces."""
 
 
 class _Call(NamedTuple):
@@ -60,25 +50,14 @@ def rewrite(
     It and those that it calls are added to `functions`. Segments of the `guarded_kinds`, which are
     `SEGMENT` or `LEADING_SEGMENT`, run uncompiled if the compiler fails on them.
     """
-
-    def plan(*, isolates_collectives: bool) -> tuple[list[_Call], set[tf.Operation]]:
-        pairs = find_segments(graph, compiles=compiles, isolates_collectives=isolates_collectives)
-        late = _after_segments(graph, [own for own, _ in pairs]) if leads else set(graph.operations)
-        planned = []
-        for own, repeated in pairs:
-            kind = SEGMENT if any(placed.op in late for placed in own) else LEADING_SEGMENT
-            needs_guard = (
-                kind in guarded_kinds
-                and any(not placed.is_collective for placed in own)
-                and unverified_operation(repeated + own) is not None
-            )
-            planned.append(_Call(own, repeated + own, kind, needs_guard))
-        return planned, late
-
-    segments, late = plan(isolates_collectives=False)
-    # Each rank tries a guarded segment alone, so it must not communicate.
-    if any(segment.needs_guard and has_collectives(segment.own) for segment in segments):
-        segments, late = plan(isolates_collectives=True)
+    pairs = find_segments(graph) if compiles else []
+    late = _after_segments(graph, [own for own, _ in pairs]) if leads else set(graph.operations)
+    segments = []
+    for own_operations, repeated in pairs:
+        operations = repeated + own_operations
+        kind = SEGMENT if any(placed.op in late for placed in own_operations) else LEADING_SEGMENT
+        needs_guard = kind in guarded_kinds and unverified_operation(operations) is not None
+        segments.append(_Call(own_operations, operations, kind, needs_guard))
 
     inside = {placed.op for segment in segments for placed in segment.own}
     rest = [
@@ -105,9 +84,8 @@ def rewrite(
         own = {placed.op for placed in segment.own}
         inputs = inputs_of(segment.operations)
         results = unique(tensor for tensor in used if tensor.op in own)
-        kind = segment.kind + (WITH_COLLECTIVES if has_collectives(segment.own) else "")
         function = _Function(graph, inputs, segment.operations).build(
-            results, [op for op in effects if op in own], functions, kind
+            results, [op for op in effects if op in own], functions, segment.kind
         )
         name = f"segment_{number}"
         outer.names.update(dict.fromkeys(own, name))
@@ -291,7 +269,6 @@ class _Function:
         if compiles:
             definition.attr[MUST_COMPILE].b = True
             definition.attr["_noinline"].b = True
-            start_all_reduces_early(definition)
         else:
             relay_control_edges(definition)
         digest = hashlib.sha256(definition.SerializeToString(deterministic=True)).hexdigest()[:16]

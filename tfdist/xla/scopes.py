@@ -10,7 +10,6 @@ import tensorflow as tf
 from tfdist.attached import Field, Record
 
 _ATTRIBUTE = "_tfdist_outside_xla"
-_COLLECTIVE = "_tfdist_xla_collective"
 WAITS_FOR_GPU = "_tfdist_waits_for_gpu"
 """The attribute of a boundary at which the host waits until the GPU has run the segment."""
 
@@ -68,25 +67,6 @@ def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextMan
     if outer and outer.i == Outside.DYNAMIC:
         return graph._attr_scope({_ATTRIBUTE: outer})
     return graph._attr_scope({_ATTRIBUTE: tf.compat.v1.AttrValue(i=reason)})
-
-
-def is_outside_xla() -> bool:
-    """Returns whether a scope of `outside_xla` is open in the current graph."""
-    return _ATTRIBUTE in tf.compat.v1.get_default_graph()._attr_scope_map
-
-
-def compiled_collective() -> contextlib.AbstractContextManager[None]:
-    """Marks the operations of an all-reduce that only XLA may run.
-
-    Uncompiled, it would use another communicator than its peers.
-    """
-    graph = tf.compat.v1.get_default_graph()
-    return graph._attr_scope({_COLLECTIVE: tf.compat.v1.AttrValue(b=True)})
-
-
-def is_compiled_collective(node: tf.compat.v1.NodeDef) -> bool:
-    """Returns whether an operation was created in `compiled_collective`."""
-    return _COLLECTIVE in node.attr
 
 
 def reason_of(node: tf.compat.v1.NodeDef) -> Outside | None:

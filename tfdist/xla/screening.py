@@ -58,7 +58,7 @@ def _scan(operations: Iterable[Placed], computed: set[str]) -> tf.Operation | No
         op = placed.op
         if op.type in READS_SHAPE_ONLY:
             continue
-        if not placed.is_collective and not _is_routine(op, computed):
+        if not _is_routine(op, computed):
             return op
 
         for body in placed.bodies.values():

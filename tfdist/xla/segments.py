@@ -18,23 +18,13 @@ _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 Segment = list[Placed]
 
 
-def find_segments(
-    graph: PlacedGraph, *, compiles: bool = True, isolates_collectives: bool = False
-) -> list[tuple[Segment, Segment]]:
-    """Returns the operations of each segment, and those of earlier segments that it repeats.
-
-    Args:
-        graph: The step, or a function that it calls.
-        compiles: If False, only the all-reduces inside XLA are compiled.
-        isolates_collectives: Whether these get segments of their own, so that any other segment
-            can run uncompiled.
-    """
-    segments = _group(graph, compiles=compiles, isolates_collectives=isolates_collectives)
+def find_segments(graph: PlacedGraph) -> list[tuple[Segment, Segment]]:
+    """Returns the operations of each segment, and those of earlier segments that it repeats."""
+    segments = _group(graph)
     repeated = []
     earlier: Segment = []
     for segment in segments:
-        is_isolated = all(placed.is_collective for placed in segment)
-        may_repeat = earlier and not is_isolated and _is_worth_compiling(segment)
+        may_repeat = earlier and _is_worth_compiling(segment)
         repeated.append(repeated_operations(graph, segment, earlier) if may_repeat else [])
         earlier += segment
 
@@ -44,12 +34,7 @@ def find_segments(
     return [(own, copies) for own, copies in pairs if _is_worth_compiling(own)]
 
 
-def has_collectives(segment: Iterable[Placed]) -> bool:
-    """Returns whether any operation belongs to an all-reduce inside XLA."""
-    return any(placed.is_collective for placed in segment)
-
-
-def _group(graph: PlacedGraph, *, compiles: bool, isolates_collectives: bool) -> list[Segment]:
+def _group(graph: PlacedGraph) -> list[Segment]:
     operations = [placed for placed in graph.operations.values() if placed.op.type != "Const"]
     index = {placed.op: number for number, placed in enumerate(operations)}
     needs = []
@@ -59,17 +44,10 @@ def _group(graph: PlacedGraph, *, compiles: bool, isolates_collectives: bool) ->
     outside = {placed for placed in operations if placed.reason is not None}
     outside.update(_repeated_slices(graph))
     outside.update([placed for placed in operations if _is_size_for_host(graph, placed)])
-    if not compiles:
-        outside = {placed for placed in operations if not placed.is_collective}
-
-    def device_of(placed: Placed) -> str | None:
-        if isolates_collectives and placed.is_collective:
-            return f"collectives of {placed.device}"
-        return None if placed in outside else placed.device
 
     def plan(early: Collection[Placed] = ()) -> list[Segment]:
         nodes = [
-            Node(needed, device_of(placed))
+            Node(needed, None if placed in outside else placed.device)
             for placed, needed in zip(operations, needs, strict=True)
         ]
         # A consumer outside of XLA keeps an operation in the first segment that it can be in.
@@ -181,8 +159,6 @@ def _without_shared_reads(segment: Segment, shared: set[tf.Operation]) -> Segmen
 
 
 def _is_worth_compiling(segment: Segment) -> bool:
-    if has_collectives(segment):
-        return True
     work = [placed for placed in segment if placed.op.type not in _FREE]
     has_matrices = any(
         output.shape.rank not in (0, 1) for placed in work for output in placed.op.outputs

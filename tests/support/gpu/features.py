@@ -1,7 +1,7 @@
 """Training runs on GPUs, and checks of their compilation and gradient transfers."""
 
 from tests.gpu.cases import CASES, Reference
-from tests.gpu.launch import HAS_XLA_COLLECTIVES, in_plain_process, on_cpus
+from tests.gpu.launch import in_plain_process, on_cpus
 from tests.gpu.tracing import sizes
 from tests.gpu.training import (
     distribute,
@@ -18,24 +18,6 @@ GRADIENT_BYTES = 4 * OUTPUTS
 Scalars and indices are smaller.
 """
 SAMPLE_BYTES = {4 * 64, 4 * OUTPUTS}
-ONE_PROGRAM = (
-    "plain",
-    "adamw",
-    "convolutions",
-    "sync_batch_norm",
-    "batch_norm",
-    "partitioned_batch_norm",
-    "steps_per_execution",
-    "custom_step",
-    "custom_loop",
-    "float16",
-    "float16_norm_buckets",
-    "bfloat16",
-    "hierarchical_lars",
-    "embeddings",
-    "embeddings_sgd",
-)
-"""The cases whose products, all-reduces and updates are one XLA program on 2x1."""
 
 
 def layout_of(name, launcher="tensorflow"):
@@ -51,14 +33,7 @@ def train_on_rank(name, layout, mode):
         result = train(CASES[name], tfdist, jit_compile=mode != "graph")
     if mode != "graph":
         assert_compiled(traces)
-    if name in ONE_PROGRAM and reduces_in_xla(layout, mode):
-        assert_one_program(traces)
     return result
-
-
-def reduces_in_xla(layout, mode):
-    is_supported = HAS_XLA_COLLECTIVES and layout.devices == 1 and layout.launcher != "horovod"
-    return is_supported and mode in ("xla", "capability_90")
 
 
 def operations_of(segment):
@@ -71,13 +46,10 @@ def assert_compiled(traces):
     assert any(work & operations_of(segment) for segment in traces.segments().values())
     assert not traces.failures
     assert not traces.uncompiled_steps
-
-
-def assert_one_program(traces):
-    work = {"MatMul", "CollectiveReduceV2", "AssignVariableOp"}
-    assert not {"MatMul", "CollectiveReduceV2"} & traces.uncompiled()
-    for segment in traces.segments(1).values():  # trace 0 is the start-up check
-        assert work & operations_of(segment) in (work, set()), list(traces.segments(1))
+    # TensorFlow would start a thread at each run of such a segment.
+    assert not any(
+        "Collective" in name for part in traces.segments().values() for name in operations_of(part)
+    )
 
 
 def train_alone(name):

@@ -16,12 +16,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.step.context import JitInfo, StepContext
 from tfdist.step.runner import runner_of
-from tfdist.xla.compiler import (
-    caller_repeats_step,
-    has_failed_with_collectives,
-    is_compiler_failure,
-    Jit,
-)
+from tfdist.xla.compiler import caller_repeats_step, is_compiler_failure, Jit
 
 StepFunction: TypeAlias = Callable[[object], object]
 """Runs one step on a batch."""
@@ -172,25 +167,23 @@ def with_fallback(
     """Wraps a step to fall back from XLA under "auto".
 
     If the compiler fails on the forward or backward pass of the first step, that step is repeated
-    without XLA, and later steps run without it too. A program with all-reduces holds the update as
-    well, so it is first repeated in segments that fall back one by one.
+    without XLA, and later steps run without it too.
 
     All ranks compile the same first graph, so all fail, and before any of them has sent a
     gradient. A later batch may have a new shape on some ranks only, and the others would wait in
     the all-reduce while those repeat the step.
     """
     has_run = False
-    guards_segments = False
 
     def call(batch: object) -> object:
-        nonlocal step, has_run, guards_segments
+        nonlocal step, has_run
         is_first = not has_run
         has_run = True
         if is_first and requested_jit() == "auto" and tf.executing_eagerly():
             # Otherwise a failure could cancel the barrier on some ranks, and not on others.
             context.group.forget_evenness()
         # Within a traced loop of steps, the error does not reach this function.
-        token = caller_repeats_step.set(tf.executing_eagerly() and not guards_segments)
+        token = caller_repeats_step.set(tf.executing_eagerly())
         try:
             return step(batch)
         except tf.errors.OpError as error:
@@ -200,15 +193,10 @@ def with_fallback(
                 or not is_compiler_failure(error, is_harmless=True)
             ):
                 raise
-            guards_segments = has_failed_with_collectives(error) and not guards_segments
             reason = error.message.strip().splitlines()[0][:200]
         finally:
             caller_repeats_step.reset(token)
 
-        if guards_segments:
-            step = retraced()
-            has_run = False
-            return call(batch)
         context.log_fallback(f"XLA has failed to compile it ({reason})")
         step = functools.partial(_call_with, False, retraced())
         return step(batch)

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 
 from tfdist._compat.calls import Call
 from tfdist.attached import Field, Record
-from tfdist.comm.process_group import group_of, is_ours
+from tfdist.comm.process_group import is_ours
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size, takes_arrays
 from tfdist.step.runner import runner_of
@@ -41,17 +41,12 @@ def step_function_for(call: Call) -> Iterator[None]:
     model = call.model
     strategy = model.distribute_strategy
     name = _FUNCTIONS.get(call.method)
-    if name is None or not is_ours(strategy):
-        yield
-        return
-    is_partitioned = not runner_of(strategy).runs_directly(call)
-    # Sparse gradients are reduced inside XLA only for a global batch.
-    if not is_partitioned and not (call.method == "fit" and group_of(strategy).reduces_in_xla):
+    if name is None or not is_ours(strategy) or runner_of(strategy).runs_directly(call):
         yield
         return
 
     kind: Hashable = is_per_rank(call.arguments.get("x"))
-    if is_partitioned and not kind:
+    if not kind:
         kind = (nominal_size(call) == 1, takes_arrays(call), declared_sizes(call))
     functions = _ModelInfo(model).step_functions.setdefault(name, _Functions(kind))
     # `compile`, callbacks and recovery discard only the function in use.

@@ -41,11 +41,6 @@ class DeviceBackend(Backend):
     def host(self) -> Backend:
         return self._host
 
-    @property
-    def position(self) -> int:
-        """This rank's position in TensorFlow's groups of the first devices of all ranks."""
-        return self._world.position
-
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         # The host would wait for a reshaped bucket once more, after waiting for its segment.
         flat = [x if x.shape.rank == 1 else tf.reshape(x, [-1]) for x in tensors]

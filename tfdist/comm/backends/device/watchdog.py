@@ -33,21 +33,16 @@ class _Progress(NamedTuple):
 
     started: int
     pending: int
-    is_in_step: int
 
 
 class Watchdog:
     """A thread that aborts a collective which does not finish.
 
-    TensorFlow's own time-out would start a thread for each call.
+    TensorFlow's own time-out would start a thread for each call, which sleeps for the whole time.
 
     The graph notes in host variables that a collective's inputs are ready, and that it has
     finished. Only control edges lead to these notes, and no device waits for them. A rank waits for
     a busy peer in the barrier, before the first note.
-
-    Collectives inside XLA cannot be noted, so their whole step is. Its time includes this rank's
-    compilation, which must not count. Only waiting for other ranks blocks the GPU's stream, so the
-    time-out is for reading a variable from the GPU.
     """
 
     def __init__(self) -> None:
@@ -55,8 +50,6 @@ class Watchdog:
         self._numbers: dict[str, int] = {}  # of the collectives' names, from 1
         self._started = host_variable(0, tf.int64)
         self._pending = host_variable(0, tf.int64)
-        self._is_in_step = host_variable(0, tf.int64)
-        self._gpu_variable: tf.Variable = None
         self._eager_threads: set[int] = set()
         threading.Thread(target=self._run, daemon=True, name="tfdist-collective-watchdog").start()
 
@@ -78,16 +71,6 @@ class Watchdog:
         _note(tf.raw_ops.AssignVariableOp, self._pending, 0, tf.nest.flatten(result))
         return result
 
-    def begin_step(self, after: Sequence[tf.Tensor], gpu_variable: tf.Variable) -> None:
-        """Notes the start of a step with collectives inside XLA, given a variable on its GPU."""
-        self._gpu_variable = gpu_variable
-        _note(tf.raw_ops.AssignAddVariableOp, self._started, 1, after)
-        _note(tf.raw_ops.AssignVariableOp, self._is_in_step, 1, after)
-
-    def end_step(self, after: Sequence[tf.Operation]) -> None:
-        """Notes that the collectives inside XLA have finished."""
-        _note(tf.raw_ops.AssignVariableOp, self._is_in_step, 0, after)
-
     def _calls(self) -> set[FrameType]:
         """Returns the calls into TensorFlow that are running.
 
@@ -102,7 +85,7 @@ class Watchdog:
 
     def _progress(self) -> _Progress:
         with tf.device("CPU:0"):
-            notes = self._started, self._pending, self._is_in_step
+            notes = self._started, self._pending
             return _Progress(*(int(note.numpy()) for note in notes))
 
     def _run(self) -> None:
@@ -115,32 +98,15 @@ class Watchdog:
         """Returns once the pending collective, if there is one, has finished or was aborted."""
         time.sleep(_POLL_S)  # before it holds any frame, whose tensors would outlive their step
         calls = self._calls()
-
-        def lasts(duration_s: float, is_waiting: Callable[[], bool] = lambda: True) -> bool:
-            """Waits, and returns whether the job has made no progress meanwhile."""
-            waited_s = 0.0
-            while calls & self._calls() and self._progress() == progress and is_waiting():
-                waited_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
-                if waited_s > duration_s:
-                    return True
-                time.sleep(_POLL_S)
-            return False
-
-        if not self.timeout_s:
+        if not self.timeout_s or not progress.pending:
             return
-        if progress.pending:
-            if lasts(self.timeout_s):
+        waited_s = 0.0
+        while calls & self._calls() and self._progress() == progress:
+            waited_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
+            if waited_s > self.timeout_s:
                 self._abort(list(self._numbers)[progress.pending - 1], calls)
-        elif progress.is_in_step:
-            while lasts(max(self.timeout_s / 10, _POLL_S)):
-                reader = threading.Thread(target=self._read_gpu, daemon=True)
-                reader.start()
-                if lasts(self.timeout_s, reader.is_alive):
-                    self._abort("inside XLA", calls)
-
-    def _read_gpu(self) -> None:
-        with tf.device(self._gpu_variable.device):
-            self._gpu_variable.numpy()
+                return
+            time.sleep(_POLL_S)
 
     def _abort(self, name: str, calls: set[FrameType]) -> None:
         message = (
@@ -149,7 +115,7 @@ class Watchdog:
             f"if it is only slow, raise {TIMEOUT}, or set it to 0."
         )
         _log.error("%s", message)
-        # Horovod's and XLA's operations cannot be aborted, and NCCL's abort may block. This timer
+        # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer
         # does not need the interpreter's lock.
         faulthandler.dump_traceback_later(_EXIT_AFTER_S, exit=True, file=_STDERR)
         context.context().abort_collective_ops(tf.errors.DEADLINE_EXCEEDED, message)

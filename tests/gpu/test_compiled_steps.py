@@ -1,7 +1,6 @@
-"""All-reduces inside the compiled step: their order, their bytes, and where they are used."""
+"""Compiled steps on GPUs: their messages, and ranks or GPUs that compile differently."""
 
 import os
-from unittest import mock
 
 import keras
 import numpy as np
@@ -10,14 +9,13 @@ import tensorflow as tf
 
 import tfdist
 from tests.gpu import tracing
-from tests.gpu.launch import needs_emulator, needs_xla_collectives, on_gpus
+from tests.gpu.launch import needs_emulator, on_gpus
+from tests.support.gpu.features import assert_compiled
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
 from tests.xla.programs import recording
-from tfdist.cluster.launch import XLA_COLLECTIVES
 from tfdist.errors import RankMismatchError
 
-pytestmark = needs_xla_collectives
 TWO_RANKS = Layout(2, 1, "tensorflow")
 WIDTH = 32
 LAYER_BYTES = 4 * WIDTH * WIDTH
@@ -50,24 +48,13 @@ def check_order():
     # The shards differ, so the ranks compile different programs.
     step = last_step(dense_model(), np.ones((66, WIDTH), "float32"), 33)
     loss_bytes = 8
-    assert tracing.sizes(step, "nccl") == [LAYER_BYTES + loss_bytes, *[LAYER_BYTES] * 3, 4]
-
-    products = [event.last_kernel for event in step if event.detail == "gemm"]
-    calls = [event for event in step if event.kind == "nccl"]
-    for bucket, call in enumerate(calls[: NUM_LAYERS - 1]):
-        # It does not wait for the gradient of the next layer's weights.
-        awaited = sum(product <= call.last_kernel for product in products)
-        assert awaited <= NUM_LAYERS + 2 + 2 * bucket
-
-    ids = [event.detail.split()[0] for event in tracing.events() if event.kind == "nccl_init"]
-    assert len(ids) == len(set(ids)), "NCCL can create only one communicator from an id"
+    bucket_bytes = LAYER_BYTES + 4  # a zero keeps a bucket from being empty
+    assert tracing.sizes(step, "nccl") == [bucket_bytes + loss_bytes, *[bucket_bytes] * 3]
 
 
 @needs_emulator
-@pytest.mark.smoke
-def test_buckets_keep_their_order_and_start_within_the_backward_pass(capsys):
+def test_ranks_with_different_programs_send_the_same_buckets():
     on_gpus(TWO_RANKS, check_order)
-    assert "iota" not in capsys.readouterr().out  # XLA's complaint about device ids
 
 
 def check_embedding_bytes():
@@ -89,9 +76,8 @@ def check_embedding_bytes():
 
 
 @needs_emulator
-@pytest.mark.parametrize("in_xla", ["1", "0"])
-def test_an_embedding_sends_no_more_than_its_table(in_xla):
-    on_gpus(TWO_RANKS, check_embedding_bytes, environ={XLA_COLLECTIVES: in_xla})
+def test_an_embedding_sends_no_more_than_its_table():
+    on_gpus(TWO_RANKS, check_embedding_bytes)
 
 
 def check_overflow():
@@ -130,44 +116,33 @@ def test_each_gpu_skips_an_overflow_by_its_own_check():
     on_gpus(Layout(1, 2), check_overflow)
 
 
-def check_disagreements():
-    with mock.patch.dict(os.environ, {XLA_COLLECTIVES: str(this_rank())}):
-        assert f"because of {XLA_COLLECTIVES}=0" in tfdist.HierarchicalStrategy().gradient_path
-
-    assert "inside XLA" in tfdist.distribute().gradient_path
+def compile_on_one_rank():
+    tfdist.distribute()
     x = np.ones((4, WIDTH), "float32")
-    with pytest.raises(RankMismatchError, match="inside XLA"):
+    with pytest.raises(RankMismatchError, match="in compiled segments"):
         dense_model(jit_compile=this_rank() == 0).fit(x, x, verbose=0)
 
 
-def test_ranks_never_use_different_communicators():
-    on_gpus(TWO_RANKS, check_disagreements)
+def test_a_step_that_only_one_rank_compiles_is_refused():
+    on_gpus(TWO_RANKS, compile_on_one_rank)
 
 
-def check_abort():
-    def aborted(**arguments):
-        """An aborted all-reduce leaves its buffer as it is."""
-        return tf.identity(arguments["input"])
-
+def train_with_retired_variable():
+    flags = os.environ.get("XLA_FLAGS")
+    os.environ["TFDIST_XLA_COLLECTIVES"] = str(this_rank())
     tfdist.distribute()
     x = np.ones((4, WIDTH), "float32")
-    dense_model().predict(x, verbose=0)  # passes the start-up check
-    finished = mock.Mock()
-    callback = keras.callbacks.LambdaCallback(on_train_batch_end=finished)
-    with (
-        mock.patch.object(tf.raw_ops, "CollectiveReduceV2", aborted),
-        pytest.raises(tf.errors.InvalidArgumentError, match="NCCL has aborted"),
-    ):
-        dense_model().fit(x, x, verbose=0, callbacks=[callback])
-    finished.assert_not_called()
+    with recording() as traces:
+        dense_model().fit(x, x, verbose=0)
+    assert_compiled(traces)
+    assert os.environ.get("XLA_FLAGS") == flags
 
 
-def test_no_callback_follows_a_step_whose_all_reduces_were_aborted():
-    on_gpus(TWO_RANKS, check_abort)
+def test_the_variable_for_collectives_inside_xla_has_no_effect():
+    on_gpus(TWO_RANKS, train_with_retired_variable)
 
 
 def check_one_new_shape():
-    """Inside XLA, the GPU with the new program would wait for the other at its first call."""
     strategy = tfdist.distribute()
 
     @tf.function(jit_compile=True, reduce_retracing=True)
