@@ -106,6 +106,17 @@ def test_dry_run(function):
     run("dry_run", function, MOCKGPU_DRY_RUN="1")
 
 
+def test_dry_run_on_two_hosts():
+    run(
+        "dry_run",
+        "links_between_hosts_are_slower_and_shared",
+        MOCKGPU_DRY_RUN="1",
+        MOCKGPU_DEVICES="4",
+        MOCKGPU_GPUS_PER_HOST="2",
+        CUDA_VISIBLE_DEVICES="0,1,2,3",
+    )
+
+
 REFUSALS = {
     "host_reads_device_memory": (-signal.SIGSEGV, "reading"),
     "kernel_reads_host_memory": (-signal.SIGABRT, "illegal address"),

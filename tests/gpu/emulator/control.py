@@ -85,11 +85,15 @@ def counters(device: int) -> Counters:
     )
 
 
-def set_durations(seconds_per_flop: float, seconds_per_byte: float) -> None:
-    """Sets how long a dry run's products and convolutions take, and its all-reduces."""
-    _library().mockgpu_set_durations(
-        ctypes.c_double(seconds_per_flop), ctypes.c_double(seconds_per_byte)
-    )
+def set_durations(
+    seconds_per_flop: float, seconds_per_byte: float, seconds_per_network_byte: float = 0
+) -> None:
+    """Sets how long a dry run's products and convolutions take, and its all-reduces.
+
+    The last argument is for all-reduces between the hosts that `MOCKGPU_GPUS_PER_HOST` defines.
+    """
+    durations = (seconds_per_flop, seconds_per_byte, seconds_per_network_byte)
+    _library().mockgpu_set_durations(*map(ctypes.c_double, durations))
 
 
 def assume_finite(is_enabled: bool) -> None:

@@ -97,5 +97,18 @@ def durations_add_up_without_overshoot() -> None:
     assert 3 <= elapsed_s < 3.8, elapsed_s
 
 
+def links_between_hosts_are_slower_and_shared() -> None:
+    """Of two hosts with two GPUs each, one GPU has half of the link."""
+    control.set_durations(0, 0.3 / LARGE_BYTES, 1 / LARGE_BYTES)
+    for devices, expected_s in (((0, 1), 0.3), ((0, 1, 2, 3), 1), ((0, 2), 2)):
+        communicators = driver.connect(devices)
+        start_s = time.monotonic()
+        for device, communicator in zip(devices, communicators, strict=True):
+            all_reduce(allocate(device), communicator)
+        call("cuCtxSynchronize")
+        elapsed_s = time.monotonic() - start_s
+        assert expected_s <= elapsed_s < expected_s + 0.6, (devices, elapsed_s)
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]]()

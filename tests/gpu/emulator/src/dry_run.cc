@@ -8,6 +8,7 @@ namespace mockgpu::dry_run {
 constexpr size_t kMaxCopiedBytes = 64 << 10;
 static std::atomic<double> seconds_per_flop;
 static std::atomic<double> seconds_per_byte;
+static std::atomic<double> seconds_per_network_byte;
 static std::atomic<bool> reads_zeros;
 static std::atomic<bool> assumes_finite;
 // Flags that are read before a step's first product cannot be about its gradients.
@@ -32,6 +33,10 @@ double all_reduce_seconds(double bytes) {
   return bytes * seconds_per_byte;
 }
 
+double network_seconds(double bytes) {
+  return bytes * seconds_per_network_byte;
+}
+
 std::optional<u8> substitute_for_read(size_t bytes) {
   if (!is_on()) {
     return std::nullopt;
@@ -45,9 +50,10 @@ std::optional<u8> substitute_for_read(size_t bytes) {
   return std::nullopt;
 }
 
-API(mockgpu_set_durations, double per_flop, double per_byte) {
+API(mockgpu_set_durations, double per_flop, double per_byte, double per_network_byte) {
   seconds_per_flop = per_flop;
   seconds_per_byte = per_byte;
+  seconds_per_network_byte = per_network_byte;
   return kSuccess;
 }
 

@@ -14,7 +14,9 @@ bool skips(size_t bytes);
 // Accounts for a matrix product or convolution, and returns its modelled duration in seconds.
 double add_arithmetic(int device, double flops);
 
+// The duration of an all-reduce within a host, and of one that has the link between hosts to itself.
 double all_reduce_seconds(double bytes);
+double network_seconds(double bytes);
 
 // The byte that fills the target of a copy to the host, if it must not get the device's bytes.
 std::optional<u8> substitute_for_read(size_t bytes);

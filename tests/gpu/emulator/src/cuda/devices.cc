@@ -159,6 +159,14 @@ u64 device_identity(int device) {
   return devices().at(device).identity;
 }
 
+int modelled_gpus_per_host() {
+  return std::max(1, integer_setting("MOCKGPU_GPUS_PER_HOST", kMaxDevices));
+}
+
+int modelled_host(int device) {
+  return devices().at(device).index_on_host / modelled_gpus_per_host();
+}
+
 API(cuInit) {
   return devices().empty() ? CUDA_ERROR_NO_DEVICE : CUDA_SUCCESS;
 }

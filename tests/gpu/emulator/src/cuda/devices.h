@@ -23,4 +23,8 @@ void set_current_device(int device);
 // The same in all processes that use this GPU, and different on another host.
 u64 device_identity(int device);
 
+// A dry run models the installed GPUs as hosts of this many each.
+int modelled_gpus_per_host();
+int modelled_host(int device);
+
 }  // namespace mockgpu

@@ -79,13 +79,22 @@ void count_group(int device) {
   }
 }
 
-// An all-reduce passes over the whole buffer twice, and the other collectives once.
-double modelled_seconds(std::string_view name, size_t bytes, int num_ranks) {
-  if (num_ranks == 1) {
-    return 0;
+// The size of an all-reduce that sends as much. It passes over the whole buffer twice, and the
+// other collectives once.
+size_t all_reduce_bytes(std::string_view name, size_t bytes, int num_ranks) {
+  size_t whole = name == "AllGather" ? bytes * num_ranks : bytes;
+  return name == "AllReduce" ? whole : whole / 2;
+}
+
+// This is NCCL at its best: it crosses the network once, and uses both kinds of links at a time.
+// A host's GPUs have equal shares of its network link.
+double modelled_seconds(size_t bytes, const Communicator& comm) {
+  double within = comm.num_local_ranks > 1 ? dry_run::all_reduce_seconds(bytes) : 0;
+  if (comm.num_local_ranks == comm.size) {
+    return within;
   }
-  double seconds = dry_run::all_reduce_seconds(name == "AllGather" ? bytes * num_ranks : bytes);
-  return name == "AllReduce" ? seconds : seconds / 2;
+  double share = double(comm.num_local_ranks) / comm.gpus_per_host;
+  return std::max(within, dry_run::network_seconds(bytes) / share);
 }
 
 double last_arrival(Communicator* comm) {
@@ -109,9 +118,14 @@ int collective(Call call, Communicator* comm, Stream* handle, std::function<void
   char text[sizeof Slot::call];
   snprintf(text, sizeof text, "%s:count=%zu,type=%d,option=%d", call.name, call.count, call.type,
            call.option);
-  comm->trace_call("nccl", bytes, text, stream.record().last_kernel);
+  u64 last_kernel = stream.record().last_kernel;
+  comm->trace_call("nccl", bytes, text, last_kernel);
+  size_t sent_bytes = all_reduce_bytes(call.name, bytes, comm->size);
+  if (comm->num_local_ranks < comm->size) {
+    comm->trace_call("network", sent_bytes / comm->num_local_ranks, text, last_kernel);
+  }
   count_group(comm->device);
-  double seconds = modelled_seconds(call.name, bytes, comm->size);
+  double seconds = modelled_seconds(sent_bytes, *comm);
   comm->enqueue(stream, [=, &stream, called_at = now()] {
     Slot& own = comm->slot(comm->rank);
     strcpy(own.call, text);

@@ -1,6 +1,7 @@
 // A communicator is a file that all its ranks map. An operation blocks its stream until the other
 // ranks reach theirs, or until its own rank aborts the communicator.
 #pragma once
+#include "cuda/devices.h"
 #include "cuda/streams.h"
 
 namespace mockgpu {
@@ -11,7 +12,8 @@ constexpr size_t kMaxMessageSize = 1ull << 30;  // the file is sparse
 struct Slot {
   std::atomic<u64> barriers_reached;
   u64 gpu;
-  double ready_at;  // modelled, in a dry run
+  int host;         // modelled, in a dry run
+  double ready_at;  // likewise
   char call[104];
   char data[kMaxMessageSize];
 };
@@ -52,7 +54,9 @@ class Communicator {
   const int size;
   const int rank;
   const int device;
-  double busy_until = 0;  // the modelled end of the latest collective, in a dry run
+  double busy_until = 0;    // the modelled end of the latest collective, in a dry run
+  int num_local_ranks = 0;  // on this rank's modelled host, once connected
+  const int gpus_per_host = modelled_gpus_per_host();
 
  private:
   void arrive();
