@@ -16,7 +16,8 @@ from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist._compat.variables import copies, first_copy
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.comm.tensors import Gradient
+from tfdist.comm.reducers.packing import join
+from tfdist.comm.tensors import Gradient, size_bytes
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.accumulation import checking_updates
@@ -28,6 +29,7 @@ from tfdist.step.runner import runner_of
 from tfdist.xla.scopes import is_compiled_for_gpus, outside_xla
 
 _Step = Callable[[list[Gradient]], None]
+_SMALL_BYTES = 2**20
 
 
 def set_global_policy(policy: str) -> None:
@@ -328,8 +330,24 @@ def _are_finite_on_devices(
     decisions = []
     for replica, device in enumerate(distribution.extended.worker_devices):
         with tf.device(device):
-            decisions.append(_finite(distribute_utils.select_replica(replica, gradients)) > 0.5)
+            own = distribute_utils.select_replica(replica, gradients)
+            decisions.append(_finite(_with_small_joined(own)) > 0.5)
     return decisions
+
+
+def _with_small_joined(gradients: list[Gradient]) -> list[Gradient]:
+    """Joins the small gradients, each of which would take a kernel to check.
+
+    The GPU is idle while the host launches these, after the last all-reduce.
+    """
+    small: list[tf.Tensor] = []
+    others: list[Gradient] = []
+    # In the order of their buckets, XLA merges neighboring slices.
+    for gradient in reversed(gradients):
+        is_dense = isinstance(gradient, tf.Tensor) and gradient.dtype == tf.float32
+        is_small = is_dense and 0 < size_bytes(gradient) <= _SMALL_BYTES
+        (small if is_small else others).append(gradient)
+    return [*others, join(small)] if small else others
 
 
 def _finite(gradients: list[Gradient]) -> tf.Tensor:

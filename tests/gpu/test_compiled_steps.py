@@ -80,6 +80,28 @@ def test_an_embedding_sends_no_more_than_its_table():
     on_gpus(TWO_RANKS, check_embedding_bytes)
 
 
+def train_embedding(is_distributed):
+    """Adam needs each slice. The shards are uneven, and some rows are looked up twice."""
+    if is_distributed:
+        tfdist.distribute()
+    table = keras.layers.Embedding(8, WIDTH, embeddings_initializer="zeros")
+    pooling = keras.layers.GlobalAveragePooling1D()
+    model = keras.Sequential([keras.Input((3,), dtype="int32"), table, pooling])
+    model.compile("adam", "mse")
+    tokens = np.random.default_rng(0).integers(8, size=(15, 3), dtype="int32")
+    step = last_step(model, tokens, 5)
+    return step, [variable.numpy() for variable in (*model.weights, *model.optimizer.variables)]
+
+
+@needs_emulator
+def test_the_indices_of_an_embedding_stay_on_the_gpus():
+    ((_, expected),) = on_gpus(Layout(1, 1), train_embedding, False)
+    for step, values in on_gpus(TWO_RANKS, train_embedding, True):
+        assert tracing.sizes(step, "d2h") == [4]  # the loss
+        for value, reference in zip(values, expected, strict=True):
+            np.testing.assert_allclose(value, reference, rtol=1e-4, atol=1e-9)
+
+
 def check_overflow():
     strategy = tfdist.distribute()
     optimizer = tfdist.mixed_precision.LossScaleOptimizer(

@@ -11,7 +11,7 @@ import pytest
 from tests.gpu.launch import needs_emulator
 from tests.support.harness import ROOT
 
-EXTRA_HOST_WAITS = {"1x2": 12, "2x1": 12}
+EXTRA_HOST_WAITS = {"1x2": 12, "2x1": 6}
 
 pytestmark = [needs_emulator, pytest.mark.timeout(900)]
 

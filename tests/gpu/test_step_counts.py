@@ -28,7 +28,7 @@ def check_bounds(name, ours, plain):
     # The custom step updates its metrics after the weights.
     assert ours.nccl_calls == num_buckets + (name == "custom step")
     assert ours.copies_to_host == plain.copies_to_host
-    assert ours.host_waits <= plain.host_waits + 3 * ours.nccl_calls
+    assert ours.host_waits <= plain.host_waits + 2 * ours.nccl_calls
 
 
 @needs_emulator

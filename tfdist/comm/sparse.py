@@ -1,10 +1,16 @@
 """All-reduces sparse gradients by gathering their slices, several tables in each message."""
 
+import functools
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import tensorflow as tf
 
-from tfdist.comm.backends.device.sparse import begin_sparse_all_reduce
+from tfdist.comm.backends.device.sparse import (
+    begin_sparse_all_reduce,
+    can_send_indices_with_rows,
+    gather_with_indices,
+)
 from tfdist.comm.executor import Executor
 from tfdist.comm.fused_gather import FusedGather
 from tfdist.comm.slices import SliceMerger
@@ -12,6 +18,7 @@ from tfdist.comm.tensors import Copies
 from tfdist.plans.buckets import plan_buckets
 from tfdist.xla.scopes import after_last_cut, is_compiled, Outside, outside_xla
 
+_Result = TypeVar("_Result")
 _ASSUMED_SLICES = 4096
 """The slices per table that a bucket is planned for. Their true number differs between ranks."""
 
@@ -28,32 +35,45 @@ def begin_sparse(
 
     This is a collective: every rank must call it. See `ProcessGroup.all_reduce` for the flags.
     """
-    # Shapes that depend on values stay out of XLA in either case: those of merged slices, and of
-    # the padded messages between devices.
-    reason = Outside.HOST if has_global_batch and not executor.local.first else Outside.DYNAMIC
-    with outside_xla(reason):
-        finish_outside = _begin_outside(values, executor, has_peers=has_peers, merges=merges)
+    if executor.local.first:
+        pending = [
+            _begin_on_devices(
+                copies,
+                executor,
+                has_peers=has_peers,
+                merges=merges,
+                has_global_batch=has_global_batch,
+            )
+            for copies in values
+        ]
+        return lambda: [finish() for finish in pending]
 
-    def finish() -> list[tf.IndexedSlices]:
+    # Shapes that depend on values, as those of merged slices do, stay out of XLA in either case.
+    reason = Outside.HOST if has_global_batch else Outside.DYNAMIC
+    with outside_xla(reason):
+        mergers = [SliceMerger(copies, by_index=merges) for copies in values]
+    return _after_backward_pass(lambda: _on_host(mergers, executor, has_peers), reason)
+
+
+def _begin_on_devices(
+    copies: Copies, executor: Executor, *, has_peers: bool, merges: bool, has_global_batch: bool
+) -> Callable[[], tf.IndexedSlices]:
+    if can_send_indices_with_rows(copies, merges=merges):
+        reason = Outside.HOST if has_global_batch else Outside.DYNAMIC
+        return functools.partial(gather_with_indices, copies, executor, reason)
+    with outside_xla(Outside.DYNAMIC):
+        finish = begin_sparse_all_reduce(copies, executor, has_peers=has_peers, merges=merges)
+    return _after_backward_pass(finish, Outside.DYNAMIC)
+
+
+def _after_backward_pass(finish: Callable[[], _Result], reason: Outside) -> Callable[[], _Result]:
+    def finish_outside() -> _Result:
         # The rows need the whole backward pass. Sent as early as possible, they would pull it into
         # the first segment, ahead of the first bucket.
         with outside_xla(reason), tf.control_dependencies(after_last_cut()):
-            return finish_outside()
+            return finish()
 
-    return finish
-
-
-def _begin_outside(
-    values: Sequence[Copies], executor: Executor, *, has_peers: bool, merges: bool
-) -> Callable[[], list[tf.IndexedSlices]]:
-    if not executor.local.first:
-        mergers = [SliceMerger(copies, by_index=merges) for copies in values]
-        return lambda: _on_host(mergers, executor, has_peers)
-    pending = [
-        begin_sparse_all_reduce(copies, executor, has_peers=has_peers, merges=merges)
-        for copies in values
-    ]
-    return lambda: [finish() for finish in pending]
+    return finish_outside
 
 
 def _on_host(

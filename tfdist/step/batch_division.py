@@ -18,6 +18,7 @@ from tfdist.data.tracker import InputTracker
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import SyncPolicy
 from tfdist.step.step import Batch, Step
+from tfdist.xla.scopes import compiled_devices, is_compiled_for_gpus
 
 
 def shard_batch(
@@ -81,11 +82,19 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
         step.samples = total if is_known else None
         step.counts = counts if is_known else None
         if is_known and (world.has_peers or not _are_equal_constants(counts)):
-            pairs = zip(counts, step.are_nonempty, strict=True)
+            replicas = zip(counts, step.are_nonempty, _compiled_gpus(len(counts)), strict=True)
             step.shards = [
-                BatchShard.create(world.num_replicas, count, total, nonempty)
-                for count, nonempty in pairs
+                BatchShard.create(world.num_replicas, count, total, nonempty, gpu)
+                for count, nonempty, gpu in replicas
             ]
+
+
+def _compiled_gpus(num_local: int) -> Sequence[str | None]:
+    """Returns the GPU of each local replica in a compiled step; None if it has no single one."""
+    devices = compiled_devices()
+    if is_compiled_for_gpus() and len(devices) == num_local:
+        return devices
+    return [None] * num_local
 
 
 def of_replicas(values: object, group: ProcessGroup) -> list[object]:

@@ -37,12 +37,20 @@ class BatchShard(int):
 
     @classmethod
     def create(
-        cls, replicas: int, samples: tf.Tensor, total: tf.Tensor, is_nonempty: bool
+        cls,
+        replicas: int,
+        samples: tf.Tensor,
+        total: tf.Tensor,
+        is_nonempty: bool,
+        gpu: str | None = None,
     ) -> BatchShard:
+        """Creates the shard of a replica; given its `gpu`, the share is a tensor there."""
         shard = cls.of_share(
             replicas,
             tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)),
         )
+        if gpu is not None:
+            shard.share = _passed_to(gpu, shard.share)
         per_replica.label_share(shard.share)
         if is_nonempty:
             shard.has_samples = True
@@ -90,6 +98,18 @@ class BatchShard(int):
         tensor = tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
         per_replica.label_reciprocal(tensor, self.share)
         return tensor
+
+
+def _passed_to(gpu: str, share: tf.Tensor) -> tf.Tensor:
+    """Returns a number from 0 to 1 on a GPU, without a copy, for which the host would wait.
+
+    A range of one element passes its start as an argument of its kernel.
+    """
+    with outside_xla():
+        with tf.device("CPU:0"):
+            limit = tf.constant(2.0)
+        with tf.device(gpu):
+            return tf.reshape(tf.raw_ops.Range(start=share, limit=limit, delta=limit), [])
 
 
 def zero_if_empty(gradient: Gradient, shard: BatchShard, *, may_branch: bool = True) -> Gradient:

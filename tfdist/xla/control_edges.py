@@ -11,9 +11,10 @@ import tensorflow as tf
 from tensorflow.core.framework.function_pb2 import FunctionDef
 from tensorflow.core.framework.node_def_pb2 import NodeDef
 
-from tfdist.xla.scopes import WAITS_FOR_GPU
+from tfdist.xla.scopes import NO_GPU_WAIT, WAITS_FOR_GPU
 
 _PRESERVED = "_grappler_do_not_remove"
+_AFTER_COLLECTIVES = frozenset(("Bitcast", "GatherV2", "Identity", "Reshape", "Slice"))
 
 
 def relay_control_edges(function: FunctionDef) -> None:
@@ -40,9 +41,11 @@ def _may_relay(source: NodeDef, target: NodeDef, nodes: Mapping[str, NodeDef]) -
         return True
     if "GPU" not in source.device or "CPU" not in target.device:
         return False
+    if NO_GPU_WAIT in target.attr:
+        return True
     # Other operations end when their kernels are queued, but a collective when NCCL has finished.
     origin: NodeDef | None = source
-    while origin is not None and origin.op in ("GatherV2", "Identity", "Reshape", "Slice"):
+    while origin is not None and origin.op in _AFTER_COLLECTIVES:
         origin = nodes.get(origin.input[0].partition(":")[0])
     return origin is not None and origin.op.startswith(("Collective", "Horovod"))
 

@@ -12,6 +12,8 @@ from tfdist.attached import Field, Record
 _ATTRIBUTE = "_tfdist_outside_xla"
 WAITS_FOR_GPU = "_tfdist_waits_for_gpu"
 """The attribute of a boundary at which the host waits until the GPU has run the segment."""
+NO_GPU_WAIT = "_tfdist_no_gpu_wait"
+"""The attribute of an operation on the host that needs a GPU's kernels only to be queued."""
 
 
 class XlaInfo(Record):
@@ -39,15 +41,16 @@ class Outside(enum.IntEnum):
 
 def is_compiled(graph: tf.Graph | None = None) -> bool:
     """Returns whether a graph, by default the current one, is part of a compiled step."""
-    return bool(_compiled_devices(graph))
+    return bool(compiled_devices(graph))
 
 
 def is_compiled_for_gpus() -> bool:
     """Returns whether the current graph is part of a compiled step that runs on GPUs."""
-    return any("GPU" in device for device in _compiled_devices(None))
+    return any("GPU" in device for device in compiled_devices())
 
 
-def _compiled_devices(graph: tf.Graph | None) -> Sequence[str]:
+def compiled_devices(graph: tf.Graph | None = None) -> Sequence[str]:
+    """Returns the devices of the compiled step that a graph is part of; empty if there is none."""
     if graph is None and not tf.executing_eagerly():
         graph = tf.compat.v1.get_default_graph()
     while graph is not None and not XlaInfo(graph).compiled_devices:
@@ -108,6 +111,35 @@ def cut_backward_pass(
             for index in later:
                 values[index] = list(map(identity, values[index]))
         XlaInfo(graph).after_last_cut = values[later[0]]
+
+
+def delay_segment(
+    values: list[list[tf.Tensor]], part: list[int], awaited: list[tf.Tensor]
+) -> tf.Operation:
+    """Makes a later segment of a backward pass wait for some tensors, and returns its end.
+
+    Args:
+        values: The copies of each gradient, which are replaced.
+        part: The indices of the segment's values.
+        awaited: Results of messages, or their inputs.
+    """
+    if awaited:
+        with tf.control_dependencies([end_segment(awaited)]):
+            for index in part:
+                values[index] = list(map(identity, values[index]))
+    return end_segment([copy for index in part for copy in values[index]])
+
+
+def without_gpu_wait() -> contextlib.AbstractContextManager[None]:
+    """Lets the host's operations in this scope follow kernels that are queued, but have not run.
+
+    This takes effect in a compiled step, and only for control dependencies.
+    """
+    if not is_compiled():
+        return contextlib.nullcontext()
+    return tf.compat.v1.get_default_graph()._attr_scope(
+        {NO_GPU_WAIT: tf.compat.v1.AttrValue(b=True)}
+    )
 
 
 def after_last_cut() -> list[tf.Tensor]:

@@ -25,10 +25,19 @@ class AbortCheck:
 
     def guard(self, results: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the same values, which become available only if no abort has preceded them."""
+        check = self.run_after(results)
+        guarded = []
+        for result in results:
+            with tf.device(result.device), tf.control_dependencies([check]):
+                guarded.append(tf.identity(result))
+        return guarded
+
+    def run_after(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
+        """Runs the check once some tensors exist, and returns its meaningless result."""
         with tf.device("CPU:0"):
             value = tf.zeros([1])
-            with tf.control_dependencies(list(results)):
-                check = tf.raw_ops.CollectiveReduceV2(
+            with tf.control_dependencies(list(tensors)):
+                return tf.raw_ops.CollectiveReduceV2(
                     input=value,
                     group_size=1,
                     group_key=self._group_key,
@@ -37,8 +46,3 @@ class AbortCheck:
                     merge_op="Add",
                     final_op="Id",
                 )
-        guarded = []
-        for result in results:
-            with tf.device(result.device), tf.control_dependencies([check]):
-                guarded.append(tf.identity(result))
-        return guarded

@@ -10,6 +10,7 @@ from tfdist.comm.backends.device.collectives import Collectives
 from tfdist.comm.backends.p2p.backend import PlannedSubgroup
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.tensors import lengths_of, shape_on_host
+from tfdist.xla.scopes import outside_xla, without_gpu_wait
 
 _MIN_ROWS = 16
 _LENGTHS_PER_OCTAVE = 8
@@ -36,10 +37,17 @@ class DeviceBackend(Backend):
         self._collectives = collectives
         self._rank = rank
         self._world = DeviceSubgroup(collectives, [range(self.size)], rank, None)
+        self.device_subgroups: list[Subgroup] = [self._world]
 
     @property
     def host(self) -> Backend:
         return self._host
+
+    def once_queued(self, awaited: list[tf.Tensor]) -> list[tf.Tensor]:
+        # TensorFlow queues a collective from other threads, and does not signal it. A check for
+        # aborts is a collective too, so it takes as long. Only the overlap depends on this.
+        with outside_xla(), without_gpu_wait():
+            return [self._collectives.abort_check.run_after(awaited)]
 
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         # The host would wait for a reshaped bucket once more, after waiting for its segment.
@@ -78,21 +86,19 @@ class DeviceBackend(Backend):
             if lengths is None:
                 lengths = self._host.all_gather(shape[:1], name)
             rows = padded_length(tf.reduce_max(lengths))
-            missing_rows = rows - shape[0]
-            total_rows = rows * self.size
-            missing = tf.concat([[missing_rows], shape[1:]], 0)
-            full_shape = tf.concat([[total_rows], shape[1:]], 0)
-            kept = tf.where(tf.reshape(tf.sequence_mask(lengths, rows), [-1]))[:, 0]
-            is_empty = tf.reduce_prod(full_shape) == 0
+            row_length = tf.reduce_prod(shape[1:])
             # A collective takes no empty tensor.
-            filler = tf.cast(is_empty, tf.int64)[None] * _MIN_ROWS
-            length = tf.cast(tf.reduce_prod(full_shape), tf.int32)[None]  # int32 stays on the host
-        padded = tf.reshape(tf.concat([tensor, tf.zeros(missing, tensor.dtype)], 0), [-1])
-        gathered = self._world.all_gather(
-            tf.concat([padded, tf.zeros(filler, tensor.dtype)], 0), name
-        )
-        without_filler = tf.slice(gathered, [0], length)
-        result = tf.gather(tf.reshape(without_filler, full_shape), kept)
+            sent_length = tf.maximum(rows * row_length, 1)
+            own_length = shape[0] * row_length
+            missing = (sent_length - own_length)[None]
+            kept = lengths * row_length
+            sizes = tf.reshape(tf.stack([kept, sent_length - kept], 1), [-1])
+            full_shape = tf.concat([[tf.reduce_sum(lengths)], shape[1:]], 0)
+        padded = tf.concat([tf.reshape(tensor, [-1]), tf.zeros(missing, tensor.dtype)], 0)
+        gathered = self._world.all_gather(padded, name)
+        # Unlike indices, sizes stay on the host, which would wait for a copy.
+        parts = tf.split(gathered, sizes, num=2 * self.size)
+        result = tf.reshape(tf.concat(parts[::2], 0), full_shape)
         result.set_shape([None, *tensor.shape[1:]])
         return result
 
@@ -102,7 +108,9 @@ class DeviceBackend(Backend):
             on_host = PlannedSubgroup(transport.among(groups))
         else:
             on_host = None
-        return DeviceSubgroup(self._collectives, groups, self._rank, on_host)
+        subgroup = DeviceSubgroup(self._collectives, groups, self._rank, on_host)
+        self.device_subgroups.append(subgroup)
+        return subgroup
 
 
 class DeviceSubgroup(Subgroup):

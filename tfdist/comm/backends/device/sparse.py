@@ -6,8 +6,49 @@ import tensorflow as tf
 
 from tfdist.comm.backends.device.backend import padded_length
 from tfdist.comm.executor import Executor
-from tfdist.comm.slices import SliceMerger
+from tfdist.comm.slices import lookups_of, Sharing, SliceMerger
 from tfdist.comm.tensors import Copies, with_lengths
+from tfdist.xla.scopes import after_last_cut, is_compiled_for_gpus, Outside, outside_xla
+
+_MAX_EXACT_INDEX = 2**24  # in float32
+
+
+def can_send_indices_with_rows(copies: Copies, *, merges: bool) -> bool:
+    """Returns whether a gradient is for `gather_with_indices`; all ranks agree on that.
+
+    Its slices must only be concatenated, since the host decides which ones are added.
+    """
+    gradient = copies[0]
+    lookups = [lookup for copy in copies for lookup in lookups_of(copy)]
+    return (
+        is_compiled_for_gpus()
+        and not merges
+        and all(lookup.sharing is Sharing.PER_SAMPLE for lookup in lookups)
+        and gradient.dtype in (tf.float32, tf.float64)
+        and gradient.shape.is_fully_defined()
+        and gradient.shape.rank == 2
+        and gradient.shape[0] < _MAX_EXACT_INDEX
+    )
+
+
+def gather_with_indices(copies: Copies, executor: Executor, reason: Outside) -> tf.IndexedSlices:
+    """Concatenates the slices of all replicas, in one message whose last column is the indices.
+
+    So no index is copied to or from the host. This is a collective: every rank must call it.
+    """
+    gradient = copies[0]
+    width = gradient.shape[1]
+    messages = []
+    for copy in copies:
+        with tf.device(copy.values.device):
+            indices = tf.cast(copy.indices, copy.dtype)
+            messages.append(tf.concat([copy.values, indices[:, None]], 1))
+    with tf.device(executor.local.first):
+        with outside_xla(reason), tf.control_dependencies(after_last_cut()):
+            gathered = executor.all_gather(executor.local.concatenate(messages))
+        gathered.set_shape([None, width + 1])
+        indices = tf.cast(gathered[:, width], gradient.indices.dtype)
+        return tf.IndexedSlices(gathered[:, :width], indices, gradient.dense_shape)
 
 
 def begin_sparse_all_reduce(

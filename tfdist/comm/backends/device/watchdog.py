@@ -1,12 +1,13 @@
 """The time-out of collectives between devices."""
 
+import contextlib
 import faulthandler
 import functools
 import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import NamedTuple, TypeVar
 
@@ -16,13 +17,14 @@ from tensorflow.python.eager import context
 from tfdist.cluster.launch import timeout_s
 from tfdist.comm.health.activity import current_frames
 from tfdist.comm.tensors import host_variable
-from tfdist.xla.scopes import outside_xla
+from tfdist.xla.scopes import outside_xla, without_gpu_wait
 
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 
 TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
 _DEFAULT_TIMEOUT_S = 600  # as PyTorch's for NCCL
+_DEFAULT_STARTUP_TIMEOUT_S = 120  # no rank compiles then
 _EXIT_AFTER_S = 30.0
 _POLL_S = 0.5
 _STDERR = 2
@@ -40,13 +42,15 @@ class Watchdog:
 
     TensorFlow's own time-out would start a thread for each call, which sleeps for the whole time.
 
-    The graph notes in host variables that a collective's inputs are ready, and that it has
-    finished. Only control edges lead to these notes, and no device waits for them. A rank waits for
-    a busy peer in the barrier, before the first note.
+    The graph notes in host variables that the kernels of a collective's inputs are queued, and
+    that it has finished. Only control edges lead to these notes, and no device waits for them. A
+    rank compiles, and waits for a busy peer in the barrier, before the first note.
     """
 
     def __init__(self) -> None:
         self.timeout_s = 0.0
+        self.startup_timeout_s = 0.0
+        self._is_starting_up = False
         self._numbers: dict[str, int] = {}  # of the collectives' names, from 1
         self._started = host_variable(0, tf.int64)
         self._pending = host_variable(0, tf.int64)
@@ -70,6 +74,19 @@ class Watchdog:
             self._eager_threads.discard(threading.get_ident())
         _note(tf.raw_ops.AssignVariableOp, self._pending, 0, tf.nest.flatten(result))
         return result
+
+    @contextlib.contextmanager
+    def starting_up(self) -> Iterator[None]:
+        """Applies `startup_timeout_s` to the collectives in this block."""
+        self._is_starting_up = True
+        try:
+            yield
+        finally:
+            self._is_starting_up = False
+
+    @property
+    def _limit_s(self) -> float:
+        return self.startup_timeout_s if self._is_starting_up else self.timeout_s
 
     def _calls(self) -> set[FrameType]:
         """Returns the calls into TensorFlow that are running.
@@ -103,16 +120,23 @@ class Watchdog:
         waited_s = 0.0
         while calls & self._calls() and self._progress() == progress:
             waited_s += _POLL_S  # not by the clock: a scheduler may suspend the whole job
-            if waited_s > self.timeout_s:
+            if waited_s > self._limit_s:
                 self._abort(list(self._numbers)[progress.pending - 1], calls)
                 return
             time.sleep(_POLL_S)
 
     def _abort(self, name: str, calls: set[FrameType]) -> None:
+        cause = "a rank, a GPU or the network hangs"
+        if self._is_starting_up:
+            cause = (
+                "this is the start-up check, so the devices cannot reach each other. The usual "
+                "causes are a firewall, a wrong NCCL_SOCKET_IFNAME, and faulty peer-to-peer "
+                "access, which NCCL_P2P_DISABLE=1 avoids"
+            )
         message = (
-            f"The collective {name} has not finished within {self.timeout_s:g} s: a rank, a GPU "
-            "or the network hangs. Look at the output of the other ranks, with NCCL_DEBUG=INFO; "
-            f"if it is only slow, raise {TIMEOUT}, or set it to 0."
+            f"The collective {name} has not finished within {self._limit_s:g} s: {cause}. Look at "
+            "the output of the other ranks, with NCCL_DEBUG=INFO; if it is only slow, raise "
+            f"{TIMEOUT}, or set it to 0."
         )
         _log.error("%s", message)
         # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer
@@ -130,13 +154,14 @@ _shared = functools.cache(Watchdog)
 def start_watchdog() -> Watchdog:
     """Returns the one watchdog of this process, with the time-out that the environment gives."""
     _shared().timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_TIMEOUT_S)
+    _shared().startup_timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_STARTUP_TIMEOUT_S)
     return _shared()
 
 
 def _note(
     assign: Callable[..., object], variable: tf.Variable, value: int, after: Sequence[tf.Tensor]
 ) -> None:
-    with outside_xla(), tf.device("CPU:0"):
+    with outside_xla(), without_gpu_wait(), tf.device("CPU:0"):
         constant = tf.constant(value, tf.int64)
         with tf.control_dependencies(list(after)):
             assign(resource=variable.handle, value=constant)
