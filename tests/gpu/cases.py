@@ -211,6 +211,7 @@ CASES = {
         options(algorithm="hierarchical"),
         lars,
         large_batch_callbacks,
+        on_two_hosts=True,
         reference=Reference.ONE_DEVICE,
     ),
     "scaled_schedule": Case(
@@ -254,6 +255,11 @@ CASES = {
     "ring": Case(options(algorithm="ring"), layouts=("2x1", "2x2"), uses_host=True),
     "hierarchical_hosts": Case(
         options(algorithm="hierarchical"), layouts=("4x1",), on_two_hosts=True
+    ),
+    "hierarchical_buckets": between_hosts(
+        options(algorithm="hierarchical", compression="fp16", fusion_bytes=2**12),
+        ("4x1",),
+        tolerance=1e-3,
     ),
     "fp16": between_hosts(options(compression="fp16"), tolerance=1e-3),
     "bf16": between_hosts(options(compression="bf16"), tolerance=1e-3),

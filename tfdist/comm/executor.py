@@ -14,6 +14,7 @@ from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.local import connect
 from tfdist.comm.comparison import barrier_with_comparison, Comparison
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.device_order import run_in_turn
 from tfdist.comm.graph_state import distinct, graph_state
 from tfdist.comm.local_devices import LocalDevices
 from tfdist.comm.reducers.background import BackgroundReducer, BlockingAllReduce
@@ -22,6 +23,7 @@ from tfdist.comm.reducers.base import (
     BucketReducer,
     is_worth_compressing,
     Message,
+    next_message,
     Steps,
     when_due,
 )
@@ -40,6 +42,7 @@ from tfdist.plans.owners import Route, SPLIT_BY_ROWS
 from tfdist.plans.segments import plan_cuts
 from tfdist.xla.scopes import (
     cut_backward_pass,
+    delay_segment,
     identity,
     is_compiled,
     is_compiled_for_gpus,
@@ -184,7 +187,7 @@ class Sequencer:
                 if is_bounded and reply is not None:
                     dependencies = []
                 with tf.control_dependencies(dependencies):
-                    message, sums[bucket] = _next(buckets[bucket], reply)
+                    message, sums[bucket] = next_message(buckets[bucket], reply)
                 if message is None:
                     if is_bounded:
                         unpacked = [value for value in (reply, *sums[bucket]) if value is not None]
@@ -228,7 +231,8 @@ class Sequencer:
         while in_flight:
             bucket, message = in_flight.popleft()
             with tf.control_dependencies(gate):
-                following, sums[bucket] = _next(buckets[bucket], self.send(message.send, "reduce"))
+                reply = self.send(message.send, "reduce")
+                following, sums[bucket] = next_message(buckets[bucket], reply)
             if following is not None:
                 gate = [following.ready]
                 in_flight.append((bucket, following))
@@ -305,14 +309,6 @@ def _is_stateful(result: object) -> bool:
     return all(tensor.op.op_def.is_stateful for tensor in tf.nest.flatten(result))
 
 
-def _next(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
-    """Returns the next message of a bucket, or its results."""
-    try:
-        return steps.send(reply), []
-    except StopIteration as end:
-        return None, end.value
-
-
 class Executor(Sequencer):
     """Runs collectives on lists of tensors, bucket by bucket.
 
@@ -324,6 +320,7 @@ class Executor(Sequencer):
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.
         overlaps: Whether a compiled backward pass is cut, so that the network works meanwhile.
+        spans_hosts: Whether the ranks are on several hosts.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs
             more than overlap gains.
         is_serial: Whether one CPU thread runs all of this rank's operations. Ranks may differ in
@@ -352,6 +349,7 @@ class Executor(Sequencer):
         self.host_reducer = exact_reducer
         self.fusion_bytes = fusion_bytes
         self.overlaps = False
+        self.spans_hosts = False
         self.fills_buckets = False
         self.is_serial = False
         self.has_spare_cores = False
@@ -433,15 +431,15 @@ class Executor(Sequencer):
         # become ready meanwhile.
         exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
 
+        # Residuals fix the buckets at many small ones, whose messages and codecs are interleaved.
+        is_on_devices = self._backend is not self._backend.host
+        in_turn = is_on_devices and not self._compressed_reducer.has_residuals
+
         # A low-rank reducer is bound by the number of messages, not by their bytes.
         plan: Callable[..., list[list[int]]] = plan_gradients
         if self.fills_buckets or (state is not None and self.is_low_rank):
             plan = plan_buckets
-        elif (
-            is_compiled_for_gpus()
-            and self._backend is not self._backend.host
-            and not self.compresses
-        ):
+        elif in_turn and is_compiled_for_gpus():
             plan = plan_large_buckets
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
@@ -454,7 +452,8 @@ class Executor(Sequencer):
             return self._compressed_reducer.steps(on_wire, scope)
 
         is_in_background = isinstance(exact_reducer, BackgroundReducer) and not self.compresses
-        return self._in_buckets(values, steps, plan, pauses=self.is_serial and is_in_background)
+        pauses = self.is_serial and is_in_background
+        return self._in_buckets(values, steps, plan, pauses=pauses, in_turn=in_turn)
 
     def to_owners(
         self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
@@ -553,12 +552,13 @@ class Executor(Sequencer):
         *,
         is_bounded: bool = False,
         pauses: bool = False,
+        in_turn: bool = False,
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan.
 
         Returns the results in the order of `values`. If it `pauses`, each segment of the backward
         pass waits until the previous one's buckets are packed: with one thread, TensorFlow would
-        run all segments first.
+        run all segments first. If they go `in_turn`, each bucket is finished before the next.
 
         This is a collective: every rank must call it.
         """
@@ -577,6 +577,14 @@ class Executor(Sequencer):
                 on_wire[index] = list(map(identity, on_wire[index]))
             return (yield from steps(number, bucket, [on_wire[index] for index in bucket]))
 
+        def start_segment(number: int, awaited: list[tf.Tensor]) -> list[tf.Operation]:
+            # Within a host, a message usually ends before the segment that it overlaps with.
+            for part, following in itertools.pairwise(parts if self.spans_hosts else []):
+                if part[0] == buckets[number][0]:
+                    queued = awaited and self._backend.once_queued(awaited)
+                    return [delay_segment(on_wire, following, queued)]
+            return []
+
         computed = []
         is_graph = not tf.executing_eagerly() and not is_compiled()
         if self.is_serial and self.fills_buckets and is_graph and len(buckets) > 1:
@@ -585,7 +593,15 @@ class Executor(Sequencer):
             computed.append(tf.group(on_wire))
         with tf.device(self.local.first), tf.control_dependencies(computed):
             bucket_steps = list(itertools.starmap(run_bucket, enumerate(buckets)))
-            bucket_results = self._run(bucket_steps, is_bounded=is_bounded)
+            if in_turn:
+                bucket_results = run_in_turn(
+                    bucket_steps,
+                    lambda message: self.send(message.send, "reduce", in_order=message.in_order),
+                    start_segment,
+                    is_ordered=self._backend.in_order,
+                )
+            else:
+                bucket_results = self._run(bucket_steps, is_bounded=is_bounded)
         results = dict(
             zip(itertools.chain(*buckets), itertools.chain(*bucket_results), strict=True)
         )

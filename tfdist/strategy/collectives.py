@@ -72,13 +72,16 @@ def create_executor(
     if is_on_devices:
         everyone = None
         if collectives is not None and path.connects:
-            backend = DeviceBackend(backend, collectives, control.rank)
+            with collectives.watchdog.starting_up():  # it sends the job's first message
+                backend = DeviceBackend(backend, collectives, control.rank)
             everyone = collectives.group(devices.replicas, topology.num_replicas)
         else:
             backend = WatchedBackend(backend)
         local.first = devices.replicas[0]
         exact = small = DeviceReducer(backend, local, everyone)
-        if options.algorithm == "hierarchical":
+        # On GPUs, a hierarchy of one level would be NCCL's all-reduce in more calls.
+        has_one_level = on_gpus and topology.num_hosts in (1, topology.num_replicas)
+        if options.algorithm == "hierarchical" and not has_one_level:
             exact = AfterLocalSum(
                 HierarchicalReducer(*create_subgroups(backend, topology), device=local.first), local
             )
@@ -110,6 +113,7 @@ def create_executor(
     # On the CPUs of one host, an all-reduce takes the cores that it would overlap with.
     may_overlap = topology.num_hosts > 1 or bool(local.first)
     executor.overlaps = may_overlap and os.environ.get(NCCL_OVERLAP) != "0"
+    executor.spans_hosts = topology.num_hosts > 1
     executor.fills_buckets = fills
     if not on_gpus and not backend.is_alone:
         executor.is_serial = has_one_inter_op_thread()

@@ -26,6 +26,7 @@ class Backend(abc.ABC):
         in_order: Whether collectives must run one at a time, in the same order on every rank.
         sum_dtypes: The dtypes that it can all-reduce; others are cast to one of them.
         has_subgroups: Whether `group` supports a subset of the ranks.
+        device_subgroups: The subgroups between devices that it has created.
         transport: Point-to-point messages, on which plans run; None if it has none.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The address of each rank's host, where the launcher has given them; else empty.
@@ -39,6 +40,7 @@ class Backend(abc.ABC):
     in_order: bool = False
     has_subgroups: bool = False
     has_gpu_kernels: bool = False
+    device_subgroups: Sequence[Subgroup] = ()
     transport: Transport | None = None
     members: Membership | None = None
     hosts: tuple[str, ...] = ()
@@ -49,6 +51,13 @@ class Backend(abc.ABC):
     def host(self) -> Backend:
         """The backend for arrays of the host, and for other threads than the step's."""
         return self
+
+    def once_queued(self, awaited: list[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns what exists about when a collective is queued that waits for some tensors.
+
+        Kernels that are queued on its GPU afterwards can overlap with it.
+        """
+        return awaited
 
     @property
     def is_elastic(self) -> bool:

@@ -21,12 +21,14 @@ class Message(NamedTuple):
         ready: A tensor that exists once it can be sent; None if later buckets need not wait for it.
         is_started: Whether it is already in flight, so that `send` only waits for the result.
         in_order: Whether it must follow all earlier messages, even if the backend needs no order.
+        is_within_host: Whether it is the step of a hierarchy that stays within each host.
     """
 
     send: Callable[[str], object]
     ready: tf.Tensor | None = None
     is_started: bool = False
     in_order: bool = False
+    is_within_host: bool = False
 
 
 Steps = Generator[Message, Any, list[tf.Tensor]]
@@ -50,10 +52,12 @@ class BucketReducer(abc.ABC):
         start_step: The first step in which it is used; earlier gradients are all-reduced exactly.
         is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of
             earlier steps.
+        has_residuals: Whether it may keep residuals, which checkpoints store bucket by bucket.
     """
 
     start_step = 0
     is_low_rank = False
+    has_residuals = False
 
     @abc.abstractmethod
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
@@ -68,6 +72,14 @@ class BucketReducer(abc.ABC):
     def only_steps(self, values: list[Copies]) -> Steps:
         """Reduces the only bucket of an all-reduce, with which nothing can overlap."""
         return self.steps(values)
+
+
+def next_message(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
+    """Returns the next message of a bucket, or its results."""
+    try:
+        return steps.send(reply), []
+    except StopIteration as end:
+        return None, end.value
 
 
 def run_steps(

@@ -8,6 +8,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import FlatSteps, Message
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.compression.base import Compressor
+from tfdist.compression.cast import CastCompressor
 
 ALIGNED_ELEMENTS = 16
 
@@ -21,6 +22,8 @@ class CompressedCollectives:
     reduce-scatter    encode H rows, all-to-all, decode, add in float32: rounds each element once
     all-reduce        then encode the sum, all-gather, decode: rounds twice;
                       all ranks have the same bytes, and so the same sum
+    swap              between two hosts: encode, all-gather; both then add, and round the sum;
+                      the all-reduce's bytes and values, in one message
     ```
 
     With error feedback a rank keeps the residuals of what it encodes, on `device` if one is given.
@@ -54,6 +57,29 @@ class CompressedCollectives:
         gathered = yield Message(lambda name: self.across.all_gather(wire, name))
         decoded = self._compressor.decode(tf.reshape(gathered, [hosts, -1]), width)
         return self._finish(tf.reshape(decoded, [hosts, width]), length)
+
+    @property
+    def can_swap(self) -> bool:
+        """Whether `swap` replaces `all_reduce`, whose second message a GPU would not overlap.
+
+        Each host rounds the sum by itself, so the compressor must be deterministic and stateless.
+        """
+        is_cast = isinstance(self._compressor, CastCompressor)
+        return is_cast and self.across.size == 2 and bool(self.device)
+
+    def swap(self, flat: tf.Tensor, length: int) -> FlatSteps:
+        """Returns the encoded terms of both hosts, given this one's `length` elements."""
+        rows = tf.reshape(flat, [1, length]) / self._divisor
+        wire = tf.reshape(self._compressor.encode(rows), [-1])
+        return (yield Message(lambda name: self.across.all_gather(wire, name), wire))
+
+    def add_swapped(self, terms: tf.Tensor, length: int) -> tf.Tensor:
+        """Returns the flat sums, given the results of `swap` of all ranks of this host."""
+        compressor = self._compressor
+        decoded = compressor.decode(tf.reshape(terms, [2 * self.inside.size, -1]), length)
+        first, second = tf.unstack(tf.reshape(decoded, [self.inside.size, 2, length]), axis=1)
+        rounded = compressor.decode(compressor.encode(first + second), length)
+        return self._finish(rounded, self.inside.size * length)
 
     def create_residuals(self, length: int, state: ReducerState, *, gathers: bool) -> None:
         """Creates a reduce-scatter's residuals before tracing; an all-reduce's if `gathers`."""

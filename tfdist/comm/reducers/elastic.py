@@ -25,6 +25,8 @@ class ElasticReducer(BucketReducer):
     the loss of a rank.
     """
 
+    has_residuals = True
+
     def __init__(self, compression: str | PowerSGD, exact: BucketReducer, device: str = "") -> None:
         self._compression = compression
         self._exact = exact

@@ -1,7 +1,9 @@
 """The hierarchical all-reduce: within hosts, then across them, optionally compressed."""
 
+import tensorflow as tf
+
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.reducers.base import BucketReducer, Message, Steps
+from tfdist.comm.reducers.base import BucketReducer, FlatSteps, Message, Steps
 from tfdist.comm.reducers.compressed import ALIGNED_ELEMENTS, CompressedCollectives
 from tfdist.comm.reducers.packing import Packer, unpack
 from tfdist.comm.reducers.reducer_state import ReducerState
@@ -30,18 +32,35 @@ class HierarchicalReducer(BucketReducer):
         self._compressed: CompressedCollectives | None = None
         if compressor is not None:
             self._compressed = CompressedCollectives(inside, across, compressor, device)
-        self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, on_device=bool(device))
+            self.has_residuals = compressor.keeps_error
+        self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, device=device)
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         packed = self._packer.pack(values)
         shard = packed
         if self._inside.size > 1:
-            shard = yield Message(lambda name: self._inside.reduce_scatter(packed, name), packed)
-        if self._compressed is None:
-            shard = yield Message(lambda name: self._across.all_reduce(shard, name), shard)
+            shard = yield Message(
+                lambda name: self._inside.reduce_scatter(packed, name), packed, is_within_host=True
+            )
+        compressed = self._compressed
+        if compressed is None:
+            total = yield Message(lambda name: self._across.all_reduce(shard, name), shard)
+            total = yield from self._gather_inside(total)
         else:
             length = packed.shape[0] // self._inside.size
-            shard = yield from self._compressed.all_reduce(shard, length, state or ReducerState())
-        if self._inside.size > 1:
-            shard = yield Message(lambda name: self._inside.all_gather(shard, name))
-        return unpack(shard, [copies[0] for copies in values], on_device=bool(self._device))
+            if compressed.can_swap:
+                # Decoding last leaves no kernel between the messages.
+                terms = yield from compressed.swap(shard, length)
+                terms = yield from self._gather_inside(terms)
+                total = compressed.add_swapped(terms, length)
+            else:
+                total = yield from compressed.all_reduce(shard, length, state or ReducerState())
+                total = yield from self._gather_inside(total)
+        return unpack(total, [copies[0] for copies in values], on_device=bool(self._device))
+
+    def _gather_inside(self, shard: tf.Tensor) -> FlatSteps:
+        if self._inside.size == 1:
+            return shard
+        return (
+            yield Message(lambda name: self._inside.all_gather(shard, name), is_within_host=True)
+        )

@@ -27,6 +27,7 @@ class LowRankReducer(BucketReducer):
     """
 
     is_low_rank = True
+    has_residuals = True
 
     def __init__(self, settings: PowerSGD, exact: BucketReducer, device: str = "") -> None:
         self._settings = settings

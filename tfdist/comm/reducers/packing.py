@@ -1,5 +1,6 @@
 """Packs a bucket into one flat array, and unpacks it."""
 
+import contextlib
 import functools
 import itertools
 import math
@@ -10,7 +11,7 @@ import tensorflow as tf
 
 from tfdist.comm.backends.p2p.buffer_pool import aligned_offsets, BufferPool
 from tfdist.comm.reducers.base import sum_copies
-from tfdist.comm.tensors import Copies, host_variable, size_bytes
+from tfdist.comm.tensors import Copies, host_variable, size_bytes, variable_on
 from tfdist.errors import InvalidArgumentError
 from tfdist.xla.scopes import is_compiled, is_compiled_for_gpus, outside_xla
 
@@ -26,15 +27,17 @@ class Packer:
     ```
 
     On the host this is faster than adding each large value separately: the buffer is warm, and is
-    not copied again. Small values, those of a compiled step on GPUs, and all `on_device`, are
-    concatenated by TensorFlow.
+    not copied again. Small values, those of a compiled step on GPUs, and all that stay on a
+    `device`, are concatenated by TensorFlow.
     """
 
-    def __init__(self, multiple: int = 1, *, on_device: bool = False) -> None:
-        self._on_device = on_device
+    def __init__(self, multiple: int = 1, *, device: str = "") -> None:
+        self._on_device = bool(device)
         self._multiple = multiple
         self._pool = BufferPool()
         self._no_constant = host_variable(0, tf.int32)
+        # A copy from the host would wait for the GPU.
+        self._zero = variable_on(device, 0.0, tf.float32) if device else self._no_constant
 
     def pack(self, values: list[Copies]) -> tf.Tensor:
         """Adds the copies of all values into one flat tensor, which may be overwritten."""
@@ -96,8 +99,8 @@ class Packer:
         # In a compiled step, packing belongs to the segment of its values, so clear the control
         # dependencies on earlier messages.
         with tf.control_dependencies(None if is_compiled() else []):
-            with outside_xla():
-                zero = tf.cast(self._no_constant.read_value(), first.dtype)
+            with contextlib.nullcontext() if self._on_device else outside_xla():
+                zero = tf.cast(self._zero.read_value(), first.dtype)
             for copies in zip(*values, strict=True):
                 with tf.device(copies[0].device):
                     parts = [tf.reshape(copy, [-1]) for copy in copies]
