@@ -11,6 +11,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
 from tfdist.comm.backends.local import connect
+from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.comparison import Comparison
 from tfdist.comm.executor import create_local_executor, Executor
 from tfdist.comm.gather import gather_samples, Samples
@@ -225,6 +226,11 @@ class ProcessGroup:
         """Whether subgroups can send tensors between devices, without copies to the host."""
         backend = self._global_executor._backend
         return backend is not backend.host and not backend.is_elastic
+
+    @property
+    def device_subgroups(self) -> Sequence[Subgroup]:
+        """All subgroups that have an NCCL communicator, in the order in which they were created."""
+        return self._global_executor._backend.device_subgroups
 
     @property
     def ranks_per_model(self) -> int:

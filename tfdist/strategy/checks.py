@@ -6,19 +6,15 @@ import functools
 import logging
 from collections.abc import Sequence
 
-import numpy as np
 import tensorflow as tf
-from tensorflow.python.distribute.values import PerReplica
 
 from tfdist._compat.calls import Call, is_compiled_outside
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.cluster.topology import Topology
-from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
 
 _log = logging.getLogger(__name__)
-_KNOWN = np.arange(1, 8, dtype=np.float32)
-_TIMES = (1, 2000)
 
 
 def check_same_device_type(have_gpus: Sequence[int]) -> None:
@@ -115,39 +111,3 @@ def _check_batched(model: keras.Model, element_spec: object) -> None:
             "dataset.batch(global_batch_size)."
         )
         raise UnsupportedError(message, element_shape=tuple(x.shape))
-
-
-def check_reduction(strategy: tf.distribute.Strategy) -> None:
-    """Checks the all-reduce of a known gradient, on the paths for small and for large tensors.
-
-    This is a collective: every rank must call it.
-    """
-    world = strategy.extended.group.global_world
-
-    def known(times: int) -> PerReplica:
-        copies = []
-        for number, device in enumerate(strategy.extended.worker_devices, world.first_replica + 1):
-            with tf.device(device):
-                copies.append(tf.identity(number * np.tile(_KNOWN, times)))
-        return PerReplica(copies)
-
-    def reduce() -> list[object]:
-        return [strategy.extended.reduce_to("SUM", value, value) for value in map(known, _TIMES)]
-
-    expected = _KNOWN * world.num_replicas * (world.num_replicas + 1) / 2
-    # Without `get_concrete_function`, TensorFlow warns that each strategy retraces this function.
-    with strategy.scope():
-        reduction = tf.function(reduce, autograph=False).get_concrete_function()
-    received = []
-    for total in reduction():
-        received.extend(strategy.experimental_local_results(total))
-
-    for result in received:
-        rows = np.reshape(result, [-1, len(_KNOWN)])
-        if not (rows == expected).all():
-            message = (
-                f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
-            )
-            raise RankMismatchError(
-                message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank
-            )

@@ -73,7 +73,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             or a `ClusterResolver`. Defaults to `"auto"`.
         fusion_bytes: The size limit of a gradient bucket in bytes; 0 disables fusion. Defaults to
             16 MiB, or to Horovod's 128 MiB when it runs on the CPUs of one host. A step that is
-            compiled in segments on GPUs defaults to one bucket for each.
+            compiled on GPUs defaults to one bucket for each.
         compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd",
             a `compression.PowerSGD` with custom settings, or `None`. Defaults to `None`.
         algorithm: The all-reduce: "engine" is the backend's own; over MPI or TCP also "ring",

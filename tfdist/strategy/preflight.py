@@ -22,12 +22,8 @@ from tfdist.state.seeds import share_seeds
 from tfdist.state.training_state import build_optimizer
 from tfdist.step.features import callback_features, model_features, optimizer_features
 from tfdist.step.runner import StepRunner
-from tfdist.strategy.checks import (
-    check_call,
-    check_reduction,
-    warn_of_idle_replicas,
-    warn_of_keras_distribution,
-)
+from tfdist.strategy.checks import check_call, warn_of_idle_replicas, warn_of_keras_distribution
+from tfdist.strategy.startup_check import check_reduction
 
 
 class Preflight:
@@ -95,8 +91,12 @@ class Preflight:
         }
         if call is not None and is_trained_on(call):
             runner.recovery.compare_settings(lambda: {**settings, **lasting_settings(call)})
-        if runner.recovery.is_prepared() or self._strategy.size == 1:
+        if runner.recovery.is_prepared():
             self._reduction_checked = True  # workers that join later do not take part in it
+            return
+        if self._strategy.size == 1:
+            if tf.executing_eagerly():
+                self._check_reduction(call)
             return
         if dataset is not None and unseeded_shuffle(dataset):
             raise UnsupportedError(
@@ -119,10 +119,7 @@ class Preflight:
                 settings["optimizer"].pop("learning_rate", None)
         self._coordinator.compare(call.method if call else "training", settings)
         self._compare_input(dataset)
-        if not self._reduction_checked:
-            self._reduction_checked = True
-            if not runner.group.is_joining:  # the others have done so
-                check_reduction(self._strategy)
+        self._check_reduction(call)
         if not runner.runs_directly(call):
             gather = functools.partial(self._coordinator.gather, "compare uses of the size")
             runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)
@@ -135,6 +132,12 @@ class Preflight:
                 call.model, is_thorough=call.method != "fit" or runner.sync.has_local_steps
             )
             finalize_layers(call.model)
+
+    def _check_reduction(self, call: Call | None) -> None:
+        if not self._reduction_checked:
+            self._reduction_checked = True
+            if not self._runner.group.is_joining:  # the others have done so
+                check_reduction(self._strategy, call.model if call else None)
 
     def _compare_input(self, dataset: tf.data.Dataset | None) -> None:
         """Has the next step compare the floats of a dataset that all ranks should have."""

@@ -20,6 +20,7 @@ class WatchedBackend(Backend):
         self.in_order = backend.in_order
         self.has_subgroups = backend.has_subgroups
         self.has_gpu_kernels = backend.has_gpu_kernels
+        self.device_subgroups: list[Subgroup] = []
 
     @property
     def size(self) -> int:  # type: ignore[override]
@@ -36,7 +37,9 @@ class WatchedBackend(Backend):
         return self._watchdog.watch(name, [tensor], lambda: self._backend.all_gather(tensor, name))
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        return _WatchedSubgroup(self._backend.group(groups), self._watchdog)
+        subgroup = _WatchedSubgroup(self._backend.group(groups), self._watchdog)
+        self.device_subgroups.append(subgroup)
+        return subgroup
 
 
 class _WatchedSubgroup(Subgroup):

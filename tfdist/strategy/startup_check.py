@@ -1,0 +1,137 @@
+"""The start-up check, which all-reduces known values before the first step."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.distribute.values import PerReplica
+
+from tfdist._compat.keras_version import keras
+from tfdist.comm.backends.device.watchdog import start_watchdog
+from tfdist.comm.backends.subgroup import Subgroup
+from tfdist.comm.process_group import group_of, ProcessGroup
+from tfdist.errors import CommunicationError, RankMismatchError
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
+
+_KNOWN = np.arange(1, 8, dtype=np.float32)
+_TIMES = (1, 2000)
+_MAX_BUCKET_BYTES = 128 * 2**20
+"""NCCL's buffers depend on the algorithm that it chooses for a size, and not on that size."""
+
+
+def check_reduction(strategy: tf.distribute.Strategy, model: keras.Model | None = None) -> None:
+    """Checks the all-reduce of known gradients, under a short time limit on devices.
+
+    This is a collective: every rank must call it.
+
+    Args:
+        strategy: The job's strategy.
+        model: The model that will run, if it is known. It decides on the size of a full bucket.
+    """
+    group = group_of(strategy)
+    with start_watchdog().starting_up() if group.device else contextlib.nullcontext():
+        if group.global_world.has_peers:
+            _check_known_values(strategy)
+        if "GPU" in group.device and group.global_world.has_other_replicas:
+            length = group.all_reduce_max(_bucket_bytes(model) // 4, "size the start-up check")
+            _send_full_bucket(strategy, int(length))
+
+
+def _check_known_values(strategy: tf.distribute.Strategy) -> None:
+    """Checks the paths for small and for large tensors."""
+    world = strategy.extended.group.global_world
+
+    def known(times: int) -> PerReplica:
+        copies = []
+        for number, device in enumerate(strategy.extended.worker_devices, world.first_replica + 1):
+            with tf.device(device):
+                copies.append(tf.identity(number * np.tile(_KNOWN, times)))
+        return PerReplica(copies)
+
+    def reduce() -> list[object]:
+        return [strategy.extended.reduce_to("SUM", value, value) for value in map(known, _TIMES)]
+
+    expected = _KNOWN * world.num_replicas * (world.num_replicas + 1) / 2
+    received = []
+    for total in _traced(strategy, reduce)():
+        received.extend(strategy.experimental_local_results(total))
+
+    for result in received:
+        rows = np.reshape(result, [-1, len(_KNOWN)])
+        if not (rows == expected).all():
+            message = (
+                f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
+            )
+            raise RankMismatchError(
+                message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank
+            )
+
+
+def _bucket_bytes(model: keras.Model | None) -> int:
+    """Returns a bound on a model's buckets, or the default size if its weights are unknown."""
+    weights = model.trainable_weights if model is not None and model.built else []
+    total_bytes = sum(4 * math.prod(weight.shape) for weight in weights)
+    return min(total_bytes or DEFAULT_FUSION_BYTES, _MAX_BUCKET_BYTES)
+
+
+def _send_full_bucket(strategy: tf.distribute.Strategy, length: int) -> None:
+    """Makes each NCCL communicator allocate its buffers, before activations fill the GPU.
+
+    NCCL does so when it first uses an algorithm, from the memory that TensorFlow has left.
+    """
+    group = group_of(strategy)
+
+    def send(one: tf.Tensor) -> list[tf.Tensor]:
+        copies = []
+        for device in strategy.extended.worker_devices:
+            with tf.device(device):
+                copies.append(tf.fill([length], one))
+        with tf.device(group.device):
+            (total,) = group.all_reduce([copies])
+            means = [total[-1] / group.global_world.num_replicas]
+            for subgroup in group.device_subgroups:
+                # One bucket at a time is in memory.
+                with tf.control_dependencies(means[-1:]):
+                    means.append(_send_in_subgroup(group, subgroup, length, one))
+        return means
+
+    try:
+        # Grappler would store a constant bucket in the graph.
+        means = np.array(_traced(strategy, send, tf.TensorSpec([]))(tf.constant(1.0)))
+    except (tf.errors.InternalError, tf.errors.UnknownError) as error:
+        raise CommunicationError(
+            "NCCL has failed to send a test bucket. Run with NCCL_DEBUG=INFO to see why. If it is "
+            "out of memory, leave it more with TF_DEVICE_MIN_SYS_MEMORY_IN_MB=4096.",
+            bucket_bytes=4 * length,
+            rank=strategy.rank,
+        ) from error
+    if not np.allclose(means, 1):
+        raise RankMismatchError(
+            f"A test all-reduce of a full bucket of ones is wrong: NCCL is faulty in {strategy}.",
+            means=means.tolist(),
+            rank=strategy.rank,
+        )
+
+
+def _send_in_subgroup(
+    group: ProcessGroup, subgroup: Subgroup, length: int, one: tf.Tensor
+) -> tf.Tensor:
+    """Runs each kind of collective on ones, and returns a mean of the results."""
+    ones = tf.fill([-(-length // subgroup.size) * subgroup.size], one)
+    total = group.in_order(functools.partial(subgroup.all_reduce, ones))
+    shard = group.in_order(functools.partial(subgroup.reduce_scatter, total))
+    gathered = group.in_order(functools.partial(subgroup.all_gather, shard))
+    return gathered[-1] / subgroup.size**2
+
+
+def _traced(
+    strategy: tf.distribute.Strategy, function: Callable[..., list[object]], *specs: tf.TensorSpec
+) -> Callable[..., list[object]]:
+    # Without `get_concrete_function`, TensorFlow warns that each strategy retraces the function.
+    with strategy.scope():
+        return tf.function(function, autograph=False).get_concrete_function(*specs)
