@@ -12,8 +12,9 @@ GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HL
 to the host between epochs are per process.
 
 In a modelled step, products and convolutions take 200 ms together, and an all-reduce of the dense
-gradients 20 ms. Other kernels take no time, and the host's time is real. If `plain` is among the
-sides, its timed steps alternate with those of each other side.
+gradients 20 ms; on two hosts, 5 ms within them and 80 or 320 ms between them. Other kernels take no
+time, and the host's time is real. If `plain` is among the sides, its timed steps alternate with
+those of each other side on one host. So do those of `flat` on two hosts.
 """
 
 import argparse
@@ -29,11 +30,12 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 import common
 from gpu_cost_parts import jobs
-from gpu_cost_parts.cases import Case, SIDES, WORKLOADS
+from gpu_cost_parts.cases import Case, NETWORKS_MS, SIDES, WITHIN_HOSTS_MS, WORKLOADS
 
-from tools.figures.gpu_cost import gpu_cost
+from tools.figures.gpu_cost import gpu_cost, gpu_hosts
 
 STORED = common.RESULTS / "gpu_cost.json"
+Turn = dict[str, float]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -41,10 +43,23 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     models = [name for name in WORKLOADS if not name.startswith("small_")]
-    sides = [name for name, side in SIDES.items() if side.gpus <= 2]
+    sides = [name for name, side in SIDES.items() if side.hosts == 1]
     parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=models)
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=sides)
     parser.add_argument("--rounds", type=int, default=7, help="timed steps; 0 only counts")
+    parser.add_argument(
+        "--within-hosts-ms",
+        type=float,
+        default=WITHIN_HOSTS_MS,
+        help="on two hosts, the time of an all-reduce of the gradients within one",
+    )
+    parser.add_argument(
+        "--networks-ms",
+        nargs="+",
+        type=float,
+        default=NETWORKS_MS,
+        help="the same between them, for each network to model",
+    )
     parser.add_argument("--hub", default=sys.executable, help="a Python with KerasHub")
     parser.add_argument(
         "--keep",
@@ -58,35 +73,60 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def measure(
-    model: str, options: argparse.Namespace, folder: pathlib.Path, failed: list[str]
+    model: str,
+    baseline_side: str,
+    options: argparse.Namespace,
+    folder: pathlib.Path,
+    failed: list[str],
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields each side and its figures. At most two jobs exist at a time, to bound memory."""
+    """Yields the sides that have one baseline, with their figures.
+
+    At most two jobs exist at a time, to bound memory.
+    """
     python = pathlib.Path(options.hub if WORKLOADS[model].needs_hub else sys.executable).absolute()
-    others = [side for side in options.sides if side != "plain"]
+    sides = [side for side in options.sides if SIDES[side].baseline == baseline_side]
+    others = [side for side in sides if side != baseline_side]
     if "horovodrun" in others and not python.with_name("horovodrun").exists():
         print(f"Skipping {model} on horovodrun: {python} has no Horovod.", flush=True)
         others.remove("horovodrun")
 
     def start(side: str, num_turns: int) -> contextlib.AbstractContextManager[jobs.Job]:
-        return jobs.start(Case(model, side, num_turns, folder / f"{model}-{side}"), str(python))
+        case = Case(model, side, num_turns, folder / f"{model}-{side}", options.within_hosts_ms)
+        return jobs.start(case, str(python))
 
+    networks_ms = options.networks_ms if SIDES[baseline_side].hosts > 1 else [0]
+    schedule = [network_ms for network_ms in networks_ms for _ in range(options.rounds)]
     with contextlib.ExitStack() as stack:
-        plain = None
-        if "plain" in options.sides:
-            plain = stack.enter_context(start("plain", options.rounds * max(1, len(others))))
+        baseline = None
+        if baseline_side in sides:
+            num_turns = len(schedule) * max(1, len(others))
+            baseline = stack.enter_context(start(baseline_side, num_turns))
+        baseline_turns: list[Turn] = []
         for side in others:
             with (
                 reporting_failure(f"{model} on {side}", failed),
-                start(side, options.rounds) as job,
+                start(side, len(schedule)) as job,
             ):
-                plain_ms = []
-                for _ in range(options.rounds):
-                    job.time_step()
-                    if plain:
-                        plain_ms.append(plain.time_step())
-                yield side, job.finish() | {"plain_step_ms": plain_ms}
-        if plain:
-            yield "plain", plain.finish()
+                turns = []
+                for network_ms in schedule:
+                    turns.append(take_turn(job, network_ms))
+                    if baseline:
+                        baseline_turns.append(take_turn(baseline, network_ms))
+                        turns[-1]["baseline_step_ms"] = baseline_turns[-1]["step_ms"]
+                yield side, job.finish() | {"turns": turns}
+        if baseline:
+            turns = baseline_turns or [take_turn(baseline, network_ms) for network_ms in schedule]
+            yield baseline_side, baseline.finish() | {"turns": turns}
+
+
+def take_turn(job: jobs.Job, network_ms: float) -> Turn:
+    turn = job.take_turn(network_ms)
+    step_ms = round(turn["step_ms"], 1)
+    return (
+        turn | {"step_ms": step_ms, "network_ms": network_ms}
+        if network_ms
+        else {"step_ms": step_ms}
+    )
 
 
 @contextlib.contextmanager
@@ -119,11 +159,14 @@ def main() -> None:
     for model in options.models:
         with tempfile.TemporaryDirectory() as temporary, reporting_failure(model, failed):
             folder = pathlib.Path(options.keep or temporary).resolve()
-            for side, figures in measure(model, options, folder, failed):
-                print(model, side, json.dumps(figures), flush=True)
-                store(options.output, model, side, figures)
-    for row in gpu_cost({"models": load(options.output)}):
-        print(" | ".join(row))
+            for baseline in dict.fromkeys(SIDES[side].baseline for side in options.sides):
+                for side, figures in measure(model, baseline, options, folder, failed):
+                    print(model, side, json.dumps(figures), flush=True)
+                    store(options.output, model, side, figures)
+    for table in (gpu_cost, gpu_hosts):
+        header, *rows = table({"models": load(options.output)})
+        if rows:
+            print("\n".join(" | ".join(row) for row in (header, *rows)))
     if failed:
         sys.exit(f"These have failed: {', '.join(failed)}.")
 

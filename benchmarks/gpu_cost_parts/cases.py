@@ -5,6 +5,10 @@ import pathlib
 
 KERNELS_S = 0.2
 ALL_REDUCE_S = 0.02
+"""The modelled time of an all-reduce of all dense gradients, in a job on one host."""
+WITHIN_HOSTS_MS = 5
+NETWORKS_MS = (80, 320)
+"""The same on two hosts. For ResNet-50: 20 GB/s within them, and 10 or 2.5 Gbit/s between."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,12 +32,17 @@ class Side:
     processes: int = 1
     gpus_per_process: int = 1
     uses_horovod: bool = False
-    is_hierarchical: bool = False  # each process then claims a host of its own
-    environ: dict[str, str] = dataclasses.field(default_factory=dict)
+    hosts: int = 1  # pretended
+    options: dict[str, str] = dataclasses.field(default_factory=dict)  # of `distribute`
+    baseline: str = "plain"  # the side whose steps alternate with this one's
 
     @property
     def gpus(self) -> int:
         return self.processes * self.gpus_per_process
+
+    @property
+    def gpus_per_host(self) -> int:
+        return self.gpus // self.hosts
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +53,7 @@ class Case:
     side: str
     num_turns: int
     folder: pathlib.Path
+    within_hosts_ms: float = WITHIN_HOSTS_MS
 
 
 WORKLOADS = {
@@ -62,8 +72,10 @@ SIDES = {
     "plain": Side(),
     "1x2": Side(1, 2),
     "2x1": Side(2, 1),
-    "segments": Side(2, 1, environ={"TFDIST_XLA_COLLECTIVES": "0"}),
-    "hierarchical": Side(2, 1, is_hierarchical=True),
-    "hierarchical_2x2": Side(2, 2, is_hierarchical=True),
     "horovodrun": Side(2, 1, uses_horovod=True),
+    "flat": Side(4, hosts=2, baseline="flat"),
+    "hierarchical": Side(4, hosts=2, options={"algorithm": "hierarchical"}, baseline="flat"),
+    "hierarchical_fp16": Side(
+        4, hosts=2, options={"algorithm": "hierarchical", "compression": "fp16"}, baseline="flat"
+    ),
 }

@@ -34,21 +34,18 @@ class Job:
         for _ in range(SIDES[case.side].processes):
             self._wait_for(server)
             self._ranks.append(Connection(server.accept()[0].detach()))
-        self.figures: dict[str, Any] = {"step_ms": []}
-        for figures in self._ask(case):
-            for name, value in figures.items():
-                self.figures[name] = max(value, self.figures.get(name, 0))
+        self._num_turns = 0
+        self.figures = _largest(self._ask(case))
 
-    def time_step(self) -> float:
-        """Takes a turn, and returns the milliseconds of its step."""
-        step_ms = round(1000 * max(self._ask("step")), 1)
-        self.figures["step_ms"].append(step_ms)
-        return step_ms
+    def take_turn(self, network_ms: float) -> dict[str, float]:
+        """Returns the milliseconds of a step, and its bytes between hosts."""
+        self._num_turns += 1
+        return _largest(self._ask(network_ms))
 
     def finish(self) -> dict[str, Any]:
-        """Takes the remaining turns, ends the epoch, and returns all figures."""
-        while len(self.figures["step_ms"]) < self._case.num_turns:
-            self.time_step()
+        """Takes the remaining turns, ends the epoch, and returns the figures of counted steps."""
+        while self._num_turns < self._case.num_turns:
+            self.take_turn(0)
         self.figures["epoch_bytes_to_host"] = max(self._ask("finish"))
         if self._process.wait(_TIMEOUT_S) != 0:
             raise self._error("failed after its last step")
@@ -80,6 +77,11 @@ class Job:
         log = (self._case.folder / "log").read_text(errors="replace").splitlines()
         title = f"{self._case.model} on {self._case.side} {what}:"
         return JobError("\n".join([title, *log[-_LOG_TAIL:]]))
+
+
+def _largest(ranks: list[dict[str, float]]) -> dict[str, float]:
+    names = dict.fromkeys(name for figures in ranks for name in figures)
+    return {name: max(figures.get(name, 0) for figures in ranks) for name in names}
 
 
 @contextlib.contextmanager
@@ -136,11 +138,11 @@ def _environ(case: Case) -> dict[str, str]:
         "PYTHONPATH": f"{_BENCHMARKS.parent}{os.pathsep}{_BENCHMARKS}",
         "MOCKGPU_DRY_RUN": "1",
         "MOCKGPU_DEVICES": str(side.gpus),
+        "MOCKGPU_GPUS_PER_HOST": str(side.gpus_per_host),
         "MOCKGPU_CAPABILITY": str(WORKLOADS[case.model].capability),
         "MOCKGPU_TRACE": "",  # adding a variable later would race with the threads that read it
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(side.gpus))),
         "TF_FORCE_GPU_ALLOW_GROWTH": "true",  # tfdist's default, so that all sides allocate alike
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-        **side.environ,
     }

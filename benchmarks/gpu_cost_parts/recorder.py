@@ -13,8 +13,10 @@ import tensorflow as tf
 from gpu_cost_parts import hlo, programs
 from gpu_cost_parts.cases import ALL_REDUCE_S, Case, KERNELS_S, SIDES
 from tests.gpu.emulator import control
+from tests.gpu.emulator.trace import Event, read_trace
 
 _COUNTED_STEPS = 5
+_PRODUCTS = ("convolution", "gemm")
 _Figures = dict[str, float]
 
 
@@ -27,7 +29,7 @@ class Recorder(keras.callbacks.Callback):
     def __init__(self, case: Case, rank: int, job: Connection) -> None:
         super().__init__()
         # Also the first step, one to warm up, the traced one and the last.
-        self.steps_per_epoch = _COUNTED_STEPS + 2 * case.num_turns + 4
+        self.steps_per_epoch = _COUNTED_STEPS + 3 * case.num_turns + 4
         self._case = case
         self._rank = rank
         self._job = job
@@ -56,14 +58,17 @@ class Recorder(keras.callbacks.Callback):
             for weight in self.model.trainable_weights
         )
         figures |= yield from self._count_steps()
+        self._set_durations(figures, network_ms=0)
         figures |= yield from self._trace_step()
         self._job.send(figures)
 
-        control.set_durations(
-            KERNELS_S / figures["flops"], ALL_REDUCE_S / figures["gradient_bytes"]
-        )
-        for _ in range(self._case.num_turns):
-            yield from self._time_step()
+        for turn in range(self._case.num_turns):
+            self._set_durations(figures, network_ms=self._job.recv())
+            yield  # untimed, since the ranks wake up at different times
+            start_s = time.perf_counter()
+            yield
+            step_ms = 1000 * (time.perf_counter() - start_s)
+            self._job.send({"step_ms": step_ms} | (yield from self._trace_network(turn)))
         control.set_durations(0, 0)
 
         self._job.recv()  # the end of the epoch must not disturb another job's turn
@@ -87,6 +92,21 @@ class Recorder(keras.callbacks.Callback):
             figures[name] = statistics.median(busiest)
         return figures
 
+    def _set_durations(self, figures: _Figures, network_ms: float) -> None:
+        within_s = self._case.within_hosts_ms / 1000 if self._side.hosts > 1 else ALL_REDUCE_S
+        size = figures["gradient_bytes"]
+        control.set_durations(
+            KERNELS_S / figures["flops"], within_s / size, network_ms / 1000 / size
+        )
+
+    def _trace_network(self, turn: int) -> Generator[None, None, _Figures]:
+        """Returns the bytes that this rank sends to other hosts, and the part that is late."""
+        folder = self._case.folder / f"turn-{turn}"
+        os.environ["MOCKGPU_TRACE"] = str(folder)
+        yield
+        os.environ["MOCKGPU_TRACE"] = ""
+        return _network_bytes(read_trace(folder / f"{os.getpid()}.trace"))
+
     def _trace_step(self) -> Generator[None, None, _Figures]:
         if self._rank != 0:
             yield
@@ -106,13 +126,6 @@ class Recorder(keras.callbacks.Callback):
             "compilations": len(programs.compiled(folder)),
         }
 
-    def _time_step(self) -> Iterator[None]:
-        self._job.recv()
-        yield  # untimed, since the ranks wake up at different times
-        start_s = time.perf_counter()
-        yield
-        self._job.send(time.perf_counter() - start_s)
-
     def _counters(self) -> list[control.Counters]:
         """Those of other ranks' GPUs are zero."""
         return [control.counters(device) for device in range(self._side.gpus)]
@@ -122,3 +135,13 @@ class Recorder(keras.callbacks.Callback):
 
     def _peak_bytes(self) -> int:
         return max(tf.config.experimental.get_memory_info(name)["peak"] for name in self._devices)
+
+
+def _network_bytes(step: list[Event]) -> _Figures:
+    """Counts as late what waits for the last product of the backward pass."""
+    last_product = max(event.last_kernel for event in step if event.detail in _PRODUCTS)
+    calls = [event for event in step if event.kind == "network"]
+    return {
+        "network_bytes": sum(call.size for call in calls),
+        "late_network_bytes": sum(call.size for call in calls if call.last_kernel >= last_product),
+    }

@@ -61,15 +61,13 @@ def distribute(side: Side, rank: int) -> None:
     # Weights hold leftover bytes, which would be taken for drift and repaired.
     StepRunner.compare_weights = control.reading_zeros()(StepRunner.compare_weights)
 
-    if not side.is_hierarchical:
-        tfdist.distribute()
-        return
-    socket = mock.patch("tfdist.comm.backends.control_plane.socket").start()
-    socket.gethostname.return_value = f"127.0.0.{1 + rank}"
-    first = rank * side.gpus_per_process
-    gpus = tf.config.list_physical_devices("GPU")
-    tf.config.set_visible_devices(gpus[first : first + side.gpus_per_process], "GPU")
-    tfdist.distribute(algorithm="hierarchical")
+    if side.hosts > 1:
+        host = rank * side.gpus_per_process // side.gpus_per_host
+        socket = mock.patch("tfdist.comm.backends.control_plane.socket").start()
+        socket.gethostname.return_value = f"127.0.0.{1 + host}"
+        gpus = tf.config.list_physical_devices("GPU")[host * side.gpus_per_host :]
+        tf.config.set_visible_devices(gpus[: side.gpus_per_host], "GPU")
+    tfdist.distribute(**side.options)
 
 
 if __name__ == "__main__":

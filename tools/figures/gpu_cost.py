@@ -1,4 +1,4 @@
-"""The table of gpu_cost.json. A factor in parentheses is relative to plain Keras."""
+"""The tables of gpu_cost.json. A factor in parentheses is relative to plain Keras."""
 
 from statistics import median
 from typing import Any
@@ -13,6 +13,11 @@ MODELS = {
     "llama_lora": "Llama 1B, LoRA",
     "mobilenet": "MobileNet (held out)",
     "vit": "ViT, 6 layers (held out)",
+}
+TWO_HOSTS = {
+    "flat": "flat",
+    "hierarchical": "hierarchical",
+    "hierarchical_fp16": "hierarchical, fp16",
 }
 Figures = dict[str, Any]
 
@@ -36,8 +41,47 @@ def gpu_cost(results: dict[str, Any]) -> Rows:
     ]
     for model, sides in results["models"].items():
         for side, figures in sides.items():
-            plain = None if side == "plain" else sides.get("plain")
-            yield [MODELS.get(model, model), side, *_cells(figures, plain)]
+            if side not in TWO_HOSTS:
+                plain = None if side == "plain" else sides.get("plain")
+                yield [MODELS.get(model, model), side, *_cells(figures, plain)]
+
+
+def gpu_hosts(results: dict[str, Any]) -> Rows:
+    yield [
+        "Model",
+        "Network, ms",
+        "All-reduce",
+        "NCCL calls",
+        "MiB between hosts, per GPU",
+        "Of these, after the backward pass",
+        "Modelled step, ms",
+        "Over flat, alternating",
+    ]
+    for model, all_sides in results["models"].items():
+        sides = {side: figures for side, figures in all_sides.items() if side in TWO_HOSTS}
+        networks_ms = {turn["network_ms"] for side in sides.values() for turn in side["turns"]}
+        for network_ms in sorted(networks_ms):
+            for side, figures in sides.items():
+                turns = [turn for turn in figures["turns"] if turn["network_ms"] == network_ms]
+                if turns:
+                    names = [MODELS.get(model, model), f"{network_ms:g}", TWO_HOSTS[side]]
+                    yield [*names, str(figures["nccl_calls"]), *_traffic(turns), *_times(turns)]
+
+
+def _traffic(turns: list[Figures]) -> list[str]:
+    sent_bytes = median(turn["network_bytes"] for turn in turns)
+    late_bytes = median(turn["late_network_bytes"] for turn in turns)
+    return [f"{sent_bytes / MIB:,.1f}", f"{100 * late_bytes / sent_bytes:.1f} %"]
+
+
+def _times(turns: list[Figures]) -> list[str]:
+    times = [turn["step_ms"] for turn in turns]
+    alternating = [turn for turn in turns if "baseline_step_ms" in turn]
+    ratios = [turn["step_ms"] / turn["baseline_step_ms"] for turn in alternating]
+    return [
+        f"{median(times):.0f} ({min(times):.0f} to {max(times):.0f})" if times else "",
+        with_range(ratios) if ratios else "",
+    ]
 
 
 def _cells(figures: Figures, plain: Figures | None) -> list[str]:
@@ -45,9 +89,6 @@ def _cells(figures: Figures, plain: Figures | None) -> list[str]:
         text = f"{figures[name] / unit:,.{digits}f}"
         return f"{text} ({figures[name] / plain[name]:.2f}x)" if plain else text
 
-    times = figures["step_ms"]
-    pairs = zip(times, figures.get("plain_step_ms", []), strict=False)
-    ratios = [step_ms / plain_ms for step_ms, plain_ms in pairs]
     return [
         compared("peak_bytes", MIB),
         f"{figures['gradient_bytes'] / MIB:,.0f}",
@@ -57,8 +98,7 @@ def _cells(figures: Figures, plain: Figures | None) -> list[str]:
         str(figures["nccl_calls"]),
         f"{figures['nccl_bytes'] / MIB:,.0f}",
         str(figures["compilations"]),
-        f"{median(times):.0f} ({min(times):.0f} to {max(times):.0f})" if times else "",
-        with_range(ratios) if ratios else "",
+        *_times(figures["turns"]),
         f"{figures['first_step_cpu_s']:,.0f}",  # no ratio, since these runs do not alternate
         f"{figures['epoch_bytes_to_host'] / 1024:,.0f}",
     ]
