@@ -27,7 +27,7 @@ AUTOTUNE = tf.data.AUTOTUNE
 
 def main() -> None:
     options = read_options()
-    strategy = tfdist.distribute(algorithm="hierarchical", shard_input=True)
+    strategy = tfdist.distribute(shard_input=True)
     keras.utils.set_random_seed(0)  # a resumed run then shuffles as the first one did
     if tf.config.get_visible_devices("GPU"):  # CPUs emulate float16, slowly
         keras.mixed_precision.set_global_policy("mixed_float16")
