@@ -45,6 +45,11 @@ def train(layout, arguments):
     return calls, traces[-1]
 
 
+def on_two_hosts(layout, **arguments):
+    environ = {"MOCKGPU_GPUS_PER_HOST": str(layout.processes // 2)}
+    return on_gpus(layout, train, layout, arguments, environ=environ)
+
+
 def awaited_messages(functions):
     """Returns how many messages each segment of the backward pass waits for, and the reverse."""
     *_, step = functions.values()
@@ -80,8 +85,8 @@ def awaited_messages(functions):
     ("compression", "call"), [("none", "AllReduce"), ("fp16", "AllGather")], ids=["exact", "fp16"]
 )
 def test_a_hierarchy_overlaps_its_messages_between_hosts(compression, call):
-    arguments = {"algorithm": "hierarchical", "compression": compression}
-    for calls, functions in on_gpus(TWO_BY_TWO, train, TWO_BY_TWO, arguments):
+    ranks = on_two_hosts(TWO_BY_TWO, algorithm="hierarchical", compression=compression)
+    for calls, functions in ranks:
         assert calls == [("ReduceScatter", False), (call, True), ("AllGather", False)] * NUM_LAYERS
         messages_before, segments_before = awaited_messages(functions)
         # Each segment follows the reduce-scatter of the previous one, and not its next message.
@@ -90,8 +95,7 @@ def test_a_hierarchy_overlaps_its_messages_between_hosts(compression, call):
 
 
 def test_a_hierarchy_of_one_level_is_flat_and_a_segment_lets_its_message_start():
-    layout = Layout(2, 1, "tensorflow")
-    for calls, functions in on_gpus(layout, train, layout, {"algorithm": "hierarchical"}):
+    for calls, functions in on_two_hosts(Layout(2, 1, "tensorflow"), algorithm="hierarchical"):
         assert calls == [("AllReduce", True)] * NUM_LAYERS
         # The second message must wait for the first, and the last segment is queued after it.
         assert awaited_messages(functions) == ([0, 0, 1], [1, 2, 3])
