@@ -94,6 +94,10 @@ def test_nccl(function):
     run("driver", function)
 
 
+def test_live_streams_events_and_communicators_are_counted():
+    run("driver", "count_live_handles")
+
+
 @pytest.mark.parametrize(
     "function",
     [

@@ -26,6 +26,14 @@ class Counters(NamedTuple):
         return Counters(*(now - then for now, then in zip(self, earlier, strict=True)))
 
 
+class LiveHandles(NamedTuple):
+    """What a process has created and not yet destroyed, on all of its GPUs."""
+
+    streams: int
+    events: int
+    communicators: int
+
+
 class _Total(ctypes.Structure):
     _fields_ = (("calls", ctypes.c_uint64), ("amount", ctypes.c_uint64))
 
@@ -64,6 +72,17 @@ def set_rounding(seed: int) -> None:
     that off.
     """
     _library().mockgpu_set_rounding(seed)
+
+
+def live_handles() -> LiveHandles:
+    """Returns the numbers of CUDA streams, CUDA events and NCCL communicators that exist now."""
+
+    def live(kind: str) -> int:
+        result = ctypes.c_int64()
+        getattr(_library(), f"mockgpu_live_{kind}")(ctypes.byref(result))
+        return result.value
+
+    return LiveHandles(*map(live, LiveHandles._fields))
 
 
 def counters(device: int) -> Counters:

@@ -131,6 +131,22 @@ def hang_until_abort():
     assert download(1, addresses[1], 1) == [10]
 
 
+def count_live_handles():
+    assert control.live_handles() == (0, 0, 0)
+    streams = [create("cuStreamCreate", 0), create("cudaStreamCreateWithPriority", 0, 0)]
+    events = [create(name, 0) for name in ("cuEventCreate", "cudaEventCreate", "cuEventCreate")]
+    communicators = connect()
+    call("cuStreamSynchronize", None)  # the default stream is not the program's to destroy
+    assert control.live_handles() == (2, 3, 2)
+    call("cuStreamDestroy_v2", streams[0])
+    call("cuEventDestroy_v2", events[0])
+    call("cudaEventDestroy", events[1])
+    call("ncclCommDestroy", communicators[0])
+    assert control.live_handles() == (1, 1, 1)
+    call("ncclCommAbort", communicators[1])
+    assert control.live_handles() == (1, 1, 0)
+
+
 def host_reads_device_memory():
     address = upload(0, np.float32([1]))
     print("reading", file=sys.stderr, flush=True)

@@ -15,6 +15,8 @@ namespace {
 
 std::atomic<u64> num_kernels = 0;
 std::atomic<u64> last_allowed_kernel = UINT64_MAX;
+std::atomic<i64> num_live_streams = 0;  // without the default streams
+std::atomic<i64> num_live_events = 0;
 std::recursive_mutex streams_lock;
 auto& streams = leaked<std::vector<Stream*>>();
 
@@ -187,6 +189,14 @@ API(mockgpu_hold_kernels_after, u64 number) {
   return kSuccess;
 }
 
+API(mockgpu_live_streams, i64* out) {
+  return output(out, num_live_streams.load());
+}
+
+API(mockgpu_live_events, i64* out) {
+  return output(out, num_live_events.load());
+}
+
 API(cuCtxGetStreamPriorityRange, int* least, int* greatest) {
   if (least) {
     *least = 0;
@@ -204,7 +214,14 @@ API(cuCtxSynchronize) {
 }
 
 API(cuStreamCreate, Stream** out) {
+  num_live_streams++;
   return output(out, new Stream(current_device()));
+}
+
+// The object stays, since its queue may hold work and events may point to it.
+API(cuStreamDestroy_v2) {
+  num_live_streams--;
+  return kSuccess;
 }
 
 API(cuStreamSynchronize, Stream* stream) {
@@ -242,10 +259,12 @@ API(cuStreamAddCallback, Stream* stream, void (*function)(Stream*, int, void*), 
 }
 
 API(cuEventCreate, Event** out) {
+  num_live_events++;
   return output(out, new Event);
 }
 
 API(cuEventDestroy_v2, Event* event) {
+  num_live_events -= event != nullptr;
   return destroy(event);
 }
 
@@ -289,6 +308,5 @@ API_ALIAS(cudaEventDestroy, cuEventDestroy_v2);
 API_ALIAS(cudaEventRecord, cuEventRecord);
 API_ALIAS(cudaEventQuery, cuEventQuery);
 API_ALIAS(cudaEventSynchronize, cuEventSynchronize);
-API_NO_OP(cuStreamDestroy_v2);
 
 }  // namespace mockgpu

@@ -31,6 +31,8 @@ class Communicator {
   // Waits for all ranks to be created, and returns NCCL's status.
   int connect();
   void abort();
+  // Stops counting it as live. The object stays, since streams may still use it.
+  void release();
 
   void trace_call(const char* kind, size_t bytes, const std::string& call,
                   u64 last_kernel = 0) const;
@@ -68,6 +70,7 @@ class Communicator {
   Mailbox* mailboxes_;
   std::atomic<u32>* changes_;  // a futex
   std::atomic<bool> is_aborted_ = false;
+  std::atomic<bool> is_released_ = false;
   std::mutex enqueue_lock_;
   Event last_operation_;
 };
