@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.learning_rate import count_updates
 from tfdist._compat.optimizers.nested import innermost, nested
-from tfdist._compat.variables import unwrap
+from tfdist._compat.variables import write_number
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.errors import InvalidArgumentError, UnsupportedError
@@ -113,7 +113,7 @@ class OptimizerHandover(ControlCallback):
             self._last = self.share(count_updates(self.model.optimizer))
         else:
             self._last = self.share(self.place_of_update(batch))
-        unwrap(getattr(self._optimizer, self._name)).assign(self._last)
+        write_number(getattr(self._optimizer, self._name), self._last)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         if logs is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
@@ -140,10 +141,19 @@ def read_number(variable: tf.Variable) -> float:
     return float(read_copy(first_copy(unwrap(variable))).numpy())
 
 
+def scalar(value: float, dtype: tf.DType) -> tf.Tensor:
+    """Converts a number that changes from step to step.
+
+    TensorFlow caches the tensor of each Python number, on the GPU if there is one. Version 2.22
+    keeps up to 1,024 of them, but 2.19 keeps all.
+    """
+    return tf.constant(np.asarray(value, dtype.as_numpy_dtype))
+
+
 def write_number(variable: tf.Variable, value: float) -> None:
     """Assigns all copies of a scalar variable, by raw operations for speed."""
     for copy in copies(unwrap(variable)):
-        tf.raw_ops.AssignVariableOp(resource=copy.handle, value=tf.constant(value, copy.dtype))
+        tf.raw_ops.AssignVariableOp(resource=copy.handle, value=scalar(value, copy.dtype))
 
 
 def finalize_layers(model: keras.Model) -> bool:

@@ -10,7 +10,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.nested import innermost, leaves
 from tfdist._compat.variable_info import VariableInfo
-from tfdist._compat.variables import local_buffers, read_number, unwrap
+from tfdist._compat.variables import local_buffers, read_number, scalar, unwrap
 from tfdist.errors import UnsupportedError
 
 
@@ -101,4 +101,4 @@ def create_rescaler(velocities: list[tf.Variable]) -> Callable[[float], None]:
             buffer.assign(buffer * tf.cast(factor, buffer.dtype), read_value=False)
 
     compiled = rescale.get_concrete_function()
-    return lambda factor: compiled(tf.constant(factor, tf.float32))
+    return lambda factor: compiled(scalar(factor, tf.float32))
