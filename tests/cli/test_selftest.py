@@ -44,6 +44,14 @@ def test_two_processes_pass_and_the_report_says_what_was_skipped(selftest):
     assert "stay on the devices" in done.output
 
 
+@pytest.mark.slow
+def test_a_long_training_is_level(selftest):
+    done, report = selftest("--only", "endurance")
+    assert done.exit_code == 0, done.output
+    last = report["results"][-1]
+    assert (last["name"], last["status"]) == ("endurance", "passed")
+
+
 @pytest.mark.slow(except_for=["raise OSError('no device')"])
 @pytest.mark.parametrize(
     "program", ["raise OSError('no device')", "import time; time.sleep(60)", "pass"]

@@ -137,7 +137,7 @@ def test_selftest(processes, tmp_path):
     results = run_selftest(processes, [name for name in CHECKS if name not in MODELS], tmp_path)
     assert "NCCL" in results[0]["detail"]
     passed = {result["name"] for result in results if result["status"] == "passed"}
-    assert passed >= {"plain", "xla", "mixed-precision", "lars", "dgc"}
+    assert passed >= {"plain", "xla", "mixed-precision", "lars", "dgc", "endurance"}
     assert ("sharding" in passed) == (processes == 2)
     assert {result["name"] for result in results if result["status"] == "measured"} >= {
         "bandwidth",

@@ -1,5 +1,6 @@
 """`tfdist selftest`: checks results and measures speed on the available devices.
 
 Start with `command`, which launches `rank` on every process. The ranks run the checks in
-`equality`, `speed` and `step_cost`, and rank 0 prints their `results` for the command to collect.
+`equality`, `speed`, `step_cost` and `endurance`, and rank 0 prints their `results` for the command
+to collect.
 """

@@ -64,7 +64,8 @@ def selftest(
 ) -> None:
     """Compare each main feature with one process on your devices.
 
-    Also measure all-reduce bandwidth, scaling, and step time and GPU memory beside plain Keras.
+    Also measure all-reduce bandwidth, scaling, and step time and GPU memory beside plain Keras,
+    and check that a long training leaks no threads, files or memory.
 
     Exits with code 1 if a check fails. Attach the report when you file a bug.
     """

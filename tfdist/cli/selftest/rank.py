@@ -17,7 +17,7 @@ def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Resul
     This is a collective: every rank must call it and exhaust the iterator.
     """
     # These modules import Keras, which may initialize TensorFlow, so they are imported late.
-    from tfdist.cli.selftest import equality, speed, step_cost
+    from tfdist.cli.selftest import endurance, equality, speed, step_cost
 
     gpus = {
         tf.config.experimental.get_device_details(gpu).get("device_name")
@@ -33,6 +33,8 @@ def run(strategy: HierarchicalStrategy, checks: Sequence[str]) -> Iterator[Resul
             yield from speed.bandwidth(strategy)
         elif name == "scaling":
             yield from speed.scaling(strategy)
+        elif name == "endurance":
+            yield from endurance.check(strategy)
         elif name in MODELS:
             yield from step_cost.measure(name, strategy)
         else:

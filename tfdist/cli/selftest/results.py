@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 FEATURES = ("plain", "xla", "mixed-precision", "compression", "sharding", "lars", "dgc")
 MODELS = ("convnet", "transformer")
-CHECKS = (*FEATURES, "bandwidth", "scaling", *MODELS)
+CHECKS = (*FEATURES, "bandwidth", "scaling", *MODELS, "endurance")
 _PREFIX = "tfdist-selftest "
 
 
