@@ -13,6 +13,7 @@ CUDA = $(if $(wildcard /dev/nvidia[0-9]*),gpu,gpu-emulator)
 PYTEST = python -m pytest -n $(TESTS) --dist worksteal
 # These tests run alone, since TensorFlow by default takes all of a GPU's memory.
 GPU_DEFAULTS = $(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -k tensorflow_defaults
+GPU_SOAK = python -m tests.gpu tests/gpu/soak.py -v -n $(TESTS) --dist worksteal -k "$(CASES)"
 # The markers are explained in tests/levels/markers.py.
 FAST = not slow and not horovod and not system
 # `test-all` resumes the record of this name. By default, any change to the checkout starts a new one.
@@ -23,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic equality features input rates
+SOAKS = checkpoint elastic equality features gpu input rates
 SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -38,7 +39,7 @@ choice = $(or $(filter $($(1)),$(2)),$(error Set $(1) to one of: $(2)))
 
 .DEFAULT_GOAL := help
 .PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-core bench-quick horovod clean
-.PHONY: lint-copies pictures $(ALL_PARTS:%=all-%) $(STACKS:%=test-%) $(GPU_STACKS:%=gpu-%) $(SOAKS:%=soak-%) $(SYSTEM_TESTS:%=system-%)
+.PHONY: lint-copies pictures $(ALL_PARTS:%=all-%) $(STACKS:%=test-%) $(GPU_STACKS:%=gpu-%) $(SOAKS:%=soak-%) $(GPU_STACKS:%=soak-gpu-%) $(SYSTEM_TESTS:%=system-%)
 MAKEFLAGS += --no-print-directory
 
 help: ## Show this list
@@ -59,7 +60,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long randomized test; KIND=checkpoint (default), elastic, equality, features, input or rates
+soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -203,6 +204,16 @@ soak-equality: .venv/tested
 # Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run.
 soak-features: .venv/tested
 	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
+
+# Train 5,000 steps on each GPU path, and check that nothing leaks. Without ALLOCATOR, since users' memory comes from glibc.
+soak-gpu:
+	@$(MAKE) soak-gpu-$(call choice,STACK,$(GPU_STACKS))
+
+soak-gpu-current: .venv-gpu/tested
+	.venv-gpu/bin/$(GPU_SOAK)
+
+soak-gpu-pair: $(PAIR)-gpu/ready
+	$(PAIR)-gpu/bin/$(GPU_SOAK)
 
 # Interrupt and resume 200 random input pipelines under `shard_input`, on 2 and 3 ranks.
 soak-input: .venv/dev

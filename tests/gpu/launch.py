@@ -33,12 +33,11 @@ def visible_gpus(count):
     return {"CUDA_VISIBLE_DEVICES": ",".join(gpus[:count])}
 
 
-def on_gpus(layout, function, *arguments, environ=None):
+def on_gpus(layout, function, *arguments, environ=None, timeout_s=None, is_traced=True):
     """All processes see all of the layout's GPUs, which tfdist divides among them."""
     gpus = visible_gpus(max(layout.processes, layout.most) * layout.devices)
-    return _on_ranks(
-        layout, function, arguments, gpus | {"TFDIST_TEST_DEVICES": "1"} | (environ or {})
-    )
+    environ = gpus | {"TFDIST_TEST_DEVICES": "1"} | (environ or {})
+    return _on_ranks(layout, function, arguments, environ, timeout_s, is_traced)
 
 
 def on_cpus(layout, function, *arguments, environ=None):
@@ -73,12 +72,14 @@ def run_call():
     (folder / f"{this_rank()}.returned").write_bytes(pickle.dumps(result))
 
 
-def _on_ranks(layout, function, arguments, environ):
+def _on_ranks(layout, function, arguments, environ, timeout_s=None, is_traced=True):
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
-        environ = environ | _write_call(folder, function, arguments) | {"MOCKGPU_TRACE": name}
+        environ = environ | _write_call(folder, function, arguments)
+        if is_traced:
+            environ["MOCKGPU_TRACE"] = name
         # Pytest shows it if the test fails.
-        print(run_on_ranks(run_call, layout, TIMEOUT_S, environ))
+        print(run_on_ranks(run_call, layout, timeout_s or TIMEOUT_S, environ))
         return _read_results(folder)
 
 

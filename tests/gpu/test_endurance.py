@@ -1,0 +1,42 @@
+"""The short form of soak.py, and the leaks that it has found."""
+
+import keras
+import numpy as np
+import pytest
+
+import tfdist
+from tests.gpu.endurance import check_path, count_all
+from tests.gpu.launch import on_gpus
+from tests.support.harness import Layout
+from tfdist.cli.selftest.endurance import build_model, SHORT
+
+STEPS = 30
+SMALLEST_TENSOR_BYTES = 256
+
+
+@pytest.mark.smoke
+def test_counts_stay_level_on_the_default_path(tmp_path, record_property):
+    check_path("default", SHORT, tmp_path, record_property)
+
+
+def gpu_bytes_with_schedules():
+    tfdist.distribute()
+    model = build_model()
+    blend = tfdist.optimizers.Blend(keras.optimizers.SGD(0.01), keras.optimizers.SGD(0.01, 0.9))
+    model.compile(blend, "mse", jit_compile=False)
+    counts = []
+    callbacks = [
+        tfdist.callbacks.PolynomialDecay(3),
+        tfdist.callbacks.OptimizerHandover(center_epoch=1, period_epochs=1),
+        keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda epoch, logs: counts.append(count_all()["GPU bytes"])
+        ),
+    ]
+    x, y = np.ones((STEPS, 4), "float32"), np.ones((STEPS, 2), "float32")
+    model.fit(x, y, batch_size=1, epochs=3, verbose=0, callbacks=callbacks)
+    return counts
+
+
+def test_schedules_leave_no_tensors_on_the_gpu():
+    ((first, _, last),) = on_gpus(Layout(1, 1), gpu_bytes_with_schedules)
+    assert last - first < STEPS * SMALLEST_TENSOR_BYTES / 2
