@@ -50,8 +50,8 @@ def on_two_hosts(layout, **arguments):
     return on_gpus(layout, train, layout, arguments, environ=environ)
 
 
-def awaited_messages(functions):
-    """Returns how many messages each segment of the backward pass waits for, and the reverse."""
+def awaited_messages(functions, device="GPU"):
+    """Returns how many collectives each segment of the backward pass waits for, and the reverse."""
     *_, step = functions.values()
     nodes = {node.name: node for node in step.node_def}
 
@@ -71,7 +71,9 @@ def awaited_messages(functions):
 
     segments = [node for node in nodes.values() if has_products(node)]
     messages = [
-        node for node in nodes.values() if node.op.startswith("Collective") and "GPU" in node.device
+        node
+        for node in nodes.values()
+        if node.op.startswith("Collective") and device in node.device
     ]
 
     def count(waiting, awaited):
@@ -92,6 +94,8 @@ def test_a_hierarchy_overlaps_its_messages_between_hosts(compression, call):
         # Each segment follows the reduce-scatter of the previous one, and not its next message.
         assert messages_before == [0, 1, 4]
         assert segments_before[1::3][:NUM_LAYERS] == [1, 2, 3]
+        # Besides each message's check for aborts, one lets the next message be queued first.
+        assert awaited_messages(functions, "CPU")[0] == [0, 1 + 1, 4 + 2]
 
 
 def test_a_hierarchy_of_one_level_is_flat_and_a_segment_lets_its_message_start():

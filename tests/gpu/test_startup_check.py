@@ -57,8 +57,8 @@ def largest_messages(layout, arguments):
     [
         (Layout(1, 2), {}, 1),
         (Layout(2, 1, "horovod"), {}, 1),
-        # All ranks, and those of the compressed and of the sharded gradients.
-        (Layout(2, 1, "tensorflow"), {"compression": "fp16", "shard_optimizer": True}, 3),
+        # All GPUs, those of a process, and the first ones: for gathers, compression and sharding.
+        (Layout(2, 2, "tensorflow"), {"compression": "fp16", "shard_optimizer": True}, 5),
     ],
     ids=["one process", "horovod", "subgroups"],
 )

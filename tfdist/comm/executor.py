@@ -37,7 +37,7 @@ from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError
-from tfdist.plans.buckets import plan_buckets, plan_gradients, plan_large_buckets
+from tfdist.plans.buckets import MAX_MESSAGE_BYTES, plan_buckets, plan_gradients, plan_large_buckets
 from tfdist.plans.owners import Route, SPLIT_BY_ROWS
 from tfdist.plans.segments import plan_cuts
 from tfdist.xla.scopes import (
@@ -51,6 +51,8 @@ from tfdist.xla.scopes import (
 
 _Result = TypeVar("_Result")
 _SMALL_BYTES = 32 * 2**10
+_MAX_ENCODED_BYTES = 2**30
+"""An encoded bucket has an element for each byte, and XLA counts them in int32."""
 
 
 class Sequencer:
@@ -431,16 +433,16 @@ class Executor(Sequencer):
         # become ready meanwhile.
         exact_reducer = self._small_reducer if self._are_small(values) else self._exact_reducer
 
-        # Residuals fix the buckets at many small ones, whose messages and codecs are interleaved.
         is_on_devices = self._backend is not self._backend.host
-        in_turn = is_on_devices and not self._compressed_reducer.has_residuals
+        in_turn = is_on_devices and self._compressed_reducer.crosses_hosts_once
 
         # A low-rank reducer is bound by the number of messages, not by their bytes.
         plan: Callable[..., list[list[int]]] = plan_gradients
         if self.fills_buckets or (state is not None and self.is_low_rank):
             plan = plan_buckets
         elif in_turn and is_compiled_for_gpus():
-            plan = plan_large_buckets
+            max_bytes = _MAX_ENCODED_BYTES if self.compresses else MAX_MESSAGE_BYTES
+            plan = functools.partial(plan_large_buckets, max_bytes=max_bytes)
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]

@@ -37,14 +37,18 @@ def plan_large_buckets(
     sizes_bytes: Sequence[int],
     dtypes: Sequence[str],
     fusion_bytes: int = DEFAULT_FUSION_BYTES,
+    max_bytes: int = MAX_MESSAGE_BYTES,
 ) -> list[list[int]]:
     """Plans a bucket for each part of a backward pass, if `fusion_bytes` is the default.
 
-    This is for the segments of a step on GPUs, where the host waits for each message.
+    This is for the segments of a step on GPUs, where the host waits for each message. A part
+    with more than `max_bytes` gets several buckets.
 
     Example:
         >>> plan_large_buckets([2**24] * 5, ["float32"] * 5)
         [[4, 3], [2, 1], [0]]
+        >>> plan_large_buckets([2**24] * 5, ["float32"] * 5, max_bytes=2**24)
+        [[4], [3], [2], [1], [0]]
     """
     small = plan_gradients(sizes_bytes, dtypes, fusion_bytes)
     if fusion_bytes != DEFAULT_FUSION_BYTES:
@@ -52,7 +56,7 @@ def plan_large_buckets(
     large = []
     for part in map(sorted, plan_cuts(small, sizes_bytes, fusion_bytes)):
         sizes = [sizes_bytes[index] for index in part]
-        for bucket in plan_buckets(sizes, [dtypes[index] for index in part], MAX_MESSAGE_BYTES):
+        for bucket in plan_buckets(sizes, [dtypes[index] for index in part], max_bytes):
             large.append([part[position] for position in bucket])
     return large
 

@@ -97,6 +97,7 @@ class Preflight:
         if self._strategy.size == 1:
             if tf.executing_eagerly():
                 self._check_reduction(call)
+            self._reduction_checked = True
             return
         if dataset is not None and unseeded_shuffle(dataset):
             raise UnsupportedError(

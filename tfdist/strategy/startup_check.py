@@ -94,6 +94,10 @@ def _send_full_bucket(strategy: tf.distribute.Strategy, length: int) -> None:
         with tf.device(group.device):
             (total,) = group.all_reduce([copies])
             means = [total[-1] / group.global_world.num_replicas]
+            if len(copies) > 1 and group.global_world.has_peers:
+                # Compression and sharding first sum over the GPUs of this process.
+                with tf.control_dependencies(means):
+                    means.append(group.sum_locally([copies])[0][-1] / len(copies))
             for subgroup in group.device_subgroups:
                 # One bucket at a time is in memory.
                 with tf.control_dependencies(means[-1:]):

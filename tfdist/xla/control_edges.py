@@ -14,7 +14,9 @@ from tensorflow.core.framework.node_def_pb2 import NodeDef
 from tfdist.xla.scopes import NO_GPU_WAIT, WAITS_FOR_GPU
 
 _PRESERVED = "_grappler_do_not_remove"
-_AFTER_COLLECTIVES = frozenset(("Bitcast", "GatherV2", "Identity", "Reshape", "Slice"))
+_AFTER_COLLECTIVES = frozenset(
+    ("Bitcast", "ConcatV2", "GatherV2", "Identity", "Reshape", "Slice", "SplitV")
+)
 
 
 def relay_control_edges(function: FunctionDef) -> None:

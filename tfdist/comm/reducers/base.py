@@ -52,12 +52,13 @@ class BucketReducer(abc.ABC):
         start_step: The first step in which it is used; earlier gradients are all-reduced exactly.
         is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of
             earlier steps.
-        has_residuals: Whether it may keep residuals, which checkpoints store bucket by bucket.
+        crosses_hosts_once: Whether a bucket takes at most one message between hosts, and keeps no
+            residuals. On devices, such buckets are large, and each is finished before the next.
     """
 
     start_step = 0
     is_low_rank = False
-    has_residuals = False
+    crosses_hosts_once = True
 
     @abc.abstractmethod
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:

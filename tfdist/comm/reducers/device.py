@@ -49,7 +49,7 @@ class AfterLocalSum(BucketReducer):
         self._local = local
         self.start_step = reducer.start_step
         self.is_low_rank = reducer.is_low_rank
-        self.has_residuals = reducer.has_residuals
+        self.crosses_hosts_once = reducer.crosses_hosts_once
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         local_sums = [[total] for total in self._local.all_reduce(values)]

@@ -25,7 +25,7 @@ class ElasticReducer(BucketReducer):
     the loss of a rank.
     """
 
-    has_residuals = True
+    crosses_hosts_once = False
 
     def __init__(self, compression: str | PowerSGD, exact: BucketReducer, device: str = "") -> None:
         self._compression = compression

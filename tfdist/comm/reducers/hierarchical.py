@@ -32,7 +32,7 @@ class HierarchicalReducer(BucketReducer):
         self._compressed: CompressedCollectives | None = None
         if compressor is not None:
             self._compressed = CompressedCollectives(inside, across, compressor, device)
-            self.has_residuals = compressor.keeps_error
+            self.crosses_hosts_once = self._compressed.can_swap
         self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, device=device)
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:

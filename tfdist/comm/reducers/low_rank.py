@@ -27,7 +27,7 @@ class LowRankReducer(BucketReducer):
     """
 
     is_low_rank = True
-    has_residuals = True
+    crosses_hosts_once = False
 
     def __init__(self, settings: PowerSGD, exact: BucketReducer, device: str = "") -> None:
         self._settings = settings

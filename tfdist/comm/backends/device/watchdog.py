@@ -24,7 +24,7 @@ _Result = TypeVar("_Result")
 
 TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
 _DEFAULT_TIMEOUT_S = 600  # as PyTorch's for NCCL
-_DEFAULT_STARTUP_TIMEOUT_S = 120  # no rank compiles then
+_DEFAULT_STARTUP_TIMEOUT_S = 120  # no rank compiles a step then
 _EXIT_AFTER_S = 30.0
 _POLL_S = 0.5
 _STDERR = 2
@@ -129,9 +129,10 @@ class Watchdog:
         cause = "a rank, a GPU or the network hangs"
         if self._is_starting_up:
             cause = (
-                "this is the start-up check, so the devices cannot reach each other. The usual "
-                "causes are a firewall, a wrong NCCL_SOCKET_IFNAME, and faulty peer-to-peer "
-                "access, which NCCL_P2P_DISABLE=1 avoids"
+                "this is the start-up check, so the devices probably cannot reach each other. The "
+                "usual causes are a firewall, a wrong NCCL_SOCKET_IFNAME, and faulty peer-to-peer "
+                "access, which NCCL_P2P_DISABLE=1 avoids. On a GPU that is newer than TensorFlow, "
+                "the driver may still be compiling kernels"
             )
         message = (
             f"The collective {name} has not finished within {self._limit_s:g} s: {cause}. Look at "
