@@ -42,7 +42,7 @@ from tfdist.plans.owners import Route, SPLIT_BY_ROWS
 from tfdist.plans.segments import plan_cuts
 from tfdist.xla.scopes import (
     cut_backward_pass,
-    delay_segment,
+    end_segment,
     identity,
     is_compiled,
     is_compiled_for_gpus,
@@ -569,8 +569,13 @@ class Executor(Sequencer):
         if self.overlaps and is_compiled():
             sizes_bytes = [size_bytes(copies[0]) for copies in on_wire]
             parts = plan_cuts(buckets, sizes_bytes, self.fusion_bytes)
-            # Horovod, which needs no order, waits only for the kernels before a bucket's own.
-            cut_backward_pass(on_wire, parts, waits=self._backend.in_order)
+        # Horovod, which needs no order, waits only for the kernels before a bucket's own.
+        cut = functools.partial(cut_backward_pass, on_wire, waits=self._backend.in_order)
+        # Between hosts, each cut also waits for a message, so it is made when that is traced.
+        # Within a host, a message usually ends before the segment that it overlaps with.
+        late_cuts = list(itertools.pairwise(parts)) if in_turn and self.spans_hosts else []
+        if parts and not late_cuts:
+            cut(parts)
         paused = {part[0]: part for part in parts[1:]} if pauses else {}
 
         def run_bucket(number: int, bucket: list[int]) -> Steps:
@@ -580,11 +585,10 @@ class Executor(Sequencer):
             return (yield from steps(number, bucket, [on_wire[index] for index in bucket]))
 
         def start_segment(number: int, awaited: list[tf.Tensor]) -> list[tf.Operation]:
-            # Within a host, a message usually ends before the segment that it overlaps with.
-            for part, following in itertools.pairwise(parts if self.spans_hosts else []):
+            for part, following in late_cuts:
                 if part[0] == buckets[number][0]:
-                    queued = awaited and self._backend.once_queued(awaited)
-                    return [delay_segment(on_wire, following, queued)]
+                    cut([part, following], awaited=awaited and self._backend.once_queued(awaited))
+                    return [end_segment([copy for index in following for copy in on_wire[index]])]
             return []
 
         computed = []

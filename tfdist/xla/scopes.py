@@ -86,7 +86,11 @@ def end_segment(tensors: Sequence[tf.Tensor | tf.Operation]) -> tf.Operation:
 
 
 def cut_backward_pass(
-    values: list[list[tf.Tensor]], parts: list[list[int]], *, waits: bool
+    values: list[list[tf.Tensor]],
+    parts: list[list[int]],
+    *,
+    waits: bool,
+    awaited: Sequence[tf.Tensor] = (),
 ) -> None:
     """Cuts the compiled backward pass into one segment for each part of the gradients.
 
@@ -98,6 +102,7 @@ def cut_backward_pass(
         waits: Whether the host waits for a GPU to run each segment before it queues the next.
             TensorFlow makes NCCL wait for all queued kernels, and if the host ran ahead, those
             would be the whole backward pass.
+        awaited: What else the later segments wait for.
     """
     graph = tf.compat.v1.get_default_graph()
     for earlier, later in itertools.pairwise(parts):
@@ -106,28 +111,13 @@ def cut_backward_pass(
         if waits and any("GPU" in copy.device for copy in finished):
             attributes[WAITS_FOR_GPU] = tf.compat.v1.AttrValue(b=True)
         with graph._attr_scope(attributes):
-            boundary = end_segment(finished)
-        with tf.control_dependencies([boundary]):
+            boundaries = [end_segment(finished)]
+        if awaited:
+            boundaries.append(end_segment(awaited))
+        with tf.control_dependencies(boundaries):
             for index in later:
                 values[index] = list(map(identity, values[index]))
         XlaInfo(graph).after_last_cut = values[later[0]]
-
-
-def delay_segment(
-    values: list[list[tf.Tensor]], part: list[int], awaited: list[tf.Tensor]
-) -> tf.Operation:
-    """Makes a later segment of a backward pass wait for some tensors, and returns its end.
-
-    Args:
-        values: The copies of each gradient, which are replaced.
-        part: The indices of the segment's values.
-        awaited: Results of messages, or their inputs.
-    """
-    if awaited:
-        with tf.control_dependencies([end_segment(awaited)]):
-            for index in part:
-                values[index] = list(map(identity, values[index]))
-    return end_segment([copy for index in part for copy in values[index]])
 
 
 def without_gpu_wait() -> contextlib.AbstractContextManager[None]:

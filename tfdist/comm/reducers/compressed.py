@@ -7,8 +7,10 @@ import tensorflow as tf
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import FlatSteps, Message
 from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import variable_on
 from tfdist.compression.base import Compressor
 from tfdist.compression.cast import CastCompressor
+from tfdist.xla.scopes import is_compiled
 
 ALIGNED_ELEMENTS = 16
 
@@ -37,6 +39,8 @@ class CompressedCollectives:
         self._compressor = compressor
         self.device = device
         self._divisor = inside.size * across.size if compressor.divide_first else 1
+        if self.can_swap:
+            self._zero = variable_on(device, 0.0, tf.float32)
 
     def reduce_scatter(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
         """Returns this rank's part, out of H equal ones, of the sum of `length` elements."""
@@ -78,8 +82,11 @@ class CompressedCollectives:
         compressor = self._compressor
         decoded = compressor.decode(tf.reshape(terms, [2 * self.inside.size, -1]), length)
         first, second = tf.unstack(tf.reshape(decoded, [self.inside.size, 2, length]), axis=1)
-        rounded = compressor.decode(compressor.encode(first + second), length)
-        return self._finish(rounded, self.inside.size * length)
+        wire = compressor.encode(first + second)
+        if is_compiled():
+            # XLA would drop a cast that is undone at once, and with it the rounding.
+            wire = tf.bitwise.bitwise_xor(wire, tf.cast(self._zero.read_value(), wire.dtype))
+        return self._finish(compressor.decode(wire, length), self.inside.size * length)
 
     def create_residuals(self, length: int, state: ReducerState, *, gathers: bool) -> None:
         """Creates a reduce-scatter's residuals before tracing; an all-reduce's if `gathers`."""
