@@ -14,7 +14,7 @@ from tfdist._compat.registration import register_lazily
 from tfdist._compat.versions import explain_failed_import
 
 if TYPE_CHECKING:
-    from tfdist import callbacks as callbacks  # type: ignore[attr-defined]
+    from tfdist import callbacks as callbacks
     from tfdist import compression as compression
     from tfdist import data as data
     from tfdist import errors as errors
