@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from tfdist.errors import InvalidArgumentError
+
 MIN_EPOCHS = 20
 
 
@@ -57,10 +59,12 @@ def measure_growth(samples: Sequence[Mapping[str, int]], steps_per_epoch: int) -
         steps_per_epoch: The training steps between two samples.
 
     Raises:
-        ValueError: If there are fewer than `MIN_EPOCHS` samples.
+        InvalidArgumentError: If there are fewer than `MIN_EPOCHS` samples.
     """
     if len(samples) < MIN_EPOCHS:
-        raise ValueError(f"Finding a leak takes {MIN_EPOCHS} epochs. Received: {len(samples)}.")
+        raise InvalidArgumentError(
+            f"Finding a leak takes {MIN_EPOCHS} epochs.", num_samples=len(samples)
+        )
     window = len(samples) // 5
     epochs = len(samples) - 2 * window  # between the starts of the two windows
     growths = []
