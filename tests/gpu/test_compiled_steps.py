@@ -1,5 +1,6 @@
 """Compiled steps on GPUs: their messages, and ranks or GPUs that compile differently."""
 
+import gc
 import os
 
 import keras
@@ -208,3 +209,22 @@ def test_rows_that_one_rank_has_drawn_are_updated_on_all():
     first, second = on_gpus(TWO_RANKS, changed_rows)
     assert first == second
     assert len(first) > 3
+
+
+def gpu_bytes_before_and_after_a_collection():
+    """The first sparse update is tried on copies of the variables, while other threads watch."""
+    tfdist.distribute()
+    table = keras.layers.Embedding(4096, 16, embeddings_initializer="ones")
+    model = keras.Sequential([keras.Input((2,), dtype="int32"), table])
+    model.compile("adam", "mse")
+    gc.disable()  # a collection would hide what a cycle keeps alive
+    model.fit(np.ones((8, 2), "int32"), np.ones((8, 2, 16)), 4, verbose=0)
+    before = tf.config.experimental.get_memory_info("GPU:0")["current"]
+    gc.collect()
+    return before, tf.config.experimental.get_memory_info("GPU:0")["current"]
+
+
+def test_no_tensor_of_a_step_waits_for_the_garbage_collector():
+    table_bytes = 4096 * 16 * 4
+    for before, after in on_gpus(TWO_RANKS, gpu_bytes_before_and_after_a_collection):
+        assert before < after + table_bytes

@@ -56,7 +56,11 @@ def _reading_frames() -> Iterator[None]:
 
 @_reading_frames()
 def current_frames() -> dict[int, FrameType]:
-    """Returns the innermost frame of each thread."""
+    """Returns the innermost frame of each thread.
+
+    Do not assign the result to a variable. It refers to the caller's frame, and that cycle would
+    keep the tensors of all threads alive until the next garbage collection.
+    """
     return sys._current_frames()
 
 

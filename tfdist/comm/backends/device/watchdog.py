@@ -93,10 +93,9 @@ class Watchdog:
 
         A step that has failed may leave its note, but not its call.
         """
-        frames = current_frames().items()
         return {
             frame
-            for thread, frame in frames
+            for thread, frame in current_frames().items()
             if thread in self._eager_threads or frame.f_code.co_name == "quick_execute"
         }
 
