@@ -9,6 +9,7 @@ from tensorflow.core.framework.function_pb2 import FunctionDef
 
 from tfdist.xla.control_edges import relay_control_edges
 from tfdist.xla.fallback import can_guard, guard, merged_result, MUST_COMPILE
+from tfdist.xla.host_scalars import is_only_a_factor, receiving_nodes, sending_nodes
 from tfdist.xla.placement import Placed, PlacedGraph
 from tfdist.xla.screening import unverified_operation
 from tfdist.xla.segments import controls_of, find_segments, inputs_of, Segment, unique
@@ -84,24 +85,45 @@ def rewrite(
         own = {placed.op for placed in segment.own}
         inputs = inputs_of(segment.operations)
         results = unique(tensor for tensor in used if tensor.op in own)
-        function = _Function(graph, inputs, segment.operations).build(
+        is_guarded = segment.needs_guard and can_guard(inputs, results)
+        counts = [] if is_guarded else _host_counts(graph, inputs, segment.operations)
+        function = _Function(graph, inputs, segment.operations, counts).build(
             results, [op for op in effects if op in own], functions, segment.kind
         )
         name = f"segment_{number}"
         outer.names.update(dict.fromkeys(own, name))
-        is_guarded = segment.needs_guard and can_guard(inputs, results)
         for index, tensor in enumerate(results):
             reference = merged_result(name, index) if is_guarded else f"{name}:output:{index}"
             outer.tensors[tensor.name] = reference
-        calls.append((name, function, inputs, segment.operations, is_guarded))
+        calls.append((name, function, inputs, counts, segment.operations, is_guarded))
 
-    for name, function, inputs, operations, is_guarded in calls:
+    for name, function, inputs, counts, operations, is_guarded in calls:
         call = outer.call_node(name, function, inputs, operations)
+        for index in counts:
+            nodes, call.input[index] = sending_nodes(
+                f"{name}/count_{index}", call.input[index], call.device
+            )
+            outer.add_nodes(nodes)
         outer.add_nodes(guard(call, inputs, functions) if is_guarded else [call])
     for wait in graph.final_waits:
         # TensorFlow would join the effects again, by an edge that makes the host wait for the GPU.
         effects = effects.difference(wait.control_inputs) | {wait}
     return outer.build(outputs, effects, functions, "tfdist_step")
+
+
+def _host_counts(graph: PlacedGraph, inputs: Sequence[tf.Tensor], segment: Segment) -> list[int]:
+    """Returns the indices of the inputs that `host_scalars` can pass to a segment."""
+    if "GPU" not in str(segment[0].device):
+        return []
+    operations = {placed.op for placed in segment}
+    return [
+        index
+        for index, tensor in enumerate(inputs)
+        if tensor.dtype == tf.int32
+        and tensor.shape.rank == 0
+        and tensor.op in graph.operations
+        and is_only_a_factor(tensor, operations)
+    ]
 
 
 def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Operation]:
@@ -161,7 +183,11 @@ class _Function:
     """
 
     def __init__(
-        self, graph: PlacedGraph, inputs: Sequence[tf.Tensor], operations: Sequence[Placed]
+        self,
+        graph: PlacedGraph,
+        inputs: Sequence[tf.Tensor],
+        operations: Sequence[Placed],
+        counts: Iterable[int] = (),
     ) -> None:
         self._graph = graph
         self._definition = FunctionDef()
@@ -173,6 +199,11 @@ class _Function:
                 name=f"input{index}", type=tensor.dtype.as_datatype_enum
             )
             self.tensors[tensor.name] = f"input{index}"
+        for index in counts:
+            self._definition.signature.input_arg[index].type = tf.int64.as_datatype_enum
+            nodes, reference = receiving_nodes(f"host/count_{index}", f"input{index}")
+            self.add_nodes(nodes)
+            self.tensors[inputs[index].name] = reference
         for placed in operations:
             self._declare(placed)
 
