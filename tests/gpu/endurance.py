@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 import keras
@@ -20,6 +21,8 @@ from tfdist.cli.selftest.resources import count_resources
 
 TIMEOUT_S = 1800
 TWO_RANKS = Layout(2, 1, "tensorflow")
+WIDTH = 64
+BUCKET_BYTES = 4 * WIDTH * (WIDTH + 8)
 
 
 class Path(NamedTuple):
@@ -27,6 +30,19 @@ class Path(NamedTuple):
 
     case: Case
     layout: Layout = TWO_RANKS
+    build_model: Callable = endurance.build_model
+
+
+def build_wide_model():
+    """Has two buckets that are large enough to be compressed, and an embedding."""
+    initializer = keras.initializers.GlorotUniform
+    x = keras.Input((4,))
+    is_positive = keras.ops.cast(x[:, 0] > 0, "int32")
+    hidden = keras.layers.Dense(WIDTH, kernel_initializer=initializer(seed=0))(x)
+    hidden += keras.layers.Embedding(2, WIDTH, embeddings_initializer="zeros")(is_positive)
+    for seed in (1, 2):
+        hidden = keras.layers.Dense(WIDTH, "tanh", kernel_initializer=initializer(seed))(hidden)
+    return keras.Model(x, keras.layers.Dense(2, kernel_initializer=initializer(seed=3))(hidden))
 
 
 def sgd(tfdist):
@@ -41,6 +57,15 @@ def dgc(tfdist):
 PATHS = {
     "hierarchical": Path(
         Case(options(algorithm="hierarchical"), sgd, on_two_hosts=True), Layout(4, 1, "tensorflow")
+    ),
+    "hierarchical_fp16": Path(
+        Case(
+            options(algorithm="hierarchical", compression="fp16", fusion_bytes=BUCKET_BYTES),
+            sgd,
+            on_two_hosts=True,
+        ),
+        Layout(4, 1, "tensorflow"),
+        build_wide_model,
     ),
     "pipeline": Path(
         Case(options(pipelined=True), sgd, pipeline={"schedule": "gpipe", "microbatches": 2}),
@@ -74,10 +99,10 @@ def lose_ranks(ranks):
 
 
 def train_on_rank(name, length, folder):
-    case, layout = PATHS[name]
+    case, layout, build_model = PATHS[name]
     tfdist = distribute(case, layout)
     keras.mixed_precision.set_global_policy(case.policy)
-    model = endurance.build_model()
+    model = build_model()
     if case.pipeline is not None:
         model = tfdist.pipeline.PipelineModel(model, balance="parameters", **case.pipeline)
     microbatches = case.pipeline["microbatches"] if case.pipeline else 1
