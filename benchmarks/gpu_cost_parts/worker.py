@@ -54,12 +54,16 @@ def distribute(side: Side, rank: int) -> None:
     import tensorflow as tf
 
     import tfdist
+    from tfdist.mixed_precision import LossScaleOptimizer
     from tfdist.step.runner import StepRunner
 
     # The start-up check rightly refuses GPUs that compute nothing.
     mock.patch("tfdist.strategy.preflight.check_reduction").start()
     # Weights hold leftover bytes, which would be taken for drift and repaired.
     StepRunner.compare_weights = control.reading_zeros()(StepRunner.compare_weights)
+    # So does the count of skipped steps. Its check still runs, but cannot fail.
+    set_limits = LossScaleOptimizer._set_limits
+    LossScaleOptimizer._set_limits = lambda self, scale, _: set_limits(self, scale, tf.int64.max)
 
     if side.hosts > 1:
         host = rank * side.gpus_per_process // side.gpus_per_host
