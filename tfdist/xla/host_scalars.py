@@ -23,13 +23,26 @@ def is_only_a_factor(tensor: tf.Tensor, segment: Collection[tf.Operation]) -> bo
     XLA must know an integer that decides a shape when it compiles, so that one stays on the host.
     """
     for op in tensor.consumers():
-        if op not in segment or (op.type == "Cast" and op.outputs[0].dtype.is_floating):
+        if op not in segment:
+            continue
+        if op.type == "Cast" and op.outputs[0].dtype.is_floating:
+            if _leads_to_integer(op, segment):
+                return False
             continue
         is_moved = op.type == "Pack" or (op.type in _MOVING and op.inputs[0] is tensor)
         stays_inside = all(user in segment for out in op.outputs for user in out.consumers())
         if not (is_moved and stays_inside and is_only_a_factor(op.outputs[0], segment)):
             return False
     return True
+
+
+def _leads_to_integer(op: tf.Operation, segment: Collection[tf.Operation]) -> bool:
+    """Returns whether a scalar that is computed from a float is cast back, as to a length."""
+    for user in op.outputs[0].consumers():
+        is_scalar = user in segment and user.outputs and user.outputs[0].shape.rank == 0
+        if is_scalar and (user.outputs[0].dtype.is_integer or _leads_to_integer(user, segment)):
+            return True
+    return False
 
 
 def sending_nodes(name: str, source: str, device: str) -> tuple[list[NodeDef], str]:

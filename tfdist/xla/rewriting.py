@@ -80,13 +80,14 @@ def rewrite(
     outer = _Function(graph, graph.graph.inputs, rest)
     used = [*outputs, *(tensor for placed in rest for tensor in placed.op.inputs)]
     used += [tensor for segment in segments for tensor in inputs_of(segment.operations)]
+    on_host = {placed.op for placed in rest}
     calls = []
     for number, segment in enumerate(segments):
         own = {placed.op for placed in segment.own}
         inputs = inputs_of(segment.operations)
         results = unique(tensor for tensor in used if tensor.op in own)
         is_guarded = segment.needs_guard and can_guard(inputs, results)
-        counts = [] if is_guarded else _host_counts(graph, inputs, segment.operations)
+        counts = [] if is_guarded else _host_counts(inputs, segment.operations, on_host)
         function = _Function(graph, inputs, segment.operations, counts).build(
             results, [op for op in effects if op in own], functions, segment.kind
         )
@@ -111,8 +112,13 @@ def rewrite(
     return outer.build(outputs, effects, functions, "tfdist_step")
 
 
-def _host_counts(graph: PlacedGraph, inputs: Sequence[tf.Tensor], segment: Segment) -> list[int]:
-    """Returns the indices of the inputs that `host_scalars` can pass to a segment."""
+def _host_counts(
+    inputs: Sequence[tf.Tensor], segment: Segment, on_host: Collection[tf.Operation]
+) -> list[int]:
+    """Returns the indices of the inputs that `host_scalars` can pass to a segment.
+
+    An int32 result of any operation outside of XLA is in host memory.
+    """
     if "GPU" not in str(segment[0].device):
         return []
     operations = {placed.op for placed in segment}
@@ -121,7 +127,7 @@ def _host_counts(graph: PlacedGraph, inputs: Sequence[tf.Tensor], segment: Segme
         for index, tensor in enumerate(inputs)
         if tensor.dtype == tf.int32
         and tensor.shape.rank == 0
-        and tensor.op in graph.operations
+        and tensor.op in on_host
         and is_only_a_factor(tensor, operations)
     ]
 
