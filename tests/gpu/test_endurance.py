@@ -1,8 +1,12 @@
 """The short form of soak.py, and the leaks that it has found."""
 
+import gc
+import os
+
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist
 from tests.gpu.endurance import check_path, count_all
@@ -40,3 +44,25 @@ def gpu_bytes_with_schedules():
 def test_schedules_leave_no_tensors_on_the_gpu():
     ((first, _, last),) = on_gpus(Layout(1, 1), gpu_bytes_with_schedules)
     assert last - first < STEPS * SMALLEST_TENSOR_BYTES / 2
+
+
+def threads_without_garbage_collection(shard_input):
+    tfdist.distribute(shard_input=shard_input)
+    model = build_model()
+    model.compile("sgd", "mse", jit_compile=False)
+    counts = []
+    count = keras.callbacks.LambdaCallback(
+        on_epoch_end=lambda epoch, logs: counts.append(len(os.listdir("/proc/self/task")))
+    )
+    x, y = np.ones((10, 4), "float32"), np.ones((10, 2), "float32")
+    data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(10).batch(4)
+    gc.disable()
+    model.fit(data, validation_data=(x, y), epochs=12, shuffle=False, verbose=0, callbacks=[count])
+    return counts
+
+
+@pytest.mark.parametrize("shard_input", [False, True])
+def test_an_epoch_ends_its_threads_without_a_garbage_collection(shard_input):
+    layout = Layout(2, 1, "tensorflow")
+    for counts in on_gpus(layout, threads_without_garbage_collection, shard_input):
+        assert min(counts[-4:]) <= max(counts[:4]) + 2, counts

@@ -333,6 +333,8 @@ class ReadAhead:
         pending = self.pending or self._thread.submit(self._batch)
         self.pending = None
         batch = pending.result()
+        if batch is None:
+            raise tf.errors.OutOfRangeError(None, None, "End of sequence")
         self.pending = self._thread.submit(self._batch)
         return batch
 
@@ -348,11 +350,12 @@ class ReadAhead:
     def _batch(self) -> object:
         # No operation of this thread may fail, as `get_next` does at the end. On GPUs, TensorFlow
         # can raise the same OutOfRangeError in the main thread, and Keras would then end the epoch
-        # without its last step.
+        # without its last step. Nor may it raise: a future's exception refers to this object, and
+        # that cycle would keep the iterator's threads and buffers until a garbage collection.
         with tf.device("CPU:0"):
             optional = self._iterator.get_next_as_optional()
             if not optional.has_value():
-                raise tf.errors.OutOfRangeError(None, None, "End of sequence")
+                return None
             element = optional.get_value()
         if not self._has_fingerprint:
             return self._copy_to_devices(element)
