@@ -25,7 +25,7 @@ PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 GPU_STACKS = current pair
 SOAKS = checkpoint elastic equality features gpu input rates
-SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch trackers gcs pretrained site
+SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
 TF = 2.19
@@ -57,7 +57,7 @@ test-all: ## Run every test, resuming after those that passed; PARTS="current gp
 test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects; STACK=pair TF=2.19 KERAS=3.10 runs the smoke cases on those versions
 	@$(MAKE) gpu-$(call choice,STACK,$(GPU_STACKS))
 
-test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, trackers, gcs, pretrained or site
+test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
 soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, or gpu with STACK and CASES as for test-gpu
@@ -86,7 +86,7 @@ horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
 	./tools/horovod.sh .venv
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-tf* .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-gpu results docs/_build
+	rm -rf .venv .venv-oldest .venv-tf* .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-loaders .venv-gpu results docs/_build
 
 # ---- make test STACK=...
 
@@ -169,6 +169,9 @@ system-slurm: .venv/ready
 system-torch: .venv-torch/tested
 	.venv-torch/bin/python -m pytest -q tests/data/test_python_inputs.py tests/data/test_torch_loaders.py tests/data/test_split_input.py -k torch
 
+system-loaders: .venv-loaders/tested
+	./tests/system/loopback_only.sh .venv-loaders/bin/python -m pytest -q tests/data/real_loaders.py
+
 system-trackers: .venv-torch/tested
 	.venv-torch/bin/python -m pip install --quiet --no-compile -e '.[trackers]'
 	./tests/system/loopback_only.sh .venv-torch/bin/python -m pytest -q tests/integration/trackers.py -k "$(CASES)"
@@ -215,8 +218,9 @@ soak-gpu-current: .venv-gpu/tested
 soak-gpu-pair: $(PAIR)-gpu/ready
 	$(PAIR)-gpu/bin/$(GPU_SOAK)
 
-# Interrupt and resume 200 random input pipelines under `shard_input`, on 2 and 3 ranks.
+# Compare 500 random input pipelines with plain Keras, in both modes, and interrupt and resume 200 under `shard_input`; on 2 and 3 ranks.
 soak-input: .venv/dev
+	TFDIST_TEST_PIPELINES=500 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_batch_quality.py
 	TFDIST_TEST_CHAINS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_split_chains.py
 
 # Interrupt and resume 200 random lists of callbacks, and compare their rates with NumPy's.
@@ -289,6 +293,10 @@ $(PAIR)-gpu/ready: setup.cfg tools/environment.sh
 .venv-torch/tested: setup.cfg tools/environment.sh
 	./tools/environment.sh $(PYTHON) .venv-torch tensorflow-cpu,test
 	.venv-torch/bin/python -m pip install --quiet --no-compile 'torch>=2.6'
+	touch $@
+
+.venv-loaders/tested: setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-loaders tensorflow-cpu,test,grain datasets tensorflow-datasets importlib_resources
 	touch $@
 
 # PyTorch and JAX, which benchmarks compare with.

@@ -39,6 +39,7 @@ from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
+from tfdist.state.seeds import get_input_seed
 from tfdist.state.storage import storage_at, StorageError
 from tfdist.state.training_state import rate_indices, shard_of, signature, training_variables
 from tfdist.step.runner import runner_of, StepRunner
@@ -443,6 +444,7 @@ class CheckpointAndResume(ControlCallback):
             "rates": rate_indices(self.model),
             "script": self._script,
             "input_shares": input_shares(),
+            "input_seed": get_input_seed(),
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "torch": running_fit().epochs.torch_input.get_state(),
             "callbacks": callback_states.collect(fit_callbacks()),

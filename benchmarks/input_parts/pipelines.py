@@ -72,9 +72,10 @@ def paths():
     return Dataset.from_tensor_slices((PATHS, LABELS)).shuffle(IMAGES)
 
 
-def records(pattern="*.tfrecord"):
+def records(pattern="*.tfrecord", cycle_length=4, buffer_size=256):
     files = Dataset.list_files(pattern)
-    return files.interleave(tf.data.TFRecordDataset, 4, 1, AUTOTUNE).shuffle(256).map(parse)
+    examples = files.interleave(tf.data.TFRecordDataset, cycle_length, 1, AUTOTUNE)
+    return examples.shuffle(buffer_size).map(parse)
 
 
 def directory_and_flip():
@@ -137,6 +138,10 @@ def cached_map():
 PIPELINES = {
     "no_augmentation": lambda: paths().map(load, AUTOTUNE).batch(BATCH),
     "records": lambda: records().map(decode, AUTOTUNE).batch(BATCH),
+    # As with real data, a rank's share fills the buffer several times.
+    "records_small_buffer": lambda: (
+        records(cycle_length=2, buffer_size=32).map(decode, AUTOTUNE).batch(BATCH)
+    ),
     "imagenet": lambda: records().map(crop_and_flip, AUTOTUNE).batch(BATCH),
     "directory_and_flip": directory_and_flip,
     "numpy_function": lambda: paths().map(load_in_python, AUTOTUNE).batch(BATCH),

@@ -20,6 +20,9 @@ from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.unseeded import draws_by_pass
 from tfdist.data.split.dataset import SplitDataset
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.pipeline.draining import restoring
@@ -29,6 +32,7 @@ from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.metric_state import metric_results, restore_metrics
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
+from tfdist.state.seeds import get_input_seed, set_input_seed
 from tfdist.state.store import Snapshot
 from tfdist.state.training_state import (
     build_optimizers,
@@ -80,6 +84,7 @@ class Resumption:
 
         if getattr(self._runner.sync, "repeats_round", False):
             self.position = self._start = self.position._replace(step=0, read=0)
+        set_input_seed(self._about.get("input_seed", get_input_seed()))
         self._fast_forward(initial_random_state)
         shuffles.on_fast_forward()
         if self._is_stopped:
@@ -138,11 +143,8 @@ class Resumption:
                 "process trained in %s. Use a separate directory for each `fit`.",
                 directory,
             )
-        if self.position.read and self._about.get("input_shares") != input_shares():
-            _log.warning(
-                "`shard_input` or the number of ranks has changed since the checkpoint, so the "
-                "rest of this pass over the data repeats some samples and misses others."
-            )
+        if self.position.read:
+            self._warn_of_other_order()
         changed = changes(self._about.get("script", script), script)
         message = describe_resume(
             self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
@@ -150,6 +152,20 @@ class Resumption:
         if not self.is_over:
             message += describe_rate(changed, self._model.optimizer)
         notice(_log, "%s", message)
+
+    def _warn_of_other_order(self) -> None:
+        shares = self._about.get("input_shares")
+        is_older = "input_seed" not in self._about  # than 1.4.0
+        if is_older and (shares is not None or _has_unseeded_functions()):
+            _log.warning(
+                "The checkpoint is from a version of tfdist that read this input in another order, "
+                "so the rest of this pass over the data may repeat some samples and miss others."
+            )
+        elif shares != input_shares():
+            _log.warning(
+                "`shard_input` or the number of ranks has changed since the checkpoint, so the "
+                "rest of this pass over the data repeats some samples and misses others."
+            )
 
     def restore_callbacks(self) -> None:
         """Restores the state of all callbacks, including the best weights of `EarlyStopping`."""
@@ -230,6 +246,11 @@ def input_shares() -> list[int] | None:
     """Returns the devices of each rank, if the order of the training data depends on them."""
     data = running_fit().epochs.distributed_dataset
     return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
+
+
+def _has_unseeded_functions() -> bool:
+    data = running_fit().epochs.distributed_dataset
+    return isinstance(data, RankDataset) and any(map(draws_by_pass, sources(data._dataset)))
 
 
 def best_weights(group: ProcessGroup) -> dict[str, Shard]:

@@ -1,5 +1,6 @@
 import pytest
 
+from tfdist.data.causes import Reason, Unsharded
 from tfdist.data.sharding_plan import explain_plan, Node, plan_sharding
 
 
@@ -64,7 +65,7 @@ def test_the_scope_of_each_transformation(kinds, expected):
         ),
         (
             Node("source"),
-            Node("map", why_global=lambda: "its function draws"),
+            Node("map", why_global=lambda: Reason(Unsharded.DRAWS, "draws")),
             "its function draws",
         ),
     ],
@@ -72,7 +73,7 @@ def test_the_scope_of_each_transformation(kinds, expected):
 def test_maps_that_cannot_be_sharded(source, mapped, reason):
     plan = plan_sharding(chain("source", "map", "batch", source=source, map=mapped))
     assert not plan.is_sharded
-    assert plan.reasons == [reason]
+    assert list(map(str, plan.reasons)) == [reason]
 
 
 def test_a_map_is_deferred_if_its_input_is_small():

@@ -24,6 +24,8 @@ from tests.data.counting import (
     text_files,
 )
 from tests.support.harness import Layout, on_ranks
+from tfdist.data.datasets.chain import read_chain
+from tfdist.data.split import nodes
 
 Dataset = tf.data.Dataset
 CHAINS = int(os.environ.get("TFDIST_TEST_CHAINS", "4"))  # for each layout
@@ -78,7 +80,9 @@ def draw_in_tensorflow(sample):
 
 
 def draw_in_python(sample):
-    draw = tf.numpy_function(lambda: np.int64(np.random.randint(MAX_DRAW)), [], tf.int64)
+    draw = tf.numpy_function(
+        lambda _: np.int64(np.random.randint(MAX_DRAW)), [sample], tf.int64, stateful=False
+    )
     return features(sample, tf.ensure_shape(draw, []))
 
 
@@ -102,6 +106,8 @@ def chain(seed):
     ids = rng.choice(SPLITS)(elements).map(to_id)
     for transformation in rng.sample(TRANSFORMATIONS, rng.randint(0, 3)):
         ids = transformation(ids)
+    if rng.random() < 0.7:  # without it, only some chains can be split
+        ids = ids.shuffle(4, 4)
     size = rng.randint(3, 5)
     return ids, rng.choice(ENDS)(ids, size), size
 
@@ -156,4 +162,7 @@ def test_each_sample_is_seen_once_over_a_restart():
         seed = f"{SEED} {strategy.size} {number}"
         print("chain", seed, flush=True)
         check_chain(model, seed, f"{shared}/{number}")
-    assert not [line for line in lines if "Despite" in line or "may differ" in line]
+        batches = chain(seed)[1]
+        if nodes.is_shuffled(read_chain(chain(seed)[0], is_batched=False)):
+            assert "Despite" not in strategy.explain_input(batches)
+    assert not [line for line in lines if "may differ" in line]

@@ -51,7 +51,9 @@ def recorded(ids, reads):
         return sample
 
     return ids.map(
-        lambda sample: tf.ensure_shape(tf.numpy_function(record, [sample], tf.int64), [])
+        lambda sample: tf.ensure_shape(
+            tf.numpy_function(record, [sample], tf.int64, stateful=False), []
+        )
     )
 
 
@@ -102,18 +104,22 @@ def test_the_ends_of_passes():
     lines = logged_lines()
     samples = lines_of(17, 3).map(features)
 
-    endless = fit(model, samples.repeat().batch(8), steps_per_epoch=5, epochs=2)
+    endless = fit(model, samples.shuffle(3).repeat().batch(8), steps_per_epoch=5, epochs=2)
     assert endless.samples(0) == endless.samples(1) == sorted(2 * list(range(20)))
     dropped = fit(model, samples.batch(8, drop_remainder=True))
     assert dropped.sizes(0) == [8, 8]
     assert len(set(dropped.samples(0))) == 16
     assert fit(model, samples.batch(4).skip(1).take(3)).samples(0) == list(range(4, 16))
 
-    repeated = fit(model, Dataset.range(10).map(features).batch(4).repeat(3))
+    repeated = fit(model, Dataset.range(10).shuffle(3).map(features).batch(4).repeat(3))
     assert sorted(repeated.sizes(0)) == [2] * 3 + [4] * 6
 
+    once = fit(model, Dataset.range(8).map(features).batch(4).repeat(1))
+    assert once.of_epoch(0) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
     ramp = tfdist.callbacks.BatchSizeRamp({1: 2})
-    ramped = fit(model, tfdist.data.rampable(Dataset.range(20).map(features), 4), [ramp], epochs=2)
+    shuffled = Dataset.range(20).shuffle(3).map(features)
+    ramped = fit(model, tfdist.data.rampable(shuffled, 4), [ramp], epochs=2)
     assert (ramped.sizes(0), ramped.sizes(1)) == ([4] * 5, [8, 8, 4])
     assert ramped.samples(1) == list(range(20))
     assert not [line for line in lines if "Despite" in line]
@@ -223,7 +229,7 @@ def test_a_py_dataset_is_split_by_its_batches():
     whole = fit(counting_model(keras.layers.Lambda(lambda x: x)), Unshuffled(np.random))
     assert whole.of_epoch(0) == [list(range(45))[start : start + 6] for start in range(0, 45, 6)]
 
-    for photos in (ShuffledWhenRead(np.random), WithCursor(np.random)):  # these fall back
+    for photos in (ShuffledWhenRead(np.random), PermutedFirst(np.random), WithCursor(np.random)):
         assert fit(model, photos, epochs=2).samples(1) == list(range(45))
 
     with pytest.raises(Exception, match="All ranks must read the same samples"):
@@ -241,6 +247,13 @@ class ShuffledWhenRead(Unshuffled):
         if index == len(self) - 1:
             np.random.shuffle(self.order)
         return batch
+
+
+class PermutedFirst(Unshuffled):
+    def __getitem__(self, index):
+        if index == 0:
+            self.order = np.random.permutation(45)
+        return super().__getitem__(index)
 
 
 class WithCursor(Unshuffled):

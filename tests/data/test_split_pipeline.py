@@ -7,9 +7,11 @@ import tensorflow as tf
 from tests.data.counting import parse
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
+from tfdist.data.causes import Unsplit
 from tfdist.data.split.pipeline import split_pipeline
 from tfdist.data.split.rows import deserialize, RowQueue, serialize
 from tfdist.data.split.share import CannotSplitError
+from tools import input_rules
 
 Dataset = tf.data.Dataset
 RANKS = 4
@@ -36,7 +38,7 @@ def test_a_bad_record_shifts_no_other(file):
             lambda name: tf.data.TextLineDataset(name).map(parse)
         ),
     ):
-        batches = batches_of_ranks(rows.ignore_errors().batch(4))
+        batches = batches_of_ranks(rows.ignore_errors().shuffle(4).batch(4))
         assert sorted(sum(batches, [])) == [row for row in range(16) if row != 4]
 
 
@@ -65,7 +67,7 @@ def test_what_could_lose_or_leak_samples_is_not_split(file):
     for dataset in (
         drawn.filter(lambda _, draw: draw < 0.8).batch(4),
         Dataset.range(20).shuffle(20, 1).take(8).batch(4),
-        tf.data.TextLineDataset(file).batch(8).filter(lambda rows: tf.size(rows) == 8),
+        tf.data.TextLineDataset(file).shuffle(16).batch(8).filter(lambda rows: tf.size(rows) == 8),
     ):
         with pytest.raises(CannotSplitError):
             batches_of_ranks(dataset)
@@ -85,3 +87,60 @@ def test_ragged_sparse_and_string_samples_can_be_sent():
     assert tf.sparse.to_dense(rows["sparse"]).numpy().tolist() == [[0, 4], [5, 0], [0, 4]]
     assert rows["text"].numpy().tolist() == [b"a", b"b", b"a"]
     assert len(queue) == 1
+
+
+def share_of(dataset, rank=0):
+    return split_pipeline(dataset, World(rank, Topology(("a",) * RANKS, (1,) * RANKS)))
+
+
+@pytest.mark.parametrize(("buffer", "readers"), [(16, 1), (32, 2), (128, 4), (-2, 4)])
+def test_files_are_split_only_if_a_share_fills_the_buffer_twice(tmp_path, buffer, readers):
+    names = [str(tmp_path / f"{number:02}") for number in range(16)]
+    for number, name in enumerate(names):
+        np.savetxt(name, range(8 * number, 8 * number + 8), "%d")
+    lines = Dataset.list_files(names).interleave(tf.data.TextLineDataset, 2)
+    dataset = lines.shuffle(buffer).map(parse).batch(8)
+    assert share_of(dataset).readers_per_file == readers
+    assert sorted(sum(batches_of_ranks(dataset), [])) == list(range(128))
+
+
+def test_records_that_a_filter_drops_do_not_fill_the_buffer(tmp_path):
+    names = [str(tmp_path / str(number)) for number in range(RANKS)]
+    for number, name in enumerate(names):
+        np.savetxt(name, range(100 * number, 100 * number + 100), "%d")
+    samples = tf.data.TextLineDataset(names).map(parse)
+    assert share_of(samples.shuffle(40).batch(8)).readers_per_file == 1
+    few = samples.filter(lambda sample: sample % 10 == 0)
+    assert share_of(few.shuffle(40).batch(8)).readers_per_file == RANKS
+
+
+def test_alternating_classes_reach_every_rank(tmp_path):
+    np.savetxt(tmp_path / "rows", range(400), "%d")
+    dataset = tf.data.TextLineDataset(str(tmp_path / "rows")).map(parse).shuffle(400).batch(8)
+    for rank in range(RANKS):
+        classes = np.concatenate(list(share_of(dataset, rank).dataset)) % RANKS
+        assert np.bincount(classes, minlength=RANKS).min() > 12
+
+
+@pytest.mark.parametrize(
+    ("create", "cause"),
+    [
+        (lambda data, folder: data.snapshot(folder).shuffle(9), Unsplit.UNKNOWN),
+        (lambda data, _: data.shuffle(9).flat_map(Dataset.range), Unsplit.VARYING_ORDER),
+        (
+            lambda data, _: data.map(lambda n: tf.numpy_function(abs, [n], tf.int64)).shuffle(9),
+            Unsplit.PYTHON_READER,
+        ),
+        (lambda data, _: data.map(lambda _: tf.timestamp()).shuffle(9), Unsplit.STATE),
+    ],
+)
+def test_the_cause_of_a_fallback(tmp_path, create, cause):
+    dataset = create(Dataset.range(20), str(tmp_path)).map(lambda n: tf.reshape(n, [])).batch(4)
+    with pytest.raises(CannotSplitError) as raised:
+        share_of(dataset)
+    assert raised.value.reason.cause is cause
+
+
+def test_the_manual_lists_the_table_and_the_causes():
+    page = input_rules.PAGE.read_text()
+    assert input_rules.refresh(page) == page, "run python -m tools.input_rules"

@@ -7,4 +7,5 @@ plan to `tf.data`, and `partial_reads` handles Python data.
 """
 
 from tfdist.data.transformations import augment as augment
+from tfdist.data.transformations import cache as cache
 from tfdist.data.transformations import rampable as rampable

@@ -30,16 +30,44 @@ _DIFFERENT = {
         "the files are listed in a different order. Sort the list: sorted(os.listdir(...)), "
         "list_files(..., shuffle=False)"
     ),
+    "lookups": (
+        "a function looks up other integers, such as the numbers of classes. Build its table or "
+        "array from a sorted list: sorted(os.listdir(...)), not a set"
+    ),
+    "records": (
+        "files with the same name have other contents. Write them once, and copy them to every host"
+    ),
+    "caches": (
+        "a rank has lost its cache file, and the others were written from other data. Start the "
+        "job again, and all ranks fill new ones"
+    ),
+    "indices": (
+        "the sampler of the DataLoader yields other indices. Let it draw from PyTorch's generator, "
+        "or seed its own identically on all ranks"
+    ),
+    "first samples": (
+        "the same index gives other samples. Sort what the dataset lists, such as files and "
+        "classes, and seed what shuffles it identically on all ranks"
+    ),
+    "samples": (
+        "the dataset has shuffled its samples differently on each rank. Shuffle with "
+        "np.random.shuffle, or with a generator that is an attribute of the dataset"
+    ),
     "cores": (
         "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., "
         "cycle_length=16)"
     ),
     "elements": "its length differs between ranks. Check that the files were copied to every host",
 }
+_READABLE = ("shuffle seeds", "cores", "elements")  # a fingerprint means nothing to a reader
 _PRESENT = {
     "not in order": (
         "it is read with deterministic=False, so its order depends on timing. Remove that, or "
         "pass deterministic=True"
+    ),
+    "snapshot": (
+        "some ranks write a snapshot while others read one back, in another order. Write it before "
+        "training, on every host, or use `cache`"
     ),
     "Python": (
         "it comes from Python code that yields different samples on each rank. Seed that code, "
@@ -51,6 +79,10 @@ _PRESENT = {
         'with tfdist.data.augment, or allow samples to differ: check_input="off"'
     ),
 }
+_LABELS = (
+    "the labels or other arrays beside the file names differ. Number the classes by a sorted list: "
+    "sorted(os.listdir(...)), not a set"
+)
 _ELSE = (
     "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own "
     "shard. Create the strategy before them, so that all ranks draw the same random numbers, and "
@@ -82,11 +114,13 @@ def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
     """Returns the cause that the facts of the ranks point to, and its fix."""
     for name, cause in _DIFFERENT.items():
         if len({json.dumps(rank_facts.get(name)) for rank_facts in facts}) > 1:
-            if name == "shard" or "files" in name:  # fingerprints of files mean nothing to a reader
+            if name not in _READABLE:
                 return cause
             values = [{name: rank_facts.get(name)} for rank_facts in facts]
             return f"{cause} ({'; '.join(differences(values))})"
 
+    if len({rank_facts.get("arrays") for rank_facts in facts}) > 1:
+        return _LABELS if all("files" in rank_facts for rank_facts in facts) else _ELSE
     for name, cause in _PRESENT.items():
         if any(rank_facts.get(name) for rank_facts in facts):
             return cause

@@ -1,11 +1,14 @@
 """Checks whether a traced `tf.data.Dataset.map` function is pure and works per sample."""
 
+import enum
 import re
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import tensorflow as tf
 
 from tfdist.data.batches import with_unknown_batch_size
+from tfdist.data.datasets.dataset_info import FunctionInfo
 from tfdist.data.random_maps import has_constant_seed, has_draws, is_draw
 from tfdist.graph.op_types import (
     READ_ONLY,
@@ -24,14 +27,36 @@ ONLY_READ = READ_ONLY | frozenset(
     ).split()
 )
 SEEDLESS = SELF_SEEDING | {"SamplingDataset", "ShuffleAndRepeatDataset", "ShuffleDataset"}
-REASONS = {
-    r"PyFunc": "calls Python, which may be stateful: use numpy_function(..., stateful=False)",
+
+
+class Effect(enum.Enum):
+    """What an operation does besides computing its result from its inputs."""
+
+    PYTHON = "calls Python, which may be stateful: use numpy_function(..., stateful=False)"
+    DRAWS = "draws random numbers"
+    MODIFIES_STATE = "modifies state"
+    UNKNOWN = "may be stateful"
+    OPAQUE = "calls a function that cannot be inspected"
+
+
+class Impurity(NamedTuple):
+    """An effect, and the type of the operation that has it."""
+
+    effect: Effect
+    operation: str
+
+    def __str__(self) -> str:
+        return f"{self.effect.value} ({self.operation})"
+
+
+# By patterns of operation types; the first that matches applies.
+_EFFECTS = {
+    r"PyFunc|GeneratorDataset": Effect.PYTHON,
     (
         r"Random|Uniform|Normal|Multinomial|Rng|Distorted|Seed|Shuffle|Sampl|Fractional"
         r"|NonDeterministic"
-    ): "draws random numbers",
-    r"Assign|Scatter(?!Nd$)|Insert|Remove|Import|Apply|Write|Enqueue": "modifies state",
-    r"": "may be stateful",
+    ): Effect.DRAWS,
+    r"Assign|Scatter(?!Nd$)|Insert|Remove|Import|Apply|Write|Enqueue": Effect.MODIFIES_STATE,
 }
 
 
@@ -51,7 +76,8 @@ def trace(
     dataset = tf.data.experimental.from_variant(
         any_dataset, tf.nest.map_structure(with_unknown_batch_size, element_spec)
     )
-    return dataset.map(function)._map_func.function
+    wrapper = dataset.map(function)._map_func
+    return FunctionInfo.as_written.get(wrapper, wrapper.function)
 
 
 def why_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> str:
@@ -60,22 +86,22 @@ def why_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> str:
     A pure function can be applied to only some elements, or in another process. With `may_draw`,
     it may draw random numbers, for which the caller gives each rank a stream.
     """
-    return next(reasons_not_pure(graph, may_draw=may_draw), "")
+    return str(next(impurities(graph, may_draw=may_draw), ""))
 
 
-def reasons_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> Iterator[str]:
-    """Yields all reasons of `why_not_pure`."""
+def impurities(graph: tf.Graph, *, may_draw: bool = False) -> Iterator[Impurity]:
+    """Yields all that makes a function impure; see `why_not_pure`."""
     for op in graph.get_operations():
         if may_draw and is_draw(op):
             continue
         if (op.op_def.is_stateful and op.type not in ONLY_READ) or op.type in SEEDLESS:
-            reason = next(text for pattern, text in REASONS.items() if re.search(pattern, op.type))
-            yield f"{reason} ({op.type})"
+            effects = (effect for name, effect in _EFFECTS.items() if re.search(name, op.type))
+            yield Impurity(next(effects, Effect.UNKNOWN), op.type)
         for called in called_graphs(op):
             if called:
-                yield from reasons_not_pure(called, may_draw=may_draw)
+                yield from impurities(called, may_draw=may_draw)
             else:
-                yield f"calls a function that cannot be inspected ({op.type})"
+                yield Impurity(Effect.OPAQUE, op.type)
 
 
 def why_not_per_sample(graph: tf.Graph, *, may_draw: bool = False) -> str:

@@ -4,17 +4,14 @@ The function is copied with other seeds rather than traced again, since the Pyth
 has read may have changed. Equal seeds stay equal, so a mask is still flipped with its image.
 """
 
-import weakref
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.core.framework.function_pb2 import FunctionDefLibrary
-from tensorflow.python.eager import context
-from tensorflow.python.framework import ops, random_seed
 
 from tfdist.attached import Field, Record
 from tfdist.comm.tensors import host_variable
+from tfdist.data.function_copies import call_copy, has_default_seeds, has_seeds, seeds_of
 from tfdist.graph.traversal import called_graphs
 
 _SEED_STRIDE = 1_000_003
@@ -31,11 +28,18 @@ class SeedInfo(Record):
     """Its copies for the random streams of ranks."""
 
 
+class StreamInfo(Record):
+    """The graph of a function."""
+
+    has_rank_streams = Field[bool](False)
+    """Whether its random numbers are meant to differ between ranks."""
+
+
 def is_draw(op: tf.Operation) -> bool:
     """Returns whether an operation draws from a stream that `call_on_stream` can replace."""
     if op.type in ("AssignVariableOp", "RngReadAndSkip"):
-        return _is_generator_state(_captured_from(op.inputs[0]))
-    return _has_seeds(op)
+        return _is_generator_state(captured_from(op.inputs[0]))
+    return has_seeds(op)
 
 
 def has_draws(graph: tf.Graph) -> bool:
@@ -48,10 +52,12 @@ def has_seeded_draws(graph: tf.Graph) -> bool:
     states = filter(_is_generator_state, graph.external_captures)
     if not all(SeedInfo(state).is_unseeded for state in states):
         return has_draws(graph)
-    return any(
-        any(map(any, _seeds_of(inner))) and not _has_default_seeds(inner)
-        for inner in _with_callees(graph)
-    )
+    return any(_are_seeded(graph))
+
+
+def has_unseeded_draws(graph: tf.Graph) -> bool:
+    """Returns whether a function has a random operation that TensorFlow would seed by chance."""
+    return not all(_are_seeded(graph))
 
 
 def has_constant_seed(graph: tf.Graph) -> bool:
@@ -70,62 +76,15 @@ def call_on_stream(
     if not has_draws(function.graph):
         return function(*tensors)
 
-    graphs = {
-        name: getattr(callee, "graph", None) for name, callee in function.graph._functions.items()
-    }
-    graphs[function.name.decode()] = function.graph
-    library = function.graph.as_graph_def().library
-    library.function.append(function.function_def)
-    del library.gradient[:]
+    def move_to_stream(node: tf.compat.v1.NodeDef) -> None:
+        node.device = ""  # a generator's state may have been on a GPU
+        # TensorFlow seeds an unseeded operation anew in each process and pass.
+        if "seed2" in node.attr and (node.attr["seed"].i or node.attr["seed2"].i):
+            node.attr["seed"].i += stream * _SEED_STRIDE
 
-    suffix = f"_{ops.uid()}"
-    for definition in library.function:
-        graph = graphs.get(definition.signature.name)
-        definition.signature.name += suffix
-        has_default_seeds = graph is not None and _has_default_seeds(graph)
-        for node in definition.node_def:
-            node.device = ""  # a generator's state may have been on a GPU
-            _reseed(node, None if has_default_seeds else stream)
-            _rename_callees(node, suffix)
-            if node.op in graphs:
-                node.op += suffix
-    _register(library)
-
+    StreamInfo(tf.compat.v1.get_default_graph()).has_rank_streams = True
     captured = [_state_on_stream(tensor, stream) for tensor in function.captured_inputs]
-    outputs = tf.raw_ops.StatefulPartitionedCall(
-        args=[*tensors, *captured],
-        Tout=[tensor.dtype for tensor in function.outputs],
-        f=function.name.decode() + suffix,
-    )
-    for output, original in zip(outputs, function.outputs, strict=True):
-        output.set_shape(original.shape)
-    return outputs
-
-
-def _register(library: FunctionDefLibrary) -> None:
-    """Makes functions callable for as long as the current graph lives."""
-    tf.graph_util.import_graph_def(tf.compat.v1.GraphDef(library=library))
-    graph = tf.compat.v1.get_default_graph()
-    for definition in library.function:
-        context.context().add_function_def(definition)
-        weakref.finalize(graph, context.remove_function, definition.signature.name).atexit = False
-
-
-def _reseed(node: tf.compat.v1.NodeDef, stream: int | None) -> None:
-    """Moves an operation to a stream; with None, TensorFlow seeds it anew for each pass."""
-    if "seed2" not in node.attr or node.attr["seed"].i == node.attr["seed2"].i == 0:
-        return
-    if stream is None:
-        node.attr["seed"].i = node.attr["seed2"].i = 0
-    else:
-        node.attr["seed"].i += stream * _SEED_STRIDE
-
-
-def _rename_callees(node: tf.compat.v1.NodeDef, suffix: str) -> None:
-    for value in node.attr.values():
-        for callee in (value.func, *value.list.func):
-            if callee.name:
-                callee.name += suffix
+    return call_copy(function, [*tensors, *captured], move_to_stream)
 
 
 def _state_on_stream(tensor: tf.Tensor, stream: int) -> tf.Tensor:
@@ -153,32 +112,20 @@ def _is_generator_state(tensor: tf.Tensor) -> bool:
     return _KERAS_STATE in name or _TENSORFLOW_STATE in name
 
 
-def _captured_from(tensor: tf.Tensor) -> tf.Tensor:
+def captured_from(tensor: tf.Tensor) -> tf.Tensor:
     """Follows a function's captured input outward, as far as it can."""
     if tf.is_symbolic_tensor(tensor):
         for external, internal in tensor.graph.captures:
             if internal is tensor:
-                return _captured_from(external)
+                return captured_from(external)
     return tensor
 
 
-def _has_seeds(op: tf.Operation) -> bool:
-    return op.op_def.is_stateful and any(attribute.name == "seed2" for attribute in op.op_def.attr)
-
-
-def _seeds_of(graph: tf.Graph) -> list[tuple[int, int]]:
-    draws = filter(_has_seeds, graph.get_operations())
-    return [(op.get_attr("seed"), op.get_attr("seed2")) for op in draws]
-
-
-def _has_default_seeds(graph: tf.Graph) -> bool:
-    """Returns whether a graph's operations have seeds only because the strategy sets a global one.
-
-    TensorFlow then numbers those that have none of their own.
-    """
-    count = random_seed._graph_to_seed_dict.get(graph, 0)
-    numbered = [(random_seed.DEFAULT_GRAPH_SEED, number) for number in range(count)]
-    return count > 0 and [seeds for seeds in _seeds_of(graph) if any(seeds)] == numbered
+def _are_seeded(graph: tf.Graph) -> Iterator[bool]:
+    """Yields for each random operation of a function whether the script has seeded it."""
+    for inner in _with_callees(graph):
+        is_default = has_default_seeds(inner)
+        yield from (any(seeds) and not is_default for seeds in seeds_of(inner))
 
 
 def _with_callees(graph: tf.Graph) -> Iterator[tf.Graph]:

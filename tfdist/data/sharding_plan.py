@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
+from tfdist.data.causes import Reason, Unsharded
+
 BATCHES = ("batch", "padded_batch", "ragged_batch", "rampable")
 # These select or reorder elements without looking into them; `unbatch` only where it undoes
 # `batch`.
@@ -22,19 +24,11 @@ ORDER = (
 )
 # After these, a sample has the same position in every pass, and so belongs to the same rank.
 _FIXED_ORDER = ("map", "take", "skip", "shard", "prefetch", "options", "assert_cardinality")
-# The advice for a reason that contains the key.
-_INSTEAD = {
-    "modifies state": "pass num_parallel_calls, or put the layer into the model",
-    "random numbers": "pass num_parallel_calls, or use tfdist.data.augment",
-    "whole batches": "map before `batch`, or put the layer into the model",
-    "longest": "map before it, or pass static padded_shapes",
-    "filter": "filter before `map`",
-    "flat_map": "map after it",
-    "interleave": "map after it",
-    "to a file": "cache in memory",
-    "between passes": "nothing random before `cache`; `list_files` shuffles by default",
-    "shuffle cannot": "shuffle before `map`",
-    "another rank": "distribute(shard_input=True)",
+_NEEDS_ALL_SAMPLES = {
+    "filter": Unsharded.FILTERS,
+    "flat_map": Unsharded.READS,
+    "interleave": Unsharded.READS,
+    "parallel_interleave": Unsharded.READS,
 }
 _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
@@ -54,7 +48,7 @@ class Node:
     kind: str  # such as "map"
     inputs: tuple[Node, ...] = ()
     # Returns why the transformation needs all samples, or a whole batch; called at most once.
-    why_global: Callable[[], str] = lambda: ""
+    why_global: Callable[[], Reason | None] = lambda: None
     # None if elements differ in shape, so that they cannot be batched.
     element_bytes: int | None = 0
     # The `tf.data.Dataset` that it creates; this module does not import TensorFlow.
@@ -74,7 +68,8 @@ class ShardingPlan:
     node: Node
     scope: Scope
     inputs: tuple[ShardingPlan, ...] = ()  # empty where the search ended
-    reason: str = ""  # why it is global, if that keeps upstream transformations from being sharded
+    # Why it is global, if that keeps upstream transformations from being sharded.
+    reason: Reason | None = None
 
     def walk(self) -> Iterator[ShardingPlan]:
         """Yields this plan and all upstream of it."""
@@ -89,7 +84,7 @@ class ShardingPlan:
         return [node for plan in self.inputs for node in plan.global_nodes()]
 
     @property
-    def reasons(self) -> list[str]:
+    def reasons(self) -> list[Reason]:
         """Why transformations need all samples, the last first."""
         return [plan.reason for plan in self.walk() if plan.reason]
 
@@ -123,7 +118,7 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
 def with_global_caches(node: Node) -> Node:
     """Marks caches as global, since cached shards become stale in an elastic job."""
     if node.kind == "cache":
-        return dataclasses.replace(node, why_global=lambda: "a cache must fit any number of ranks")
+        return dataclasses.replace(node, why_global=lambda: Reason(Unsharded.CACHE_IS_ELASTIC))
     return dataclasses.replace(node, inputs=tuple(map(with_global_caches, node.inputs)))
 
 
@@ -137,7 +132,7 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     `is_end` means that nothing downstream looks into the batches, so they can be padded later.
     """
     if node.kind in BATCHES:
-        reason = "" if is_end and node.kind == "padded_batch" else node.why_global()
+        reason = None if is_end and node.kind == "padded_batch" else node.why_global()
         samples = _of_samples(node.inputs[0], has_fixed_shards=node.kind != "rampable")
         if reason or not samples.is_sharded:
             return ShardingPlan(node, "global", (_all_global(samples),), reason)
@@ -163,8 +158,7 @@ def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
     are_fixed = has_fixed_shards and node.kind in _FIXED_ORDER
     inputs = tuple(_of_samples(upstream, has_fixed_shards=are_fixed) for upstream in node.inputs)
     if node.kind == "cache" and inputs[0].is_sharded and not has_fixed_shards:
-        reason = "a cached sample may belong to another rank in the next epoch"
-        return ShardingPlan(node, "global", reason=reason)
+        return ShardingPlan(node, "global", reason=Reason(Unsharded.CACHE_MOVES))
     if node.kind == "shuffle":
         return _of_shuffle(node, inputs[0], "unmapped")
     if node.kind == "map":
@@ -190,24 +184,25 @@ def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPla
     return ShardingPlan(node, scope, (upstream,))
 
 
-def _why_global(node: Node) -> str:
+def _why_global(node: Node) -> Reason | None:
     if node.kind == "shuffle":
-        return ""  # see `_of_shuffle`
+        return None  # see `_of_shuffle`
     if node.kind not in (*ORDER, "map", "cache", "zip"):
-        return f"{node.kind} needs all samples" if node.inputs else ""
+        cause = _NEEDS_ALL_SAMPLES.get(node.kind, Unsharded.OTHER)
+        return Reason(cause, node.kind) if node.inputs else None
     return node.why_global()
 
 
-def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> str:
+def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> Reason | None:
     """Returns why a map cannot wait until its input has been batched and sharded."""
     sizes = [source.element_bytes for plan in inputs for source in plan.global_nodes()]
     if None in sizes:
-        return "its input samples differ in shape"
+        return Reason(Unsharded.UNEQUAL_SHAPES)
     if node.element_bytes is None:
-        return ""
+        return None
     if sum(filter(None, sizes)) > max(_SMALL_BYTES, _TIMES_LARGER * node.element_bytes):
-        return "its input is larger than what it returns"
-    return ""
+        return Reason(Unsharded.LARGE_INPUT)
+    return None
 
 
 def explain_plan(plan: ShardingPlan, size: int) -> str:
@@ -224,17 +219,9 @@ def explain_plan(plan: ShardingPlan, size: int) -> str:
     for subplan in plan.walk():
         description = scopes[subplan.scope]
         if subplan.reason:
-            description += f", since {with_advice(subplan.reason)}"
+            description += f", since {subplan.reason.with_remedy()}"
         lines.append((subplan.node.kind, description))
         if not subplan.inputs:
             lines += [(node.kind, "all") for last in subplan.node.inputs for node in last.walk()]
     width = max(len(kind) for kind, _ in lines)
     return "\n".join(f"{kind:<{width}}  {text}" for kind, text in lines)
-
-
-def with_advice(reason: str) -> str:
-    """Appends what to write instead to a reason why all samples are needed."""
-    for key, advice in _INSTEAD.items():
-        if key in reason:
-            return f"{reason}. Instead: {advice}"
-    return reason

@@ -7,10 +7,12 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_trained_on
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.datasets.chain import facts_of, static_batch_size
+from tfdist.data.causes import Reason
+from tfdist.data.datasets.chain import static_batch_size
+from tfdist.data.datasets.facts import facts_of
 from tfdist.data.diagnosis import NUMBER_BITS, reason_of
 from tfdist.data.input_wait import InputWait
-from tfdist.data.split.share import InputLayout
+from tfdist.data.split.share import Facts, InputLayout
 
 
 class InputTracker:
@@ -22,6 +24,7 @@ class InputTracker:
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
         wait: Measures the wait for input, on the rank that would report it.
         python_layout: How the Python source behind the next dataset was split, or why it was not.
+        split_facts: What ranks have last compared of a split input.
         iterator_names: Numbers the iterators of split inputs.
         notices: Why inputs were not split, as far as that was logged.
     """
@@ -32,7 +35,8 @@ class InputTracker:
         self.first_stages: list[int] = []
         self.is_sharded = False
         self.wait: InputWait | None = None
-        self.python_layout: InputLayout | str | None = None
+        self.python_layout: InputLayout | Reason | None = None
+        self.split_facts: Facts = {}
         self.iterator_names = itertools.count()
         self.notices: set[str] = set()
 
@@ -57,7 +61,9 @@ class InputTracker:
 
     def describe(self) -> str:
         """Returns what is known of the dataset, as JSON."""
-        return json.dumps(facts_of(self.dataset) if self.dataset is not None else {})
+        return json.dumps(
+            {**(facts_of(self.dataset) if self.dataset is not None else {}), **self.split_facts}
+        )
 
     def explain_failure(self, message: str, *, is_split: bool = False) -> str:
         """Prefixes an error message with which batch could not be read, and why.

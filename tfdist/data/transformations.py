@@ -1,14 +1,17 @@
-"""Public dataset transformations: a batch size that can change, and reproducible augmentation."""
+"""Public dataset transformations: a changing batch size, reproducible augmentation, and caches."""
 
+import os
 from collections.abc import Callable
 
 import tensorflow as tf
 
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import host_variable
+from tfdist.data.datasets.cache_files import stating_path
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.ramp import Ramp
+from tfdist.errors import ArgumentTypeError
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")
 
@@ -82,6 +85,42 @@ def augment(
 
         draws = tf.data.Dataset.random(seed, rerandomize_each_iteration=True)
         return tf.data.Dataset.zip((dataset, draws)).map(call, tf.data.AUTOTUNE)
+
+    return apply
+
+
+def cache(
+    filename: str | os.PathLike[str], *, per_rank: bool
+) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
+    """Caches in a file as `Dataset.cache` does, and states whether its path is this rank's own.
+
+    With `Dataset.cache`, tfdist has to guess that from the digits in the path.
+
+    Args:
+        filename: The path of the cache.
+        per_rank: True if each rank passes another path, which it then writes as named. False if
+            all pass the same; rank 1 then writes `filename.rank1`, and so on.
+
+    Returns:
+        The argument for `dataset.apply`.
+
+    Raises:
+        TypeError: If `per_rank` is no bool.
+        ValueError: When it is applied with `per_rank=True`, if another rank has claimed the file.
+
+    Example:
+        >>> import tempfile
+        >>> with tempfile.TemporaryDirectory() as folder:
+        ...     numbers = tf.data.Dataset.range(3).apply(cache(f"{folder}/v1", per_rank=False))
+        ...     [int(number) for number in numbers]
+        [0, 1, 2]
+    """
+    if not isinstance(per_rank, bool):
+        raise ArgumentTypeError("`per_rank` must be True or False.", per_rank=per_rank)
+
+    def apply(dataset: tf.data.Dataset) -> tf.data.Dataset:
+        with stating_path(is_own=per_rank):
+            return dataset.cache(os.fspath(filename))
 
     return apply
 

@@ -14,6 +14,7 @@ from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import copies, unwrap
 from tfdist.comm.process_group import is_ours
+from tfdist.data.datasets.unseeded import ignores_global_seed
 from tfdist.data.random_maps import SeedInfo
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
@@ -131,6 +132,8 @@ def patch_op_seeds(patch: Patch) -> None:
     original = random_seed.get_seed
 
     def get_seed(op_seed: int | None) -> tuple[int | None, int | None]:
+        if op_seed is None and ignores_global_seed() and not tf.executing_eagerly():
+            return None, None
         first, second = original(op_seed)
         # Each replica would number a loop, branch or nested function from 0.
         if is_tracing_globally() and is_at_top_level() and not step_context().global_randomness:

@@ -21,9 +21,11 @@ from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.compute_threads import usable_cores
 from tfdist.comm.coordinator import Coordinator
+from tfdist.data.datasets.unseeded import patch_dataset_functions
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
 from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
+from tfdist.state.seeds import set_input_seed
 from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import corrector, in_replica, step_context
 
@@ -102,6 +104,8 @@ def _share_seed(seed: int) -> None:
 
     Ops with their own seed draw the same numbers as without a strategy.
     """
+    patch_dataset_functions()
+    set_input_seed(seed)
     if context.global_seed() is None:
         tf.random.set_seed(random_seed.DEFAULT_GRAPH_SEED)
         context.context()._rng = random.Random(seed)  # the source of seeds for ops that have none

@@ -1,5 +1,7 @@
 """Plans which rank reads which samples, and which samples ranks send each other."""
 
+import bisect
+import itertools
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -7,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 _MAX_IMBALANCE = 1.25
+_MASK_LENGTH = 2**14
 
 
 class Transfer(NamedTuple):
@@ -34,20 +37,57 @@ def own_indices(length: int, runs: Sequence[int], rank: int, *, shuffles: bool) 
     return np.flatnonzero(is_own)
 
 
-def count_file_groups(num_files: int, num_ranks: int) -> int:
-    """Returns into how many groups files are split; the ranks of a group split its records.
+def own_mask(runs: Sequence[int], rank: int, *, shuffles: bool) -> np.ndarray:
+    """Returns which elements a rank takes of a sequence of any length; the mask repeats.
 
-    It is the largest divisor of the number of ranks that gives each group about as many files.
+    With `shuffles`, each round of turns is permuted on its own. Shares stay equal, but no period of
+    the data, such as alternating classes, gives a rank one kind of element.
 
     Example:
-        >>> [count_file_groups(num_files, 4) for num_files in (1, 2, 5, 15)]
-        [1, 2, 2, 4]
+        >>> own_mask([2, 1], 0, shuffles=False).tolist()
+        [True, True, False]
     """
-    for groups in range(num_ranks, 1, -1):
-        is_balanced = math.ceil(num_files / groups) * groups <= _MAX_IMBALANCE * num_files
-        if num_ranks % groups == 0 and groups <= num_files and is_balanced:
-            return groups
-    return 1
+    if not shuffles:
+        return np.repeat(np.arange(len(runs)), runs) == rank
+    owners = np.repeat(np.arange(len(runs)), np.array(runs) // math.gcd(*runs))
+    draws = np.random.RandomState(0).rand(math.ceil(_MASK_LENGTH / len(owners)), len(owners))
+    return owners[draws.argsort(1)].ravel() == rank
+
+
+def file_groups(num_files: int | None, num_ranks: int) -> list[int]:
+    """Returns into how many groups files could be split, the most first.
+
+    The ranks of a group split its records. Each number divides that of the ranks, and gives each
+    group about as many files, if their number is known.
+
+    Example:
+        >>> [file_groups(num_files, 4) for num_files in (1, 2, 5, 15)]
+        [[], [2], [2], [4, 2]]
+    """
+    divisors = [groups for groups in range(num_ranks, 1, -1) if num_ranks % groups == 0]
+    if num_files is None:
+        return divisors
+    return [
+        groups
+        for groups in divisors
+        if groups <= num_files
+        and math.ceil(num_files / groups) * groups <= _MAX_IMBALANCE * num_files
+    ]
+
+
+def plan_ordered_transfers(available: Sequence[int], wanted: Sequence[int]) -> list[Transfer]:
+    """Cuts the samples of all ranks anew, in their order. A rank may send some to itself.
+
+    Example:
+        >>> [tuple(transfer) for transfer in plan_ordered_transfers([4, 2, 0], [2, 2, 2])]
+        [(0, 0, 2), (0, 1, 2), (1, 2, 2)]
+    """
+    old_ends = list(itertools.accumulate(available))
+    new_ends = list(itertools.accumulate(wanted))
+    return [
+        Transfer(bisect.bisect(old_ends, start), bisect.bisect(new_ends, start), stop - start)
+        for start, stop in itertools.pairwise(sorted({0, *old_ends, *new_ends}))
+    ]
 
 
 def plan_transfers(available: Sequence[int], wanted: Sequence[int]) -> list[Transfer]:

@@ -21,6 +21,17 @@ from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.torch_generator import set_torch_state, torch_state
 
 _log = logging.getLogger(__name__)
+_input_seeds = [0]  # process-wide, as TensorFlow's global seed is
+
+
+def get_input_seed() -> int:
+    """Returns the seed for the unseeded random operations of dataset functions."""
+    return _input_seeds[0]
+
+
+def set_input_seed(seed: int) -> None:
+    """Sets that seed, for the passes that begin from now on."""
+    _input_seeds[0] = seed
 
 
 def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
@@ -46,16 +57,18 @@ def share_seeds(group: ProcessGroup, coordinator: Coordinator) -> None:
 def get_seed_state() -> bytes:
     """Returns this process's random state, with the `_rng` that seeds unseeded operations."""
     op_seeds = context.context()._rng.getstate()
-    return dumps((random_state(), context.global_seed(), op_seeds, torch_state()), TENSOR_CODECS)
+    seeds = context.global_seed(), get_input_seed()
+    return dumps((random_state(), *seeds, op_seeds, torch_state()), TENSOR_CODECS)
 
 
 def set_seed_state(seeds: bytes) -> None:
     """Loads the random state of another process."""
-    numbers, seed, state, torch = cast(
-        tuple[np.ndarray, int | None, object, bytes], loads(seeds, TENSOR_CODECS)
+    numbers, seed, input_seed, state, torch = cast(
+        tuple[np.ndarray, int | None, int, object, bytes], loads(seeds, TENSOR_CODECS)
     )
     set_random_state(numbers)
     set_torch_state(torch)
+    set_input_seed(input_seed)
     if seed != context.global_seed():
         tf.random.set_seed(seed)
     context.context()._rng.setstate(state)

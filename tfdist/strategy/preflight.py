@@ -15,6 +15,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.datasets.chain import static_batch_size, unseeded_shuffle
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.datasets.unseeded import renew_input_seed
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.settings import call_settings, lasting_settings
 from tfdist.integration.optimizers.adoption import adopt, make_replica_safe
@@ -47,6 +48,7 @@ class Preflight:
         for component in self._runner.components:
             component.on_fit_begin(arguments)
         check_compatible(self._runner.features, callback_features(arguments.get("callbacks")))
+        renew_input_seed()
         if self._strategy.size > 1 and not is_per_rank(arguments.get("x")):
             share_seeds(self._runner.group, self._coordinator)
         for component in self._runner.components:

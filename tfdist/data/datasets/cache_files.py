@@ -1,9 +1,10 @@
 """Chooses the file of each rank's `cache(file)`, since TensorFlow allows a file only one writer.
 
 Rank 0 writes the file that the script has named, and the others append their rank, unless the
-script has already put the rank into the path. The writer's claim stays, since its file may hold
-only its shard, or be complete just because it is ahead. Other ranks read a claimed file only where
-all are known to have the same dataset.
+script has already put the rank into the path. It can state that with `tfdist.data.cache`; otherwise
+a digit in the path is taken for a sign of it, with a warning. The writer's claim stays, since its
+file may hold only its shard, or be complete just because it is ahead. Other ranks read a claimed
+file only where all are known to have the same dataset.
 
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
@@ -12,6 +13,7 @@ existing cache must change its file, it is marked here, and `rewrites` rebuilds 
 import contextlib
 import contextvars
 import functools
+import logging
 import re
 import uuid
 from collections.abc import Callable, Iterator
@@ -31,11 +33,14 @@ from tfdist.data.datasets.cache_claims import (
 )
 from tfdist.data.datasets.chain import is_repeatable, sources
 from tfdist.data.datasets.dataset_info import DatasetInfo
+from tfdist.errors import InvalidArgumentError
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
 _takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
 _is_per_rank = contextvars.ContextVar("tfdist_is_per_rank", default=False)
+_has_own_path = contextvars.ContextVar[bool | None]("tfdist_has_own_path", default=None)
+_log = logging.getLogger(__name__)
 
 
 def use_rank_files(group: ProcessGroup) -> None:
@@ -63,6 +68,16 @@ def creating_shards() -> Iterator[None]:
         yield
     finally:
         _is_per_rank.reset(token)
+
+
+@contextlib.contextmanager
+def stating_path(*, is_own: bool) -> Iterator[None]:
+    """Declares whether the paths of the caches created in here differ between ranks."""
+    token = _has_own_path.set(is_own)
+    try:
+        yield
+    finally:
+        _has_own_path.reset(token)
 
 
 @patch(
@@ -227,6 +242,15 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
 def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -> bool:
     # A later run without tfdist would take a shard under a common name for the whole dataset.
     has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
+    if _has_own_path.get() is not None:
+        is_free = not is_claimed(file) or is_claimed_by(file, rank)
+        if _has_own_path.get() and not is_free:
+            raise InvalidArgumentError(
+                "Another rank has claimed this cache file, in this job or an earlier one. Put the "
+                "global rank into its path, or pass per_rank=False.",
+                filename=file,
+            )
+        return bool(_has_own_path.get()) or (has_priority and is_free)
     numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
     if rank == 0 and is_claimed_by(file, 0):
         # The claim may be that of an earlier job, which did not shard.
@@ -240,10 +264,23 @@ def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -
         return True
     # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
     if rank in numbers:
-        return is_only_user(file, rank)
+        is_own = is_only_user(file, rank)
+        if is_own:
+            _warn_of_guess(rank)
+        return is_own
     if any(number < num_ranks for number in numbers):
         mark_as_shared(file)
     return False
+
+
+@functools.cache
+def _warn_of_guess(rank: int) -> None:
+    _log.warning(
+        "Rank %d takes a cache file for its own, since the path contains that number and no other "
+        "rank has named it. State whether it is: "
+        "dataset.apply(tfdist.data.cache(path, per_rank=True)), or per_rank=False.",
+        rank,
+    )
 
 
 def _claim_or_check(file: str, rank: int, num_ranks: int) -> None:

@@ -1,12 +1,11 @@
 """Introspection of a `tf.data` pipeline.
 
-It finds the transformations, their functions, and facts to compare between ranks.
+It finds the transformations and their functions, and what is known of them.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import re
 
 import numpy as np
@@ -16,21 +15,21 @@ from tensorflow.python.data.util import structure
 from tensorflow.python.framework import config
 
 from tfdist.data.batches import with_unknown_batch_size
-from tfdist.data.datasets.dataset_info import DatasetInfo
+from tfdist.data.causes import Reason, Unsharded
+from tfdist.data.datasets.dataset_info import DatasetInfo, FunctionInfo
 from tfdist.data.datasets.ramp import Ramp
 from tfdist.data.datasets.resources import graph_of, original_of, resource_of
-from tfdist.data.fingerprint import fingerprint_of
-from tfdist.data.map_analysis import why_not_per_sample, why_not_pure
+from tfdist.data.map_analysis import Effect, impurities, why_not_per_sample
 from tfdist.data.random_maps import call_on_stream, has_draws, has_seeded_draws
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.graph.traversal import called_graphs
 
 _KINDS = {"parallel_map": "map", "parallel_batch": "batch"}
-_MAX_FACTS = 8
 _STRING_BYTES = 64
 # Serializing a dataset briefly holds several copies of its arrays.
 _MAX_SERIALIZED_BYTES = 256 * 2**20
 _FIXED_SOURCES = ("csv", "range", "sparse_tensor_slice", "tensor", "tensor_slice")
+_IMPURE = {Effect.DRAWS: Unsharded.DRAWS, Effect.MODIFIES_STATE: Unsharded.MODIFIES_STATE}
 _VARIABLE_READS = ("ReadVariableOp", "ResourceGather", "ResourceGatherNd")
 
 
@@ -86,18 +85,21 @@ def batch_size_of(*transformations: tf.data.Dataset) -> int | None:
     return None
 
 
+def effects_of(dataset: tf.data.Dataset) -> set[Effect]:
+    """Returns the effects of all functions in a pipeline."""
+    graphs = [graph for source in sources(dataset) for graph in graphs_of(source)]
+    return {impurity.effect for graph in graphs for impurity in impurities(graph)}
+
+
 def has_state(dataset: tf.data.Dataset) -> bool:
     """Returns whether functions in a pipeline draw random numbers, or call Python."""
-    return any(why_not_pure(graph) for inner in sources(dataset) for graph in graphs_of(inner))
+    return bool(effects_of(dataset))
 
 
 def has_random_ops(dataset: tf.data.Dataset) -> bool:
     """Returns whether functions in a pipeline use TensorFlow's or Keras's random generators."""
-    for source in sources(dataset):
-        for reason in map(why_not_pure, graphs_of(source)):
-            if "random" in reason or "modifies state" in reason:
-                return True
-    return False
+    # Keras's generators are variables.
+    return bool(effects_of(dataset) & {Effect.DRAWS, Effect.MODIFIES_STATE})
 
 
 def calls_python(dataset: tf.data.Dataset) -> bool:
@@ -107,7 +109,7 @@ def calls_python(dataset: tf.data.Dataset) -> bool:
 
 def is_random_map(dataset: tf.data.Dataset) -> bool:
     """Returns whether the last transformation is a `map` that draws random numbers."""
-    return kind_of(dataset) == "map" and has_draws(dataset._map_func.function.graph)
+    return kind_of(dataset) == "map" and has_draws(traced(dataset._map_func).graph)
 
 
 def is_parallel(dataset: tf.data.Dataset) -> bool:
@@ -163,14 +165,20 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
         return getattr(original, "_reshuffle_each_iteration", True) is not False
     if isinstance(dataset, tf.compat.v1.data.Dataset):  # a wrapper that hides its transformation
         return True
+    if kind_of(dataset) == "snapshot":  # it is read back in another order than it was written
+        return True
     if len(sources(dataset)) == 1 and kind_of(dataset) not in _FIXED_SOURCES:
         return True
-    # A variant may hold another dataset.
-    if any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset)):
+    if holds_datasets(dataset):
         return True
     if is_unordered(dataset) or dataset.options().deterministic is False:
         return True
     return any(op.type in _VARIABLE_READS for op in operations(dataset))
+
+
+def holds_datasets(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a transformation holds variants: perhaps datasets that `sources` misses."""
+    return any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset))
 
 
 def _held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
@@ -190,11 +198,13 @@ def operations(dataset: tf.data.Dataset) -> list[tf.Operation]:
 
 def graphs_of(dataset: tf.data.Dataset) -> list[tf.Graph]:
     """Returns the traced functions of a dataset's last transformation."""
-    return [
-        wrapper.function.graph
-        for wrapper in dataset._functions()
-        if hasattr(wrapper.function, "graph")
-    ]
+    functions = map(traced, dataset._functions())
+    return [function.graph for function in functions if hasattr(function, "graph")]
+
+
+def traced(wrapper: StructuredFunctionWrapper) -> tf.types.experimental.ConcreteFunction:
+    """Returns the function of a transformation as the script has written it; see `unseeded`."""
+    return FunctionInfo.as_written.get(wrapper, wrapper.function)
 
 
 def without_read_ahead(dataset: tf.data.Dataset) -> tf.data.Dataset:
@@ -252,29 +262,35 @@ def kind_of(dataset: tf.data.Dataset) -> str:
     return _KINDS.get(name, name)
 
 
-def _why_global(kind: str, dataset: tf.data.Dataset, is_batched: bool, may_draw: bool) -> str:
+def _why_global(
+    kind: str, dataset: tf.data.Dataset, is_batched: bool, may_draw: bool
+) -> Reason | None:
     if kind == "map":
         may_draw = may_draw and not has_reproducible_draws(dataset)
-        if is_batched:
-            reason = why_not_for_shards(dataset, may_draw=may_draw)
-        else:
-            reason = why_not_pure(dataset._map_func.function.graph, may_draw=may_draw)
-        return reason and f"its function {reason}"
+        why_not = why_not_for_shards if is_batched else _why_impure
+        return why_not(dataset, may_draw=may_draw)
     if kind == "cache" and dataset._filename.numpy():
-        return "cache writes all samples to a file"
+        return Reason(Unsharded.CACHE_FILE)
     if kind == "cache" and not is_repeatable(dataset):
-        return "cache keeps one pass over data that may differ between passes"
+        return Reason(Unsharded.CACHE_VARIES)
     if kind == "shuffle" and (
         _held_bytes(dataset) > _MAX_SERIALIZED_BYTES or resource_of(dataset) is None
     ):
-        return "shuffle cannot be moved, as its source is large or cannot be serialized"
+        return Reason(Unsharded.LARGE_SHUFFLE)
     if kind == "unbatch" and not _before_batch(dataset._inputs()[0]):
-        return "unbatch needs whole batches"
+        return Reason(Unsharded.UNBATCHES)
     if kind == "padded_batch" and any(
         int(size) < 0 for shape in tf.nest.flatten(dataset._padded_shapes) for size in shape
     ):
-        return "padded_batch needs the longest sample"
-    return ""
+        return Reason(Unsharded.PADS)
+    return None
+
+
+def _why_impure(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
+    impurity = next(impurities(traced(dataset._map_func).graph, may_draw=may_draw), None)
+    if impurity is None:
+        return None
+    return Reason(_IMPURE.get(impurity.effect, Unsharded.FUNCTION), str(impurity))
 
 
 def _held_bytes(dataset: tf.data.Dataset) -> int:
@@ -288,18 +304,21 @@ def _held_bytes(dataset: tf.data.Dataset) -> int:
     return total
 
 
-def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> str:
+def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
     """Returns why the function of a `map` of batches cannot be applied to shards."""
-    reason = why_not_pure(dataset._map_func.function.graph, may_draw=may_draw)
+    reason = _why_impure(dataset, may_draw=may_draw)
     if reason:
         return reason
     try:
         retraced = retraced_for_shards(dataset)
     except Exception as error:  # the user's function needs the batch size that it was written for
-        return f"does not accept a shard of a batch ({type(error).__name__})"
+        detail = f"does not accept a shard of a batch ({type(error).__name__})"
+        return Reason(Unsharded.COMBINES_SAMPLES, detail)
     if retraced is not dataset and DatasetInfo(retraced).has_changed:
-        return "uses Python values that have changed since `map` was called"
-    return why_not_per_sample(retraced._map_func.function.graph, may_draw=may_draw)
+        detail = "uses Python values that have changed since `map` was called"
+        return Reason(Unsharded.FUNCTION, detail)
+    detail = why_not_per_sample(traced(retraced._map_func).graph, may_draw=may_draw)
+    return Reason(Unsharded.COMBINES_SAMPLES, detail) if detail else None
 
 
 def _computation(dataset: tf.data.Dataset) -> list[object]:
@@ -375,68 +394,7 @@ def call_traced(wrapper: StructuredFunctionWrapper, element: object, stream: int
     """Calls any function of a transformation; see `call_mapped`."""
     tensors = structure.to_tensor_list(wrapper._input_structure, element)
     if stream is None:
-        outputs = wrapper.function(*tensors)
+        outputs = traced(wrapper)(*tensors)
     else:
-        outputs = call_on_stream(wrapper.function, tensors, stream)
+        outputs = call_on_stream(traced(wrapper), tensors, stream)
     return structure.from_compatible_tensor_list(wrapper.output_structure, outputs)
-
-
-def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
-    """Returns the facts from which `explain_difference` infers why ranks read different data."""
-    chain = sources(dataset)
-    reasons = [(source, why_not_pure(graph)) for source in chain for graph in graphs_of(source)]
-    shuffles = [source for source in map(original_of, chain) if hasattr(source, "_seed2")]
-    seeds = [[int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles]
-    facts: dict[str, object] = {
-        "elements": int(dataset.cardinality()),
-        "shuffle seeds": seeds[:_MAX_FACTS],
-        "not in order": any(
-            getattr(source, "_deterministic", "") == "false"
-            or source.options().deterministic is False
-            for source in chain
-        ),
-        "Python": any("Python" in reason or "Generator" in reason for _, reason in reasons),
-        "drawn in parallel": any(
-            "random" in reason and getattr(source, "_num_parallel_calls", None) is not None
-            for source, reason in reasons
-        ),
-    }
-    if any(map(_depends_on_cores, chain)):
-        facts["cores"] = os.cpu_count()
-    facts.update(_source_facts(source_arrays(dataset)))
-    for source in chain:
-        if DatasetInfo.facts.is_set(source):
-            facts.update(DatasetInfo(source).facts)
-            break
-
-    shards = [
-        [int(source._num_shards), int(source._index)]
-        for source in chain
-        if hasattr(source, "_num_shards")
-    ]
-    if shards:
-        facts["shard"] = shards
-    return facts
-
-
-def _depends_on_cores(dataset: tf.data.Dataset) -> bool:
-    """Returns whether TensorFlow chooses the cycle length of an `interleave`."""
-    length = getattr(dataset, "_cycle_length", None)
-    return length is not None and int(length) == tf.data.AUTOTUNE
-
-
-def _source_facts(arrays: list[tf.Tensor]) -> dict[str, int]:
-    """Fingerprints the file names, both as listed and sorted.
-
-    Without files, it fingerprints the first samples of the source arrays.
-    """
-    for names in arrays:
-        if names.dtype == tf.string and names.shape.rank == 1:
-            return {
-                "files": int(fingerprint_of(names)),
-                "files, sorted": int(fingerprint_of(tf.constant(np.sort(names.numpy())))),
-            }
-    first = [array[:_MAX_FACTS] for array in arrays]
-    # `fingerprint_of` omits floats if there are other types, so they get their own fingerprint.
-    floats = [array for array in first if array.dtype.is_floating]
-    return {"first rows": int(fingerprint_of(first)), "first numbers": int(fingerprint_of(floats))}

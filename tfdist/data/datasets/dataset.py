@@ -22,7 +22,7 @@ from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIt
 from tfdist.data.datasets.iterator_cleanup import destroy_in_background
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
-from tfdist.data.sharding_plan import with_advice
+from tfdist.data.datasets.unseeded import distributed_passes, number_in_order
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import UsageError
 
@@ -100,7 +100,7 @@ def distribute_dataset(
         and not strategy.extended.runner.options.shard_input  # which has a notice of its own
     ):
         line = "Each rank maps all samples, since %s. See strategy.explain_input(dataset)."
-        notice(_log, line, with_advice(source.plan.reasons[0]))
+        notice(_log, line, source.plan.reasons[0].with_remedy())
     if reports and is_trained_on(call) and source.may_differ:
         notice(
             _log,
@@ -127,6 +127,7 @@ class RankDataset(input_lib.DistributedDataset):
         self._source = source
         self._dataset = source.dataset
         self._strategy = strategy
+        number_in_order(self._dataset)
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
         # `fast_forward` may run twice, since a worker may resume and then join.
@@ -153,8 +154,9 @@ class RankDataset(input_lib.DistributedDataset):
         source = self._source
         if source.elements == "fingerprinted shards" and source.common_dataset is not None:
             self._strategy.extended.runner.inputs.dataset = source.common_dataset
+            self._strategy.extended.runner.inputs.split_facts = {}
         self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
-        with tf.device("CPU:0"):
+        with tf.device("CPU:0"), distributed_passes():
             iterator = self._create_iterator()
         if tf.executing_eagerly():
             destroy_in_background(iterator)

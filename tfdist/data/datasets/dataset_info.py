@@ -20,12 +20,20 @@ class DatasetInfo(Record):
     """The handle of its seed generator or cache; None if it has neither."""
     facts = Field[Mapping[str, object]]()
     """What ranks compare in place of its elements."""
+    lookups = Field[list[int]]()
+    """The fingerprints of the tables and integer arrays in which its functions look up."""
+    array_checksum = Field[int]()
+    """The fingerprint of this source's arrays."""
     reread = Field[Callable[[int, World], object] | None](None)
     """Reads a batch again, for other ranks than before."""
     iterated = Field[int](0)
     """How many iterators were created over this shuffle."""
     is_unordered = Field[bool]()
     """Whether it may return elements in any order."""
+    races = Field[bool]()
+    """Whether its order depends on timing."""
+    is_serialized = Field[bool](False)
+    """Whether it was rebuilt to run without threads."""
     retraced = Field[tf.data.Dataset]()
     """The same map, traced again."""
     has_changed = Field[bool]()
@@ -42,6 +50,13 @@ class DatasetInfo(Record):
     """Its deterministic versions, by their cache files."""
     built = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
     """Its sharded versions."""
+
+
+class FunctionInfo(Record):
+    """The wrapper in which a transformation holds its function."""
+
+    as_written = Field[tf.types.experimental.ConcreteFunction]()
+    """The script's function, if tf.data runs a copy with other random operations."""
 
 
 class IteratorInfo(Record):

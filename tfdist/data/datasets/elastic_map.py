@@ -11,8 +11,8 @@ from tensorflow.python.data.util import nest
 from tfdist.data.batches import count_samples, shard_bounds, slice_batch, take_shard
 from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map
-from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, reapply, remap
-from tfdist.data.datasets.sharded_map import cached_on_dataset, Unmapped, unmapped
+from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
+from tfdist.data.datasets.sharded_map import cached_on_dataset, reorder, Unmapped, unmapped
 from tfdist.data.sharding_plan import BATCHES, ShardingPlan
 
 
@@ -58,7 +58,7 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
         )
     (upstream,) = inputs
     if node.kind != "map":
-        return upstream._replace(dataset=reapply(node, upstream.dataset))
+        return upstream._replace(dataset=reorder(node, upstream.dataset))
     mapped = retraced_for_shards(node.dataset)
     call = no_autograph(
         lambda *shards: tuple(call_mapped(mapped, local_shard) for local_shard in shards)

@@ -14,6 +14,7 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.iteration_count import advance_nested_shuffles, shuffles_of
 from tfdist.data.datasets.resources import original_of
+from tfdist.data.datasets.unseeded import distributed_passes, draws_by_pass
 
 _log = logging.getLogger(__name__)
 _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
@@ -53,13 +54,17 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
 def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
     """Returns the validation data as Keras will distribute it, if it has shuffles to replay."""
     dataset = call.arguments.get("validation_data")
-    if isinstance(dataset, tf.data.Dataset) and shuffles_of(dataset):
+    if isinstance(dataset, tf.data.Dataset) and _varies_by_pass(dataset):
         # Distribute it directly, without comparing ranks.
         dataset = data._strategy.extended._experimental_distribute_dataset(dataset, None)
     validation = for_elastic_steps(dataset, data._strategy, None)
-    if isinstance(validation, RankDataset) and shuffles_of(validation._source.undecoded):
+    if isinstance(validation, RankDataset) and _varies_by_pass(validation._source.undecoded):
         return validation
     return None
+
+
+def _varies_by_pass(dataset: tf.data.Dataset) -> bool:
+    return bool(shuffles_of(dataset)) or any(map(draws_by_pass, sources(dataset)))
 
 
 def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -> bool:
@@ -134,7 +139,7 @@ def replay_pass(
     reads: bool,
 ) -> None:
     """Changes the order as reading up to `limit` elements does."""
-    with tf.device("CPU:0"):
+    with tf.device("CPU:0"), distributed_passes():
         if not reads:
             iterate(dataset)
             advance_nested_shuffles(dataset)
@@ -146,8 +151,8 @@ def replay_pass(
 def _without_decoding(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Cuts a pipeline after the last transformation that decides the order or end of a pass."""
     last = dataset
-    while len(last._inputs()) == 1 and not any(
-        kind in type(original_of(last)).__name__ for kind in _ORDERING
-    ):
+    while len(last._inputs()) == 1 and not draws_by_pass(last):
+        if any(kind in type(original_of(last)).__name__ for kind in _ORDERING):
+            break
         (last,) = last._inputs()
     return last.with_options(dataset.options())

@@ -14,12 +14,12 @@ from tfdist.cluster.world import World
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding, take_shards
 from tfdist.data.datasets.chain import (
-    facts_of,
     has_state,
     read_chain,
     sources,
     without_read_ahead,
 )
+from tfdist.data.datasets.facts import facts_of, lookups_of
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.rebuild import Batching
@@ -153,10 +153,10 @@ class GlobalInput(BatchSource):
     def origin(self) -> int:
         """The initial fingerprint.
 
-        Where only labels are compared, it covers the facts of the dataset.
+        It covers what functions look up and, where only labels are compared, all facts.
         """
         if self.coverage != "labels":
-            return 0
+            return lookups_of(self.common_dataset)
         # Hosts with different numbers of cores may still read the same data.
         facts = {
             name: fact for name, fact in facts_of(self.common_dataset).items() if name != "cores"

@@ -9,6 +9,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset_info import DatasetInfo, IteratorInfo
 from tfdist.data.datasets.resources import graph_of, original_of
+from tfdist.data.datasets.unseeded import begin_pass
 
 
 @patch(
@@ -26,6 +27,7 @@ def count_iterators(patch: Patch) -> None:
         before = {id(shuffle): times_shuffled(shuffle) for shuffle in shuffles}
         for shuffle in shuffles:
             DatasetInfo(shuffle).iterated = DatasetInfo(shuffle).iterated + 1
+        begin_pass(self)
         iterator = create(self)
         IteratorInfo(iterator).counts_before = before
         return iterator

@@ -17,7 +17,8 @@ from tfdist.cluster.world import World
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, take_shard
-from tfdist.data.datasets.chain import facts_of, operations, sources, static_batch_size
+from tfdist.data.datasets.chain import operations, sources, static_batch_size
+from tfdist.data.datasets.facts import facts_of
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.datasets.rewrites import with_own_caches

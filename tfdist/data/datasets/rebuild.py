@@ -1,4 +1,4 @@
-"""Reapplies the transformations of a user's pipeline to another dataset."""
+"""The parts from which a user's transformations are rebuilt; `table` says which is for which."""
 
 import logging
 from collections.abc import Callable
@@ -19,17 +19,7 @@ _log = logging.getLogger(__name__)
 no_autograph = tf.autograph.experimental.do_not_convert
 
 
-def reapply(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Selects or reorders elements as a user's transformation does.
-
-    Prefetching and options are applied at the end instead.
-    """
-    if node.kind in _SKIPPED:
-        return dataset
-    return _REAPPLY[node.kind](node.dataset, dataset)
-
-
-def _shuffle(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
+def shuffle_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Shuffles with the seed generator of the user's shuffle, so that a pass advances both."""
     original = original_of(template)
     seed_generator = resource_of(original)
@@ -54,7 +44,7 @@ def _shuffle(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dat
     return shuffled
 
 
-def _repeat(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
+def repeat_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Repeats a dataset as the user's transformation does.
 
     TensorFlow fuses a shuffle with an adjacent repeat, which changes the order of later epochs. If
@@ -65,17 +55,6 @@ def _repeat(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Data
     if not is_adjacent:
         dataset = dataset.with_options(tf.data.Options())
     return dataset.repeat(template._count)
-
-
-_SKIPPED = ("assert_cardinality", "options", "prefetch", "unbatch")
-_REAPPLY: dict[str, Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset]] = {
-    "cache": lambda template, dataset: dataset.cache(),
-    "repeat": _repeat,
-    "shard": lambda template, dataset: dataset.shard(template._num_shards, template._index),
-    "shuffle": _shuffle,
-    "skip": lambda template, dataset: dataset.skip(template._count),
-    "take": lambda template, dataset: dataset.take(template._count),
-}
 
 
 class Batching:
@@ -102,6 +81,16 @@ class Batching:
             return ()
         scalars = [np.asarray(value).item() for value in values]
         return tuple(zip(scalars, axes, strict=True))
+
+    def like_original(
+        self, samples: tf.data.Dataset, size: int | tf.Tensor | None, drops_remainder: bool = False
+    ) -> tf.data.Dataset:
+        """Batches as the user does, by another size."""
+        if self._kind == "padded_batch":
+            shapes, values = self._original._padded_shapes, self._original._padding_values
+            return samples.padded_batch(size, shapes, values, drops_remainder)
+        batch = samples.ragged_batch if self._kind == "ragged_batch" else samples.batch
+        return batch(size, drops_remainder)
 
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
         """Batches samples that are not mapped yet, and all have one shape."""

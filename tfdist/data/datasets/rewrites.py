@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import tensorflow as tf
 from tensorflow.python.data.ops import dataset_ops
-from tensorflow.python.data.util import nest
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.cluster.notice import notice
 from tfdist.data.datasets.cache_files import (
     agree_on_file,
     avoid_shared_write,
@@ -20,12 +20,15 @@ from tfdist.data.datasets.cache_files import (
     requested_file,
     should_share,
 )
-from tfdist.data.datasets.chain import call_mapped, is_repeatable, is_unordered, read_chain, sources
+from tfdist.data.datasets.chain import is_repeatable, is_unordered, read_chain, sources
 from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.iteration_count import count_iterators
-from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, reapply, remap
+from tfdist.data.datasets.races import depends_on_timing, without_threads
+from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.resources import resource_of
+from tfdist.data.datasets.table import can_reapply, reapply
+from tfdist.data.datasets.unseeded import begin_pass
 from tfdist.data.sharding_plan import Node
 from tfdist.errors import UnsupportedError
 
@@ -49,6 +52,7 @@ def rewrite_for_ranks(
 
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
+    order by timing         read without threads; see `races`
     cache("file")           cache("file.rank1"), unless the file is complete
     ```
 
@@ -65,6 +69,13 @@ def rewrite_for_ranks(
         _log.info(
             "The data is read in order despite deterministic=False: all ranks must read the same "
             "samples."
+        )
+    if any(map(_races, sources(dataset))) and rank == 0:
+        notice(
+            _log,
+            "Part of the input pipeline runs without threads, since its order would depend on "
+            "timing. To avoid that, shuffle each branch on its own, and draw the numbers that "
+            "select samples within `filter`.",
         )
     for cache in filter(is_cache, sources(dataset)):
         if requested_file(cache):
@@ -95,17 +106,29 @@ def _redirect_if_possible(dataset: tf.data.Dataset, cache: tf.data.Dataset, file
 def redirect_cached_reads(patch: Patch) -> None:
     """Makes the script's own loops over a cached dataset read the rewritten one."""
     count_iterators()
-    for name in ("__iter__", "reduce", "get_single_element"):
-        patch.set(tf.data.Dataset, name, _redirected(getattr(tf.data.Dataset, name)))
+    patch.set(tf.data.Dataset, "__iter__", _redirected(tf.data.Dataset.__iter__))
+    for name in ("reduce", "get_single_element"):
+        patch.set(tf.data.Dataset, name, _redirected(_as_pass(getattr(tf.data.Dataset, name))))
     to_components = tf.data.DatasetSpec._to_components
 
     def pass_to_function(self: tf.data.DatasetSpec, value: tf.data.Dataset) -> tf.Tensor:
         # Inside the `tf.function`, an argument's transformations can no longer be seen.
         if tf.executing_eagerly():
             value = _as_fit_reads(value)
+            begin_pass(value)
         return to_components(self, value)
 
     patch.set(tf.data.DatasetSpec, "_to_components", pass_to_function)
+
+
+def _as_pass(read: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(read)
+    @no_autograph
+    def read_anew(self: tf.data.Dataset, *args: object, **kwargs: object) -> object:
+        begin_pass(self)
+        return read(self, *args, **kwargs)
+
+    return read_anew
 
 
 def _redirected(read: Callable[..., object]) -> Callable[..., object]:
@@ -218,7 +241,13 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def _needs_rewrite(dataset: tf.data.Dataset) -> bool:
-    return is_unordered(dataset) or is_redirected(dataset)
+    return is_unordered(dataset) or is_redirected(dataset) or _races(dataset)
+
+
+def _races(dataset: tf.data.Dataset) -> bool:
+    if not DatasetInfo.races.is_set(dataset):
+        DatasetInfo(dataset).races = depends_on_timing(dataset)
+    return DatasetInfo(dataset).races
 
 
 def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset | None:
@@ -251,7 +280,7 @@ def _rebuild(
     Returns a transformation instead if it keeps a cache from changing.
     """
     changing = list(filter(must_change, sources(node.dataset)))
-    if not changing:
+    if not changing or DatasetInfo(node.dataset).is_serialized:
         return node.dataset
     inputs = [_rebuild(upstream, must_change, recache) for upstream in node.inputs]
     for upstream in inputs:
@@ -261,44 +290,18 @@ def _rebuild(
         new is old.dataset for new, old in zip(inputs, node.inputs, strict=True)
     ):
         return node.dataset
-    rebuilt = recache(node.dataset, inputs[0]) if node.kind == "cache" else apply_to(node, inputs)
-    if rebuilt is not None:
-        return rebuilt
-    return node if any(map(is_cache, changing)) else node.dataset
+    if node.kind == "cache":
+        rebuilt = recache(node.dataset, inputs[0])
+    else:
+        rebuilt = reapply(node, *inputs) if can_reapply(node) else None
+    if rebuilt is None and any(map(is_cache, changing)):
+        return node
+    if rebuilt is None:  # its inputs stay as they were, so all of it runs without threads
+        return _serialized(node.dataset) if any(map(_races, changing)) else node.dataset
+    return _serialized(rebuilt) if node.dataset in changing and _races(node.dataset) else rebuilt
 
 
-def apply_to(node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset | None:
-    """Reapplies a user's transformation to other inputs, in order; returns None if it cannot."""
-    original = node.dataset
-    upstream = inputs[0]
-    call = on_element(lambda element: call_mapped(original, element), upstream)
-    match node.kind:
-        case "map":
-            return remap([node], call, upstream)
-        case "parallel_interleave":
-            lengths = original._cycle_length, original._block_length
-            return upstream.interleave(
-                call, *lengths, original._num_parallel_calls, deterministic=True
-            )
-        case "options":
-            return upstream.with_options(original.options())
-        case "prefetch":
-            # Older versions of TensorFlow do not take the size as a tensor.
-            return upstream.prefetch(int(original._buffer_size))
-        case "assert_cardinality":
-            return upstream.apply(tf.data.experimental.assert_cardinality(original.cardinality()))
-        case "batch":
-            return Batching(node).global_batches(upstream)
-        case "filter":
-            return upstream.filter(call)
-        case "zip":
-            return tf.data.Dataset.zip(nest.pack_sequence_as(original._datasets, inputs))
-        case "restructured":  # TensorFlow puts one before each `unbatch`
-            return type(original)(upstream, original.element_spec)
-        case "unbatch" if node.inputs[0].dataset is original._inputs()[0]:
-            return type(original)(upstream)
-        case "unbatch":  # `read_chain` has left out the `batch` that it undoes
-            return upstream.with_options(original.options())
-        case "repeat" | "shard" | "shuffle" | "skip" | "take":
-            return reapply(node, upstream)
-    return None
+def _serialized(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    serialized = without_threads(dataset)
+    DatasetInfo(serialized).is_serialized = True
+    return serialized

@@ -25,7 +25,8 @@ from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_
 from tfdist.data.datasets.chain import call_mapped, is_parallel, is_random_map, retraced_for_shards
 from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
-from tfdist.data.datasets.rebuild import Batching, no_autograph, reapply, remap
+from tfdist.data.datasets.rebuild import Batching, no_autograph, remap
+from tfdist.data.datasets.table import reapply
 from tfdist.data.diagnosis import NUMBER_BITS
 from tfdist.data.fingerprint import (
     accumulate,
@@ -119,7 +120,7 @@ class ShardedMap:
                 )
 
             return remap([node], call, inputs[0])
-        return reapply(node, inputs[0])
+        return reorder(node, inputs[0])
 
     def _take(self, batch: tf.Tensor, *, may_be_scalar: bool = False) -> _Element:
         """Shards a global batch; with `may_be_scalar`, a scalar goes to every replica."""
@@ -195,6 +196,13 @@ class ShardedMap:
         return fast_map(
             batching.local_batches(mapped, local_size), split, "split", static_size, world
         )
+
+
+def reorder(node: Node, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Selects or reorders elements as a user's transformation does."""
+    # Prefetching and options are applied at the end, and this `unbatch` only undoes a `batch`.
+    is_left_out = node.kind in ("assert_cardinality", "options", "prefetch", "unbatch")
+    return dataset if is_left_out else reapply(node, dataset)
 
 
 def _zip(dataset: tf.data.Dataset, elements: tuple[_Element, ...]) -> _Element:
@@ -291,7 +299,7 @@ def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
         return upstream._replace(stages=(*upstream.stages, stage))
     if node.kind == "cache":
         return upstream._replace(cached_stages=len(upstream.stages), cache=node)
-    return upstream._replace(dataset=reapply(node, upstream.dataset), cache=None)
+    return upstream._replace(dataset=reorder(node, upstream.dataset), cache=None)
 
 
 def _apply_to_part(

@@ -5,9 +5,12 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import json
 import weakref
+import zlib
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
@@ -20,10 +23,19 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.dataset_info import IteratorInfo
 from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
 from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
+from tfdist.data.datasets.unseeded import number_in_order
 from tfdist.data.fingerprint import numbered_checksum
 from tfdist.data.split.share import Share
 from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
 from tfdist.errors import RankMismatchError
+
+
+class _Step(NamedTuple):
+    """The shards of a step, those that are likely to follow, and the pass that they are from."""
+
+    shards: Shards
+    upcoming: Shards | None
+    pass_number: int
 
 
 @dataclasses.dataclass(eq=False)
@@ -42,6 +54,7 @@ class SplitInput(BatchSource):
     num_skipped: int = 0
 
     def __post_init__(self) -> None:
+        number_in_order(self.share.dataset)
         self.current: list[Iterator[object]] = [iter(())]
 
     @property
@@ -111,12 +124,11 @@ class SplitInput(BatchSource):
             for replica in self.world.parts
         )
 
-    def read(
-        self, iterator: tf.data.Iterator, peers: Peers, name: int
-    ) -> Iterator[tuple[Shards, Shards | None]]:
-        """Yields the shards of each step, with those that are likely to follow."""
+    def read(self, iterator: tf.data.Iterator, peers: Peers, name: int) -> Iterator[_Step]:
+        """Yields what each step gets."""
         layout = self.share.layout
-        arguments = Passes(iterator), self._spec, layout, self.world, peers, name
+        passes = Passes(iterator)
+        arguments = passes, self._spec, layout, self.world, peers, name
         stream: Stream
         if layout.batch_size is None:
             stream = BatchStream(*arguments)
@@ -125,7 +137,7 @@ class SplitInput(BatchSource):
             stream = SampleStream(*arguments)
             steps = stream.steps(layout.batch_size(), int(self.common_dataset.cardinality()))
         for shards in itertools.islice(steps, self.num_skipped, None):
-            yield shards, stream.upcoming
+            yield _Step(shards, stream.upcoming, passes.number)
 
 
 class SplitDataset(RankDataset):
@@ -154,13 +166,14 @@ class _Elements:
 
     def __init__(
         self,
-        steps: Iterator[tuple[Shards, Shards | None]],
+        steps: Iterator[_Step],
         share: Share,
         strategy: tf.distribute.Strategy,
     ) -> None:
         self._steps = enumerate(steps, 1)
-        # Called after the first read, when a Python source has chosen the order of the pass.
-        self._checksum = functools.cache(share.layout.checksum)
+        self._facts = share.layout.facts
+        self._checked_pass = -1
+        self._checksum = 0
         self._strategy = strategy
         self.copier: ThreadPoolExecutor | None = None
         self._copy: tuple[Shards, Future[tuple[object, ...]]] | None = None
@@ -174,7 +187,7 @@ class _Elements:
         self._copy = None
         try:
             with tf.device("CPU:0"):
-                number, (shards, upcoming) = next(self._steps)
+                number, (shards, upcoming, pass_number) = next(self._steps)
         except RankMismatchError as error:
             group_of(self._strategy).record_mismatch(error)
             raise
@@ -184,9 +197,18 @@ class _Elements:
             values = on_gpus if copied is shards else self._to_devices(shards)
             if upcoming is not None:
                 self._copy = upcoming, self.copier.submit(self._to_devices, upcoming)
-        checksum = 0 if self._strategy.check_input == "off" else self._checksum()
-        fingerprint = numbered_checksum(checksum, number) + EVEN * shards.is_even
+        # After the first read of a pass, a Python source has chosen its order.
+        if pass_number != self._checked_pass and self._strategy.check_input != "off":
+            self._checked_pass = pass_number
+            self._update_checksum()
+        fingerprint = numbered_checksum(self._checksum, number) + EVEN * shards.is_even
         return np.int64(fingerprint), values if len(values) > 1 else values[0]
+
+    def _update_checksum(self) -> None:
+        with tf.device("CPU:0"):
+            facts = self._facts()
+        self._strategy.extended.runner.inputs.split_facts = facts
+        self._checksum = zlib.crc32(json.dumps(facts).encode())
 
     def _to_devices(self, shards: Shards) -> tuple[object, ...]:
         return tuple(map(copy_to, shards.values, self._strategy.extended.worker_devices))

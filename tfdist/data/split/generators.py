@@ -1,16 +1,34 @@
 """Seeds the random generators of Python code: by rank to augment, and alike to shuffle."""
 
 import contextlib
+import inspect
+import itertools
+import pickle
 import random
+import types
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import cast
 
 import numpy as np
-import tensorflow as tf
 from tensorflow.python.eager import context
 
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.torch_generator import imported_torch
+
+_GENERATORS = (random.Random, np.random.RandomState, np.random.Generator)
+# Enough for a dataset that holds a composition of transforms, each with its generator.
+_MAX_DEPTH = 8
+_MAX_ITEMS = 64
+_MAX_OBJECTS = 10_000  # at each depth
+
+
+class SourceInfo(Record):
+    """A user's `PyDataset`, or the dataset of a `DataLoader`."""
+
+    generators = Field[tuple[object, ...]]()
+    """The random generators that it draws from without holding them as attributes."""
 
 
 def common_seed(group: ProcessGroup) -> int:
@@ -20,12 +38,12 @@ def common_seed(group: ProcessGroup) -> int:
 
 
 def seed_generators(owner: object, *key: int) -> Callable[[], None]:
-    """Seeds the global generators, and those that are attributes of `owner`.
+    """Seeds the global generators, and those of `owner`.
 
     Returns a function that restores their states.
     """
     torch = imported_torch()
-    attributes = list(getattr(owner, "__dict__", {}).values())
+    attributes = [*getattr(owner, "__dict__", {}).values(), *SourceInfo.generators.get(owner, ())]
     op_seeds = getattr(context.context(), "_rng", None)  # seeds eager `tf.random`
     candidates = [random, np.random, op_seeds, torch and torch.default_generator, *attributes]
     restore = contextlib.ExitStack()
@@ -77,42 +95,53 @@ def seeded_by_rank(owner: object, group: ProcessGroup) -> Iterator[None]:
         seed_generators(owner, seed)
 
 
-def reproducible_checksum(owner: object, read: Callable[[], object]) -> int | None:
-    """Reads a batch twice with one seed, and hashes the inputs and targets that were equal.
+def adopt_drawn_generators(owner: object, read: Callable[[], object]) -> None:
+    """Makes `seed_generators` cover those that a read of `owner` draws from, wherever they are.
 
-    Returns None if nothing that tells samples apart was.
+    It looks in the objects that `owner` holds, and among the variables that its methods can see.
     """
-    reads = []
-    for _ in range(2):
-        with seeded(owner):
-            batch = read()
-        parts = batch[:2] if isinstance(batch, tuple | list) else batch
-        arrays = tf.nest.flatten(parts, expand_composites=True)
-        reads.append([_to_array(array) for array in arrays if array is not None])
-    equal = [one for one, other in zip(*reads, strict=False) if _is_same(one, other)]
-    tells_apart = any(array.ndim and (array != array[:1]).any() for array in equal)
-    if len(equal) < len(reads[0]) and not tells_apart:
-        return None
-    return zlib.crc32(repr(list(map(summarize, equal))).encode())
+    states = [(generator, pickle.dumps(generator)) for generator in _reachable_generators(owner)]
+    read()
+    known = (*getattr(owner, "__dict__", {}).values(), *SourceInfo.generators.get(owner, ()))
+    drawn = [
+        generator
+        for generator, state in states
+        if pickle.dumps(generator) != state and not any(generator is other for other in known)
+    ]
+    if drawn and hasattr(owner, "__dict__"):
+        SourceInfo(owner).generators = (*SourceInfo.generators.get(owner, ()), *drawn)
+
+
+def _reachable_generators(owner: object) -> Iterator[object]:
+    level = [owner]
+    for method in (getattr(type(owner), name, None) for name in ("__getitem__", "on_epoch_end")):
+        if inspect.isfunction(method):
+            level += [one for one in method.__globals__.values() if type(one) in _GENERATORS]
+            for cell in method.__closure__ or ():
+                with contextlib.suppress(ValueError):  # its variable has no value yet
+                    level.append(cell.cell_contents)
+    seen: set[int] = set()
+    for _ in range(_MAX_DEPTH):
+        new = {id(value): value for value in level if id(value) not in seen}
+        seen.update(new)
+        yield from (value for value in new.values() if type(value) in _GENERATORS)
+        level = [held for value in new.values() for held in _held_by(value)][:_MAX_OBJECTS]
+
+
+def _held_by(value: object) -> Iterable[object]:
+    if type(value) in (list, tuple):
+        return itertools.islice(cast(Iterable[object], value), _MAX_ITEMS)
+    if type(value) is dict:
+        return itertools.islice(value.values(), _MAX_ITEMS)
+    if issubclass(type(value), type | types.ModuleType | types.FunctionType):
+        return ()
+    try:
+        return list(object.__getattribute__(value, "__dict__").values())  # runs no user code
+    except AttributeError:
+        return ()
 
 
 def _digest(state: object) -> bytes:
     if isinstance(state, tuple):  # of Python or NumPy, whose second item holds the words
         return np.asarray(state[1]).tobytes()
     return state.tobytes() if isinstance(state, np.ndarray) else repr(state).encode()
-
-
-def _to_array(values: object) -> np.ndarray:
-    return np.asarray(values.tocsr().data if hasattr(values, "tocsr") else values).copy()
-
-
-def _is_same(one: np.ndarray, other: np.ndarray) -> bool:
-    return np.array_equal(one, other, equal_nan=one.dtype.kind == "f")
-
-
-def summarize(array: np.ndarray) -> str:
-    """Describes an array's values and their order, with a tolerance for how hosts round."""
-    if array.dtype.kind == "f":
-        weights = np.resize(np.arange(1, 252, dtype=np.float32), array.shape)
-        return f"{np.nansum(np.abs(array) * weights, dtype=np.float64):.3e}"
-    return str(array.tolist() if array.dtype.hasobject else zlib.crc32(array.tobytes()))

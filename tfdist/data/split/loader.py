@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tfdist.cluster.world import World
-from tfdist.data.split.generators import reproducible_checksum, seeded
+from tfdist.data.causes import Unsplit
+from tfdist.data.split.generators import seeded
+from tfdist.data.split.probe import is_cheap, Probe
 from tfdist.data.split.share import CannotSplitError, InputLayout, sizes_by_rank
 
 if TYPE_CHECKING:
@@ -40,13 +42,13 @@ class OwnLoader:
     def __init__(self, loader: DataLoader, world: World) -> None:
         data = sys.modules["torch"].utils.data
         if type(loader).__iter__ is not data.DataLoader.__iter__:
-            raise CannotSplitError("its DataLoader overrides `__iter__`")
+            raise CannotSplitError(Unsplit.CUSTOM_LOADER)
         if isinstance(loader.dataset, data.IterableDataset):
-            raise CannotSplitError("an IterableDataset has no sampler")
+            raise CannotSplitError(Unsplit.NO_SAMPLER)
         try:
             len(loader.batch_sampler)
         except TypeError:
-            raise CannotSplitError("its DataLoader has no batch sampler of known length") from None
+            raise CannotSplitError(Unsplit.NO_SAMPLER) from None
 
         self._original = loader
         self._world = world
@@ -55,21 +57,22 @@ class OwnLoader:
         self._indices: list[list[int]] = []
         settings = {name: getattr(loader, name) for name in _SETTINGS}
         self._loader = data.DataLoader(loader.dataset, batch_sampler=self._indices, **settings)
-        self._of_samples: int | None = None
-        self._checksum = 0
+        self._is_shuffled = isinstance(loader.sampler, data.RandomSampler)
+        self._probe: Probe | None = None
+        self._facts: dict[str, int] = {}
         self._iterator: Iterator[object] = iter(())
 
     @property
     def layout(self) -> InputLayout:
         batch_size = (lambda: self._original.batch_size) if self._makes_shards else None
-        return InputLayout(batch_size, checksum=lambda: self._checksum)
+        return InputLayout(batch_size, is_shuffled=self._is_shuffled, facts=self._facts.copy)
 
     def __iter__(self) -> Iterator[object]:
         batches = [list(indices) for indices in self._original.batch_sampler]
         seed = int(sys.modules["torch"].randint(2**31, ()))
-        if self._of_samples is None and batches:
-            self._of_samples = self._checksum_of(batches[0])
-        self._checksum = zlib.crc32(repr((batches, self._of_samples)).encode())
+        self._facts["indices"] = zlib.crc32(repr(batches).encode())
+        if batches:
+            self._compare_samples(batches)
         self._indices[:] = self._own(batches)
 
         dataset = self._original.dataset
@@ -97,10 +100,18 @@ class OwnLoader:
             shards.append(indices[sum(by_rank[:rank]) :][: by_rank[rank]])
         return [shard for shard in shards if shard]
 
-    def _checksum_of(self, indices: list[int]) -> int:
+    def _compare_samples(self, batches: list[list[int]]) -> None:
         """Hashes some samples, since an index must mean the same one on all ranks."""
-        self._indices[:] = [indices[:_NUM_COMPARED] if self._makes_shards else indices]
-        # A dataset may work only in workers, and those that persist must not start with this seed.
-        loader = copy.copy(self._loader)
-        vars(loader)["persistent_workers"] = False
-        return reproducible_checksum(loader.dataset, lambda: next(iter(loader))) or 0
+        indices = batches[0][:_NUM_COMPARED] if self._makes_shards else batches[0]
+        self._indices[:] = [indices]
+        if self._probe is None:
+            # A dataset may work only in workers, and those that persist must not get this seed.
+            loader = copy.copy(self._loader)
+            vars(loader)["persistent_workers"] = False
+            self._probe = Probe(loader.dataset, lambda: next(iter(loader)))
+            self._facts["first samples"] = self._probe.first_checksum
+            return
+        # Workers that persist keep the dataset as it was in the first pass.
+        num_own = sum(map(len, batches)) // self._world.size
+        if is_cheap(len(indices), num_own) and not self._loader.persistent_workers:
+            self._facts["samples"] = self._probe.checksum()

@@ -1,134 +1,134 @@
 """Rebuilds a `tf.data` pipeline on one rank's share of its source.
 
-The share moves from the end of the pipeline toward the source. Transformations such as `filter`
-and `shuffle` work on any share. `take`, `skip` and `zip` go by position, so above them the share is
-a set of positions, which only one-to-one transformations let through.
+The share moves from the end of the pipeline toward the source, as far as batches stay as good as
+those of one process. `table` says how far each transformation lets it.
+
+- Without a shuffle, a rank takes the positions of its shards, so that batches keep their members
+  and order. Only one-to-one transformations let positions through.
+- Before a shuffle, any fair share will do, so it also passes `filter` and readers of files. A rank
+  takes elements at random, and whole files only if it gets enough of them; see `_count_groups`.
 
 ```
 as written   files -> interleave -> shuffle -> map -> batch(256)
-rank 1 of 4  every 4th file -> interleave -> shuffle -> map -> batch(64)
+rank 1 of 4  a quarter of the files -> interleave -> shuffle -> map -> batch(64)
+or           files -> interleave(a quarter of the records) -> shuffle -> map -> batch(64)
 ```
+
+A share has the same members in every pass, so a cache of it stays right.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
+import math
+import os
 import zlib
 from typing import Literal, NamedTuple
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist.cluster.world import World
+from tfdist.data.batches import local_batch_size
+from tfdist.data.causes import Unsharded, Unsplit
+from tfdist.data.datasets.cache_files import copy_cache, requested_file
 from tfdist.data.datasets.chain import (
-    facts_of,
-    graphs_of,
-    has_random_ops,
-    has_reproducible_draws,
+    call_mapped,
     has_state,
     is_repeatable,
-    kind_of,
     operations,
     read_chain,
-    sources,
+    retraced_for_shards,
     why_not_for_shards,
 )
 from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.rebuild import Batching
-from tfdist.data.map_analysis import reasons_not_pure
+from tfdist.data.datasets.facts import checksum_of_arrays, facts_of
+from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
+from tfdist.data.datasets.table import interleave_like, rank_seed, reapply, Split
+from tfdist.data.fingerprint import fingerprint_of
 from tfdist.data.sharding_plan import BATCHES, Node
-from tfdist.data.split import transformations
-from tfdist.data.split.share import CannotSplitError, InputLayout, Share, sizes_by_rank
-from tfdist.plans.samples import count_file_groups, own_indices
+from tfdist.data.split import caches, nodes, safety
+from tfdist.data.split.file_checks import sample_files
+from tfdist.data.split.selection import gather, Selection, take_turns
+from tfdist.data.split.share import CannotSplitError, Facts, InputLayout, Share, sizes_by_rank
+from tfdist.plans.samples import file_groups, own_indices
 
-_ONE_TO_ONE = ("assert_cardinality", "cache", "map", "options", "prefetch")
-_ON_ANY_SHARE = ("filter", "ignore_errors", "repeat", "shuffle")
-_READERS = ("flat_map", "interleave", "parallel_interleave")
-_SLICES = ("skip", "take")
-_MAX_INDICES = 10**8
-
-
-@dataclasses.dataclass(frozen=True)
-class _Selection:
-    """The elements of a transformation that a rank takes; see `own_indices`.
-
-    Attributes:
-        is_positional: Whether the positions `start` to `stop` matter, or any share will do.
-        may_fail: Whether `ignore_errors` follows.
-    """
-
-    index: int
-    runs: tuple[int, ...]
-    shuffles: bool = False
-    is_positional: bool = False
-    may_fail: bool = False
-    start: int = 0
-    stop: int | None = None
-
-    def skipping(self, count: int) -> _Selection:
-        stop = None if self.stop is None else self.stop + count
-        return dataclasses.replace(self, is_positional=True, start=self.start + count, stop=stop)
-
-    def within(self, length: int) -> _Selection:
-        """Limits the positions to a length, which is negative if unknown."""
-        limits = [limit for limit in (self.stop, length) if limit is not None and limit >= 0]
-        return dataclasses.replace(self, is_positional=True, stop=min(limits, default=None))
-
-    def strided(self) -> _Selection:
-        return dataclasses.replace(self, runs=(1,) * len(self.runs), shuffles=False)
+_KEEP_BATCHES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
 
 
 class _Part(NamedTuple):
     """A rank's share of a transformation.
 
     Attributes:
-        is_exact: Whether it has as many elements as `own_indices` says.
-        depends_on_cores: Whether hosts must have equally many cores to agree on it.
+        is_exact: Whether it has as many elements as if ranks took their turns in order.
+        is_reordered: Whether the shares do not add up to the order of one process.
+        shared: The transformations that other ranks run on the same elements.
+        cache_files: The files of its caches.
     """
 
     dataset: tf.data.Dataset
     is_exact: bool = False
-    depends_on_cores: bool = False
+    is_reordered: bool = False
     repeats: Literal["", "samples", "batches"] = ""
+    shared: tuple[Node, ...] = ()
+    cache_files: tuple[str, ...] = ()
+    readers_per_file: int = 1
 
 
-def split_pipeline(dataset: tf.data.Dataset, world: World) -> Share:
+def split_pipeline(
+    dataset: tf.data.Dataset, world: World, gather: caches.Gather | None = None
+) -> Share:
     """Returns this rank's share of a dataset of global batches.
 
+    With `gather`, this is a collective: every rank must call it. Without, the rank decides alone,
+    and changes no file.
+
     Raises:
-        CannotSplitError: If the shares might not add up to the dataset.
+        CannotSplitError: If the batches might be worse than those of one process.
     """
     shapes = [getattr(spec, "shape", None) for spec in tf.nest.flatten(dataset.element_spec)]
     if all(shape is None or shape.rank == 0 for shape in shapes):
-        raise CannotSplitError("it is not batched")
-    return _Splitter(read_chain(dataset), world).share()
+        raise CannotSplitError(Unsplit.UNBATCHED)
+    chain = read_chain(dataset)
+    safety.check_known(chain)
+    return _Splitter(chain, world, gather).share()
 
 
 class _Splitter:
-    def __init__(self, chain: Node, world: World) -> None:
+    def __init__(self, chain: Node, world: World, gather: caches.Gather | None) -> None:
         self._world = world
+        self._gather = gather
         self._of_batches = [chain]  # from the end to the transformation that batches
-        while self._of_batches[-1].kind in (*_ONE_TO_ONE, *_ON_ANY_SHARE, *_SLICES):
+        while nodes.split_of(self._of_batches[-1]) in _KEEP_BATCHES:
             self._of_batches.append(self._of_batches[-1].inputs[0])
         self._batch = self._of_batches[-1]
         self._batching = Batching(self._batch) if self._batch.kind in BATCHES else None
         self._filters_batches = any(node.kind == "filter" for node in self._of_batches)
+        self._is_regrouped = self._batching is not None or nodes.makes_buckets(self._batch)
+        self._shuffles_samples = self._is_regrouped and nodes.is_shuffled(self._batch.inputs[0])
         self._makes_shards = self._can_make_shards()
 
     def share(self) -> Share:
         chain = self._of_batches[0]
-        part = self._split(chain, _Selection(self._world.rank, (1,) * self._world.size))
-        facts = facts_of(chain.dataset)
-        facts.pop("first numbers", None)  # steps compare floats, with a tolerance
-        if not part.depends_on_cores:
-            facts.pop("cores", None)
-        checksum = zlib.crc32(json.dumps(facts).encode())
+        part = self._split(chain, Selection(self._world.rank, (1,) * self._world.size))
+        constants = _constant_facts(chain, part)
+        checksum_of_files = sample_files(list(part.shared))
+        records = checksum_of_files() if part.cache_files else 0
+        source = zlib.crc32(json.dumps([constants, records]).encode())
+        if self._gather is not None:
+            caches.reconcile(part.cache_files, source, self._gather)
 
-        is_regrouped = self._batching is not None or transformations.makes_buckets(self._batch)
+        def facts() -> Facts:
+            cached = [caches.source_of(file, source) - source for file in part.cache_files]
+            return {**constants, "records": checksum_of_files(), "caches": cached}
+
         layout = InputLayout(
             repeats=part.repeats,
-            keeps_length=self._makes_shards or part.is_exact or not is_regrouped,
-            checksum=lambda: checksum,
+            keeps_length=self._makes_shards or part.is_exact or not self._is_regrouped,
+            keeps_order=not part.is_reordered,
+            is_shuffled=self._shuffles_samples and part.is_reordered,
+            facts=facts,
         )
         if self._batching is not None:
             layout = dataclasses.replace(layout, drops_remainder=self._batching.drops_remainder)
@@ -136,7 +136,7 @@ class _Splitter:
                 layout = dataclasses.replace(
                     layout, batch_size=self._batch_size, padding=self._batching.padding
                 )
-        return Share(part.dataset, layout)
+        return Share(part.dataset, layout, part.readers_per_file)
 
     def _batch_size(self) -> int:
         if self._batch.kind == "rampable":
@@ -147,247 +147,360 @@ class _Splitter:
         """Returns whether nothing after `batch` needs whole batches."""
         if self._batching is None or self._batch_size() < self._world.num_replicas:
             return False
+        is_sliced = False
         for node in self._of_batches:
+            is_sliced = is_sliced or nodes.split_of(node) is Split.BY_POSITION
             if node.kind == "filter" or (node.kind == "repeat" and int(node.dataset._count) > 1):
                 return False
+            if nodes.split_of(node) is Split.ANY_SHARE:
+                # Ranks would reorder or drop different shards, and so join parts of two batches.
+                breaks_batches = node.kind != "repeat" and not self._shuffles_samples
+                if is_sliced or breaks_batches:
+                    return False
             if node.kind == "map":
                 if self._batching.padding or why_not_for_shards(node.dataset, may_draw=True):
                     return False
         return True
 
-    def _split(self, node: Node, selection: _Selection) -> _Part:
+    def _split(self, node: Node, selection: Selection) -> _Part:
         """Builds a share once, so that the next `fit` continues its caches and shuffles."""
         parts = DatasetInfo(node.dataset).shares
-        key = self._key(node, selection)
+        # What one rank has built alone must not spare it a collective.
+        key = self._key(node, selection), self._gather is None
         if key not in parts:
             parts[key] = self._build(node, selection)
         return parts[key]
 
-    def _key(self, node: Node, selection: _Selection) -> str:
+    def _key(self, node: Node, selection: Selection) -> str:
         makes_shards = self._makes_shards if node in self._of_batches else None
         return repr((self._world.rank, self._world.topology.devices, selection, makes_shards))
 
-    def _build(self, node: Node, selection: _Selection) -> _Part:
+    def _build(self, node: Node, selection: Selection) -> _Part:
         if hasattr(node.dataset, "_impl"):  # a reader of files, which wraps a `flat_map`
-            return self._split(read_chain(node.dataset._impl, is_batched=False), selection)
-        _check_functions(node)
+            implementation = read_chain(node.dataset._impl, is_batched=False)
+            safety.check_known(implementation)
+            return self._split(implementation, selection)
+        safety.check_functions(node, is_batched=node in self._of_batches[:-1])
+        split = nodes.split_of(node)
         if node.kind == "take":
             return self._split(node.inputs[0], selection.within(int(node.dataset._count)))
         if node.kind == "skip" and int(node.dataset._count) >= 0:
             return self._split(node.inputs[0], selection.skipping(int(node.dataset._count)))
+        if node.kind == "repeat" and int(node.dataset._count) == 1:
+            return self._split(node.inputs[0], selection)
         if node.kind == "zip":
             return self._zip(node, selection)
         if node is self._batch and self._batching is not None:
             return self._batches(self._batching, selection)
-        if node.kind in _ONE_TO_ONE or _undoes_batch(node):
+        if split is Split.ONE_TO_ONE or nodes.undoes_batch(node):
             return self._reapply(node, selection)
         if selection.is_positional:
             return _select(node, selection)
+        if (
+            nodes.is_endless(node) and node in self._of_batches
+        ):  # each pass begins with a whole batch
+            return self._reapply(node, selection)
+        if node is self._batch and nodes.makes_buckets(node):
+            return self._buckets(node, selection)
 
-        if node.kind in _READERS:
+        is_shuffled = nodes.is_shuffled(node) or (
+            node in self._of_batches and self._shuffles_samples
+        )
+        if not selection.is_free and not is_shuffled:
+            return _select(node, selection)
+        if split is Split.ANY_SHARE:
+            return self._reapply(node, selection)
+        if split is Split.READER:
             return self._read_files(node, selection)
         if node.kind == "concatenate":
             return self._concatenate(node, selection)
-        if node is self._batch and transformations.makes_buckets(node):
-            if transformations.drops_remainder(node.dataset) or self._filters_batches:
-                raise CannotSplitError("each rank would drop the remainder of each bucket")
-            return self._reapply(node, selection)
-        if node.kind in (*_ON_ANY_SHARE, "restructured", "unbatch"):
-            return self._reapply(node, selection)
         return _select(node, selection)
 
-    def _reapply(self, node: Node, selection: _Selection) -> _Part:
+    def _reapply(self, node: Node, selection: Selection) -> _Part:
         of_input = selection
         if node.kind == "filter":
-            _check_filter(node)
-            # Two filters of one dataset, as for training and validation, then share its caches.
-            of_input = dataclasses.replace(selection.strided(), shuffles=True)
+            safety.check_filter(node)
+            # It may drop any number of records, so no count of them shows that a buffer is filled.
+            # With equal turns, the filters for training and validation also share their caches.
+            of_input = dataclasses.replace(
+                selection, runs=(1,) * len(selection.runs), shuffles=True
+            )
+            if selection.buffered:
+                of_input = dataclasses.replace(of_input, buffered=math.inf)
         elif node.kind == "shuffle":
-            of_input = dataclasses.replace(selection, shuffles=True)
+            of_input = selection.before_shuffle(nodes.buffer_size(node))
         elif node.kind == "ignore_errors":
             of_input = dataclasses.replace(selection, may_fail=True)
         upstream = self._split(node.inputs[0], of_input)
-        if _undoes_batch(node):
-            return upstream
         is_batched = node in self._of_batches
-        if node.kind == "repeat" and int(node.dataset._count) < 0:
+        if nodes.is_endless(node):
             # Ranks begin each pass together, or those with less data would repeat it more often.
             repeats = upstream.repeats or ("batches" if is_batched else "samples")
             return upstream._replace(repeats=repeats)
-
         if node.kind == "cache":
-            name = zlib.crc32(self._key(node, selection).encode())
-            suffix = f".shard{self._world.rank}of{self._world.size}-{name:08x}"
-            dataset = transformations.cache(node, upstream.dataset, suffix)
-        else:
-            on_shards = is_batched and self._makes_shards
-            dataset = transformations.apply(
-                node, upstream.dataset, self._world.rank, on_shards=on_shards
-            )
-        is_exact = upstream.is_exact and (is_batched or node.kind in (*_ONE_TO_ONE, "shuffle"))
-        return upstream._replace(dataset=dataset, is_exact=is_exact)
+            return self._cache(node, selection, upstream)
 
-    def _batches(self, batching: Batching, selection: _Selection) -> _Part:
+        rank = self._world.rank
+        if node.kind == "map" and is_batched and self._makes_shards:
+            retraced = retraced_for_shards(node.dataset)
+            call = on_element(lambda shard: call_mapped(retraced, shard, rank), upstream.dataset)
+            dataset = remap([node], call, upstream.dataset)
+        else:
+            dataset = reapply(node, upstream.dataset, stream=rank)
+        is_one_to_one = nodes.split_of(node) is Split.ONE_TO_ONE or nodes.undoes_batch(node)
+        return upstream._replace(
+            dataset=dataset,
+            is_exact=upstream.is_exact and (is_batched or is_one_to_one or node.kind == "shuffle"),
+            is_reordered=upstream.is_reordered or not is_one_to_one,
+        )
+
+    def _cache(self, node: Node, selection: Selection, upstream: _Part) -> _Part:
+        """Caches a share apart from the user's cache, which must hold all elements."""
+        file = requested_file(node.dataset)
+        if file:
+            name = zlib.crc32(self._key(node, selection).encode(), upstream.readers_per_file)
+            file += f".shard{self._world.rank}of{self._world.size}-{name:08x}"
+        return upstream._replace(
+            dataset=copy_cache(node.dataset, upstream.dataset, file),
+            cache_files=(*upstream.cache_files, file) if file else upstream.cache_files,
+        )
+
+    def _batches(self, batching: Batching, selection: Selection) -> _Part:
         node = self._batch
         if batching.size is None and (selection.is_positional or not self._makes_shards):
-            raise CannotSplitError("what follows `rampable` needs whole batches")
+            raise CannotSplitError(Unsplit.RAMPED_BATCHES)
+        if batching.size is None and not self._shuffles_samples:  # the turns would change with it
+            raise CannotSplitError(Unsplit.MAP_BEFORE_POSITION, node.kind)
         size = batching.size or DatasetInfo(node.dataset).ramp.first
         runs = sizes_by_rank(size, self._world) if self._makes_shards else [size] * self._world.size
-        of_samples = dataclasses.replace(
-            selection,
-            runs=tuple(runs),
-            shuffles=False,
+        # A shuffle of batches leaves their members together, so it frees no sample.
+        of_samples = Selection(
+            selection.index,
+            tuple(runs),
+            is_positional=selection.is_positional,
+            may_fail=selection.may_fail,
             start=selection.start * size,
             stop=None if selection.stop is None else selection.stop * size,
         )
         samples = self._split(node.inputs[0], of_samples)
         if self._makes_shards:
-            shards = transformations.batch_shards(node, samples.dataset, self._world)
-            return samples._replace(dataset=shards)
+            return samples._replace(dataset=self._shards(batching, samples.dataset))
 
         may_drop = batching.drops_remainder or self._filters_batches
         if samples.repeats or (may_drop and not samples.is_exact):
-            raise CannotSplitError(
-                "what follows `batch` needs whole batches, and each rank's last one would be short"
-            )
-        batches = transformations.batch(node, samples.dataset, size, batching.drops_remainder)
-        return samples._replace(dataset=batches)
+            raise CannotSplitError(Unsplit.SHORT_BATCHES)
+        return samples._replace(dataset=reapply(node, samples.dataset))
 
-    def _zip(self, node: Node, selection: _Selection) -> _Part:
-        # Any sample may get any of these numbers, as in `tfdist.data.augment`.
-        seeds = [other for other in node.inputs if getattr(other.dataset, "_rerandomize", False)]
-        others = [other for other in node.inputs if other not in seeds]
+    def _shards(self, batching: Batching, samples: tf.data.Dataset) -> tf.data.Dataset:
+        """Batches by this rank's part of the global batch size."""
+
+        def local_size(size: int | tf.Tensor) -> int | tf.Tensor:
+            return local_batch_size(size, self._world.parts, self._world.num_replicas)
+
+        if batching.size is None:
+            ramp = DatasetInfo(self._batch.dataset).ramp
+            return ramp.batch(samples, lambda size: tf.maximum(local_size(size), 1))
+        return batching.like_original(samples, local_size(batching.size))
+
+    def _buckets(self, node: Node, selection: Selection) -> _Part:
+        """Buckets separate neighbors anyway, so a shuffle of the files is enough."""
+        if not any(other.kind == "shuffle" for other in node.walk()):
+            return _select(node, selection)
+        if nodes.drops_remainder(node.dataset) or self._filters_batches:
+            raise CannotSplitError(Unsplit.BUCKET_REMAINDERS)
+        of_samples = Selection(selection.index, selection.runs, is_free=True, shuffles=True)
+        samples = self._split(
+            node.inputs[0], dataclasses.replace(of_samples, may_fail=selection.may_fail)
+        )
+        buckets = reapply(node, samples.dataset, stream=self._world.rank)
+        return samples._replace(dataset=buckets, is_exact=False, is_reordered=True)
+
+    def _zip(self, node: Node, selection: Selection) -> _Part:
+        others = nodes.without_seeds(node)
         if not others:
             return _select(node, selection)
         if len(others) > 1:
             selection = selection.within(int(node.dataset.cardinality()))
-            if not all(map(_is_indexed, others)):
+            if not all(map(nodes.is_indexed, others)):
                 if selection.may_fail:
-                    raise CannotSplitError("an error in one input of `zip` could shift the other")
-                selection = selection.strided()
+                    raise CannotSplitError(Unsplit.FAILING_ZIP)
+                selection = dataclasses.replace(selection, is_streamed=True)
 
+        rank = self._world.rank
         parts = {other: self._split(other, selection) for other in others}
         inputs = [
             parts[other].dataset
             if other in parts
-            else transformations.random(other, self._world.rank)
+            else tf.data.Dataset.random(rank_seed(other.dataset, rank), True)
             for other in node.inputs
         ]
-        return _Part(
-            transformations.zip_like(node, inputs),
-            all(part.is_exact for part in parts.values()),
-            any(part.depends_on_cores for part in parts.values()),
-            parts[others[0]].repeats,
-        )
+        joined = _joined(reapply(node, *inputs), list(parts.values()))
+        return joined._replace(repeats=parts[others[0]].repeats)
 
-    def _concatenate(self, node: Node, selection: _Selection) -> _Part:
-        first, second = (self._split(upstream, selection) for upstream in node.inputs)
-        if first.repeats or second.repeats:
-            raise CannotSplitError("`concatenate` has an endless input")
-        return _Part(
-            first.dataset.concatenate(second.dataset),
-            depends_on_cores=first.depends_on_cores or second.depends_on_cores,
-        )
+    def _concatenate(self, node: Node, selection: Selection) -> _Part:
+        parts = [self._split(upstream, selection) for upstream in node.inputs]
+        if any(part.repeats for part in parts):
+            raise CannotSplitError(Unsplit.ENDLESS_INPUT)
+        joined = _joined(reapply(node, *(part.dataset for part in parts)), parts)
+        return joined._replace(is_exact=False, is_reordered=True)
 
-    def _read_files(self, node: Node, selection: _Selection) -> _Part:
-        """Splits the input of a `flat_map`, and its records too if there are too few files."""
+    def _read_files(self, node: Node, selection: Selection) -> _Part:
+        """Splits the input of a `flat_map` into groups, whose ranks split its records."""
         ops = operations(node.dataset)
         if any(op.type == "RepeatDataset" for op in ops):
             # Endless inputs are mixed in equal parts, whichever rank has how many.
             return _select(node, selection)
-
-        (files,) = node.inputs
         count = len(selection.runs)
-        upstream = sources(files.dataset)
-        num_files = int(upstream[-1].cardinality())
-        has_records = any(kind_of(d) in _READERS or hasattr(d, "_impl") for d in upstream)
-        groups = count if has_records or num_files < 0 else count_file_groups(num_files, count)
-        if groups < count and any(op.type == "GeneratorDataset" for op in ops):
-            raise CannotSplitError("it comes from a Python generator")
-        if has_state(node.dataset) or any(map(_may_reorder, ops)):
-            groups = count  # two ranks might not read the same records from a file
+        groups = self._count_groups(node, selection)
+        if groups == count:
+            return self._read_group(node, selection, groups)
+        if has_state(node.dataset) or any(map(nodes.may_reorder, ops)):
+            is_generator = safety.reads_generator(node)
+            raise CannotSplitError(Unsplit.GENERATOR if is_generator else Unsplit.FEW_FILES)
+        specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
+        has_names = any(spec.dtype == tf.string or spec.dtype.is_integer for spec in specs)
+        if node.kind == "unbatch" or not has_names or (groups == 1 and is_repeatable(node.dataset)):
+            return _select(node, selection)._replace(readers_per_file=count)
+        return self._read_group(node, selection, groups)
 
-        of_files = _Selection(selection.index % groups, (1,) * groups, may_fail=selection.may_fail)
-        part = self._split(files, of_files)
-        records = transformations.read(
-            node,
-            part.dataset,
-            self._world.rank,
-            count // groups,
-            selection.index // groups,
+    def _count_groups(self, node: Node, selection: Selection) -> int:
+        """Returns into how many groups files can be split, so that each mixes as all of them do.
+
+        One process mixes the files that it has open, and the records in its shuffle buffer. A group
+        needs twice as many of each, or it would hold the same few classes for good. Of 64 files
+        with 1,000 records each, 4 open and 8,000 buffered, 4 groups get 16,000 records each; 8
+        would get too few, so on 8 ranks each file has two readers.
+        """
+        cycle = int(getattr(node.dataset, "_cycle_length", 1))
+        if cycle == tf.data.AUTOTUNE:
+            cycle = os.cpu_count() or 1
+        # Without a shuffle, a rank makes whole batches, from as many files as one process.
+        min_files = cycle * (2 if selection.buffered and cycle > 1 else 1)
+        num_files = nodes.count_files(node.inputs[0])
+        # If the ranks list other files, the first step says so.
+        if math.isinf(selection.buffered) or len(set(self._of_ranks(num_files or 0))) > 1:
+            return 1
+        for groups in file_groups(num_files, len(selection.runs)):
+            files = self._files_of_group(node, selection, groups).dataset
+            has_enough = _has_at_least(files, min_files) and _has_at_least(
+                self._records_of(node, files, None), int(2 * selection.buffered)
+            )
+            if all(self._of_ranks(int(has_enough))):
+                return groups
+        return 1
+
+    def _of_ranks(self, value: int) -> list[int]:
+        return self._gather("split files", value) if self._gather else [value]
+
+    def _files_of_group(self, node: Node, selection: Selection, groups: int) -> _Part:
+        (files,) = node.inputs
+        count = nodes.count_files(files)
+        # Consecutive files mix as in one process. A shuffle of the files makes the choice random.
+        sizes = map(len, np.array_split(np.arange(count), groups)) if count else (1,) * groups
+        of_files = Selection(
+            selection.index % groups,
+            tuple(sizes),
+            is_free=True,
+            shuffles=not count,
+            buffered=0 if count else selection.buffered,
             may_fail=selection.may_fail,
         )
-        return part._replace(dataset=records, is_exact=False)
+        return self._split(files, of_files)
+
+    def _read_group(self, node: Node, selection: Selection, groups: int) -> _Part:
+        files = self._files_of_group(node, selection, groups)
+        readers = len(selection.runs) // groups
+        of_records = Selection(selection.index // groups, (1,) * readers, shuffles=True)
+        return files._replace(
+            dataset=self._records_of(node, files.dataset, of_records if readers > 1 else None),
+            is_exact=False,
+            is_reordered=True,
+            shared=(*files.shared, node) if readers > 1 else files.shared,
+            readers_per_file=max(readers, files.readers_per_file),
+        )
+
+    def _records_of(
+        self, node: Node, files: tf.data.Dataset, selection: Selection | None
+    ) -> tf.data.Dataset:
+        rank = self._world.rank
+        if selection is None:
+            return reapply(node, files, stream=rank)
+
+        def own_records(file: object) -> tf.data.Dataset:
+            # The turns depend on the file, and not on its position, which each rank shuffles.
+            return take_turns(call_mapped(node.dataset, file), selection, _offset_of(file))
+
+        return interleave_like(node, files, own_records)
 
 
-def _select(node: Node, selection: _Selection) -> _Part:
+def _select(node: Node, selection: Selection) -> _Part:
     """Takes a rank's elements from a dataset that all ranks have."""
     dataset = node.dataset
     length = int(dataset.cardinality())
     if length == 1 and len(selection.runs) > 1:
-        raise CannotSplitError("its source has only one element")
-    if not node.inputs and _is_indexed(node):
+        raise CannotSplitError(Unsplit.ONE_ELEMENT)
+    if not node.inputs and nodes.is_indexed(node) and not selection.is_streamed:
         count = max((selection.within(length).stop or 0) - selection.start, 0)
         indices = own_indices(count, selection.runs, selection.index, shuffles=selection.shuffles)
-        own = transformations.gather(node, selection.start + indices)
-        return _Part(own, is_exact=True)
+        own = gather(node, selection.start + indices)
+        return _Part(own, is_exact=True, is_reordered=selection.shuffles)
 
-    kinds = [other.kind for other in node.walk()]
-    if node.kind in (*BATCHES, "repeat", "shuffle") and "map" in kinds:
+    upstream = list(node.walk())
+    if any(map(safety.reads_generator, upstream)):
+        raise CannotSplitError(Unsplit.GENERATOR)
+    if node.kind in (*BATCHES, "repeat", "shuffle") and any(n.kind == "map" for n in upstream):
         # The default can shard that map.
-        raise CannotSplitError(
-            f"elements are chosen by their position after `map` and `{node.kind}`"
-        )
-    has_cache_file = any(other.kind == "cache" and other.why_global() for other in node.walk())
-    if has_cache_file or not is_repeatable(dataset):
+        raise CannotSplitError(Unsplit.MAP_BEFORE_POSITION, node.kind)
+    reasons = [other.why_global() for other in upstream if other.kind == "cache"]
+    if any(reason and reason.cause is Unsharded.CACHE_FILE for reason in reasons):
+        raise CannotSplitError(Unsplit.VARYING_ORDER, "cache")
+    if any(other.kind == "ignore_errors" for other in upstream):  # it may drop more on one host
+        raise CannotSplitError(Unsplit.VARYING_ORDER, "ignore_errors")
+    if not is_repeatable(dataset):
         name = "sample_from_datasets" if node.kind == "directed_interleave" else node.kind
-        raise CannotSplitError(
-            f"elements are chosen by their position in `{name}`, whose order may vary"
-        )
+        raise CannotSplitError(Unsplit.VARYING_ORDER, name)
     if selection.stop is not None:
         dataset = dataset.take(selection.stop)
-    own = transformations.shard(
-        dataset.skip(selection.start),
-        len(selection.runs),
-        selection.index,
-        may_fail=selection.may_fail,
+    own = take_turns(dataset.skip(selection.start), selection)
+    return _Part(own, not selection.shuffles, selection.shuffles, shared=(node,))
+
+
+def _offset_of(file: object) -> tf.Tensor:
+    """Hashes what all hosts share of a reader's input: integers, and names without folders."""
+    parts = [
+        tf.strings.regex_replace(part, "(?s)^.*/", "") if part.dtype == tf.string else part
+        for part in tf.nest.flatten(file, expand_composites=True)
+    ]
+    return fingerprint_of(parts)
+
+
+def _joined(dataset: tf.data.Dataset, parts: list[_Part]) -> _Part:
+    return _Part(
+        dataset,
+        is_exact=all(part.is_exact for part in parts),
+        is_reordered=any(part.is_reordered for part in parts),
+        shared=tuple(node for part in parts for node in part.shared),
+        cache_files=tuple(file for part in parts for file in part.cache_files),
+        readers_per_file=max(part.readers_per_file for part in parts),
     )
-    return _Part(own, depends_on_cores="cores" in facts_of(dataset))
 
 
-def _is_indexed(node: Node) -> bool:
-    """Returns whether any element of a dataset can be computed without the others."""
-    if node.kind in ("range", "tensor_slice"):
-        return 0 <= int(node.dataset.cardinality()) <= _MAX_INDICES and all(
-            isinstance(spec, tf.TensorSpec) for spec in tf.nest.flatten(node.dataset.element_spec)
-        )
-    return node.kind in (*_ONE_TO_ONE, *_SLICES, "zip") and all(map(_is_indexed, node.inputs))
+def _constant_facts(chain: Node, part: _Part) -> Facts:
+    facts = facts_of(chain.dataset)
+    facts.pop("first numbers", None)  # steps compare floats, with a tolerance
+    # Within a rank's own share, the order may depend on its host.
+    if not any(
+        "cores" in facts_of(node.dataset) for node in part.shared if is_repeatable(node.dataset)
+    ):
+        facts.pop("cores", None)
+    return {**facts, "arrays": checksum_of_arrays(chain.dataset)}
 
 
-def _undoes_batch(node: Node) -> bool:
-    """Returns whether this is an `unbatch` whose `batch` is left out by `read_chain`."""
-    return node.kind == "unbatch" and not node.why_global()
-
-
-def _may_reorder(op: tf.Operation) -> bool:
-    attributes = op.node_def.attr
-    is_unordered = "deterministic" in attributes and attributes["deterministic"].s == b"false"
-    return is_unordered or "Interleave" in op.type
-
-
-def _check_filter(node: Node) -> None:
-    """Refuses a split by random numbers, which would have other members on a rank's stream."""
-    for upstream in sources(node.dataset):
-        is_cached = kind_of(upstream) == "cache" and has_random_ops(upstream)
-        if is_cached or has_reproducible_draws(upstream):
-            raise CannotSplitError(
-                "`filter` may select by random numbers that are seeded or cached"
-            )
-
-
-def _check_functions(node: Node) -> None:
-    """Refuses state, such as a counter, that would see only one rank's elements."""
-    for graph in graphs_of(node.dataset):
-        for reason in reasons_not_pure(graph, may_draw=True):
-            if "modifies state" in reason or "Iterator" in reason:
-                raise CannotSplitError(f"the function of `{node.kind}` {reason}")
+def _has_at_least(dataset: tf.data.Dataset, count: int) -> bool:
+    if count <= 0 or int(dataset.cardinality()) >= count:
+        return True
+    try:
+        marks = dataset.map(no_autograph(lambda *_: True)).take(count).batch(count)
+        return any(len(batch) == count for batch in marks)
+    except tf.errors.OpError:  # the first step reports it, unless the pipeline ignores it
+        return False

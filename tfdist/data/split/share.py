@@ -1,17 +1,25 @@
 """What a source gives one rank."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Literal
 
 import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.data.batches import local_batch_size, Padding
+from tfdist.data.causes import Cause, Reason
+
+Facts = Mapping[str, object]
+"""What a split assumes to be equal on all ranks, by the keys of `diagnosis`."""
 
 
 class CannotSplitError(Exception):
-    """Makes an input fall back to the default; its message says why."""
+    """Makes an input fall back to the default."""
+
+    def __init__(self, cause: Cause, detail: str = "") -> None:
+        self.reason = Reason(cause, detail)
+        super().__init__(str(self.reason))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,7 +33,11 @@ class InputLayout:
         padding: How shards are padded to one length.
         repeats: What an endless pipeline repeats. With "samples", a batch may span two passes.
         keeps_length: Whether there are as many batches as in one process.
-        checksum: Returns a hash of all that decides the shares of the pass that has begun.
+        keeps_order: Whether they are one process's batches, in its order.
+        is_shuffled: Whether samples are shuffled before they are batched, so that it cannot
+            matter which share a batch.
+        facts: Returns all that decides the shares of the pass that has begun. Ranks compare a hash
+            of it in the barrier of each step, and exchange the rest only to explain a difference.
     """
 
     batch_size: Callable[[], int] | None = None
@@ -33,7 +45,9 @@ class InputLayout:
     padding: Padding = ()
     repeats: Literal["", "samples", "batches"] = ""
     keeps_length: bool = True
-    checksum: Callable[[], int] = int
+    keeps_order: bool = True
+    is_shuffled: bool = False
+    facts: Callable[[], Facts] = dict
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,6 +56,7 @@ class Share:
 
     dataset: tf.data.Dataset
     layout: InputLayout
+    readers_per_file: int = 1
 
 
 def sizes_by_rank(batch_size: int, world: World) -> list[int]:

@@ -21,6 +21,7 @@ from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.batches import count_samples
+from tfdist.data.causes import Reason, Unsplit
 from tfdist.data.datasets.chain import calls_python, kind_of, sources, without_read_ahead
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded
 from tfdist.data.datasets.rebuild import on_element
@@ -53,7 +54,14 @@ def check_reads_all(call: Call, num_batches: int | None) -> None:
         name = "steps_per_epoch" if is_trained_on(call) else "validation_steps"
     steps = call.arguments.get(name)
     if steps is not None and steps > 0 and steps != num_batches:
-        raise CannotSplitError(f"`{name}` may end it early")
+        raise CannotSplitError(Unsplit.ENDS_EARLY, name)
+
+
+def check_order(call: Call, *, keeps_order: bool) -> None:
+    """Raises `CannotSplitError` if a model needs the order of batches that a split would change."""
+    layers = call.model._flatten_layers()
+    if not keeps_order and any(getattr(layer, "stateful", False) is True for layer in layers):
+        raise CannotSplitError(Unsplit.STATEFUL_MODEL)
 
 
 @contextlib.contextmanager
@@ -62,7 +70,7 @@ def splitting_python(strategy: tf.distribute.Strategy) -> Iterator[None]:
     try:
         yield
     except CannotSplitError as error:
-        strategy.extended.runner.inputs.python_layout = str(error)
+        strategy.extended.runner.inputs.python_layout = error.reason
 
 
 def split_dataset(
@@ -81,15 +89,18 @@ def split_dataset(
         dataset = without_read_ahead(dataset)
     try:
         with tf.device("CPU:0"):
-            share = _share_of(dataset, python_layout, call, world)
+            share = _share_of(dataset, python_layout, call, strategy)
     except CannotSplitError as error:
         data = "training" if is_trained_on(call) else "evaluation"
-        line = f"Despite `shard_input`, each rank reads all of the {data} data, since {error}."
+        line = f"Despite `shard_input`, each rank reads all of the {data} data, since "
+        line += f"{error.reason.with_remedy()}."
         if world.rank == 0 and line not in inputs.notices:
             inputs.notices.add(line)
-            notice(_log, "%s See docs/training/shard_input.md for remedies.", line)
+            notice(_log, "%s See docs/training/shard_input.md.", line)
         return None
-    may_mix = share.layout.batch_size is None and is_trained_on(call) and _is_per_sample(call.model)
+    layout = share.layout
+    may_mix = layout.batch_size is None and layout.is_shuffled and is_trained_on(call)
+    may_mix = may_mix and _is_per_sample(call.model)
     return SplitDataset(SplitInput(dataset, share, world, may_mix, reads_ahead), strategy)
 
 
@@ -100,21 +111,27 @@ def _has_default_policy(dataset: tf.data.Dataset) -> bool:
 
 
 def _share_of(
-    dataset: tf.data.Dataset, python_layout: InputLayout | str | None, call: Call, world: World
+    dataset: tf.data.Dataset,
+    python_layout: InputLayout | Reason | None,
+    call: Call,
+    strategy: tf.distribute.Strategy,
 ) -> Share:
-    if isinstance(python_layout, str):
-        raise CannotSplitError(python_layout)
+    if isinstance(python_layout, Reason):
+        raise CannotSplitError(*python_layout)
     if python_layout is not None:
         has_samples = on_element(lambda batch: count_samples(batch) > 0, dataset)
         return Share(dataset.filter(has_samples), python_layout)
 
-    share = split_pipeline(dataset, world)
+    share = split_pipeline(dataset, group_of(strategy).world, strategy._coordinator.gather)
     layout = share.layout
+    check_order(call, keeps_order=layout.keeps_order)
+    if layout.keeps_order:
+        return share
     num_batches = int(dataset.cardinality()) if layout.keeps_length else None
     if not is_trained_on(call) or not (layout.keeps_length or layout.repeats):
         check_reads_all(call, num_batches)
     if not is_trained_on(call) and layout.drops_remainder:
-        raise CannotSplitError("`drop_remainder` would drop other samples than in one process")
+        raise CannotSplitError(Unsplit.DROPS_REMAINDER)
     return share
 
 
@@ -152,11 +169,17 @@ def explain_split(dataset: tf.data.Dataset, world: World, default: str) -> str:
         with tf.device("CPU:0"):
             share = split_pipeline(dataset, world)
     except CannotSplitError as error:
-        return f"Despite `shard_input`, each rank reads all of the data, since {error}.\n{default}"
+        why = error.reason.with_remedy()
+        return f"Despite `shard_input`, each rank reads all of the data, since {why}.\n{default}"
     originals = set(sources(dataset))
     repeated = [kind_of(source) for source in sources(share.dataset) if source in originals]
     unit = "whole batches" if share.layout.batch_size is None else "its shard of each batch"
     line = f"With `shard_input`, each rank reads 1/{world.size} of the data, and makes {unit}."
+    if share.readers_per_file > 1:
+        line += (
+            f" Each file is read by {share.readers_per_file} ranks, which split its records, since "
+            "a rank's own files would not mix as well."
+        )
     if repeated:
         line += f" All ranks run {', '.join(dict.fromkeys(reversed(repeated)))} on all of it."
     return line

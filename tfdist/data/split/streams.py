@@ -18,7 +18,7 @@ from tfdist.data.batches import is_batched, shard_bounds, slice_batch
 from tfdist.data.split.rows import count_rows, deserialize, RowQueue, serialize, shard_of
 from tfdist.data.split.share import InputLayout, sizes_by_rank
 from tfdist.errors import InvalidArgumentError
-from tfdist.plans.samples import plan_transfers, Transfer
+from tfdist.plans.samples import plan_ordered_transfers, plan_transfers, Transfer
 
 _PURPOSE = "share out the samples of a batch"
 
@@ -49,6 +49,7 @@ class Passes:
         self._first_of_next: object = None
         self._has_begun = False
         self.has_ended = False
+        self.number = 0
 
     def read(self) -> object:
         """Returns the next element of this pass, or None."""
@@ -67,6 +68,7 @@ class Passes:
 
     def begin_next(self) -> None:
         self.has_ended = self._first_of_next is None
+        self.number += 1
 
 
 class Stream:
@@ -186,6 +188,7 @@ class SampleStream(Stream):
         wanted = sizes_by_rank(size, self._world)[self._world.rank]
         while True:
             self._fill(queue, wanted)
+            # One number holds both: the count, and in its last bit whether more may follow.
             states = self._peers.gather(_PURPOSE, 2 * len(queue) + (not self._passes.has_ended))
             available = [state // 2 for state in states]
             num_reading = sum(state % 2 for state in states)
@@ -202,20 +205,27 @@ class SampleStream(Stream):
         donor = next(other for other, count in enumerate(available) if count)
         empty = [other for other, count in enumerate(wanted) if count == available[other] == 0]
         transfers = [Transfer(donor, other, 0) for other in empty]
-        transfers += plan_transfers(available, wanted)
+        if self._layout.keeps_order and sum(available) == total:
+            transfers += plan_ordered_transfers(available, wanted)
+        else:
+            kept = enumerate(map(min, available, wanted))
+            transfers += [Transfer(other, other, count) for other, count in kept if count]
+            transfers += plan_transfers(available, wanted)
 
-        no_rows = queue.pop(0) if available[rank] and empty else None
-        own = RowQueue(self._layout.padding)
-        if available[rank]:
-            own.push(queue.pop(min(available[rank], wanted[rank])))
-        messages = {
-            destination: serialize(queue.pop(count) if count else no_rows)
+        no_rows = queue.pop(0) if available[rank] else None
+        parts = {
+            destination: queue.pop(count) if count else no_rows
             for source, destination, count in transfers
             if source == rank
         }
-        if transfers:
-            for data in self._peers.all_to_all(_PURPOSE, messages).values():
-                own.push(deserialize(data, self._spec))
+        by_source = {rank: parts.pop(rank, no_rows)} if available[rank] else {}
+        if any(source != destination for source, destination, _ in transfers):
+            messages = {destination: serialize(part) for destination, part in parts.items()}
+            for source, data in self._peers.all_to_all(_PURPOSE, messages).items():
+                by_source[source] = deserialize(data, self._spec)
+        own = RowQueue(self._layout.padding)
+        for source in sorted(by_source):
+            own.push(by_source[source])
         return own.pop(wanted[rank])
 
 

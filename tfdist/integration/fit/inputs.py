@@ -20,7 +20,7 @@ from tfdist.data.grain_batches import GrainBatches, read_grain
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.data.split.loader import OwnLoader
 from tfdist.data.split.py_dataset import count_batches, OwnBatches
-from tfdist.data.split.sources import check_reads_all, splitting_call, splitting_python
+from tfdist.data.split.sources import check_order, check_reads_all, splitting_call, splitting_python
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.step.runner import runner_of
 
@@ -78,6 +78,8 @@ def _with_own_batches(
         # Ranks would be at different indices when an epoch's hooks reshuffle the samples.
         if count_batches(dataset) is not None or not is_trained_on(call):
             check_reads_all(call, count_batches(dataset))
+        is_shuffled = is_trained_on(call) and bool(call.arguments.get("shuffle"))
+        check_order(call, keeps_order=not is_shuffled)
         batches = OwnBatches(dataset, runner.group)
         runner.inputs.python_layout = batches.layout
         return arguments | {"x": SplitPyDataset(dataset, batches, runner.group.size)}
@@ -118,10 +120,11 @@ class SplitPyDataset(_PyDataset):
         return self._batches[index]
 
     def on_epoch_begin(self) -> None:
-        self._batches.run_hook(self._original.on_epoch_begin)
+        self._batches.run_hook(self._original.on_epoch_begin, begins_pass=True)
 
     def on_epoch_end(self) -> None:
-        self._batches.run_hook(self._original.on_epoch_end)
+        # Keras 2 has no other hook.
+        self._batches.run_hook(self._original.on_epoch_end, begins_pass=not KERAS_3)
 
 
 class ShardedPyDataset(_PyDataset):

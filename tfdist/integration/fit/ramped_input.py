@@ -13,7 +13,7 @@ from tfdist._compat.keras_version import keras
 from tfdist.data.datasets.chain import kind_of, read_chain, sources
 from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.iteration_count import reshuffles_of
-from tfdist.data.datasets.rewrites import apply_to
+from tfdist.data.datasets.table import can_reapply, reapply
 from tfdist.data.sharding_plan import Node
 from tfdist.data.transformations import rampable, steps_of
 from tfdist.errors import InvalidArgumentError
@@ -89,7 +89,9 @@ def _without_repeat(node: Node) -> tf.data.Dataset | None:
         return inputs[0]
     if node.kind == "rampable":
         return rampable(inputs[0], DatasetInfo(node.dataset).ramp.first)
-    return None if node.kind in ("skip", "take", "shard") else apply_to(node, inputs)
+    if node.kind in ("cache", "shard", "skip", "take") or not can_reapply(node):
+        return None
+    return reapply(node, *inputs)
 
 
 def _dataset(arrays: object, arguments: Mapping[str, object]) -> tf.data.Dataset:

@@ -1,0 +1,251 @@
+"""The transformations of tf.data that tfdist knows: how each is reapplied, and how it is split.
+
+A pipeline with any other transformation is not split. Whatever is reapplied keeps its order despite
+`deterministic=False`, which ranks and resumed runs rely on.
+"""
+
+import enum
+import zlib
+from collections.abc import Callable, Sequence
+from typing import cast, NamedTuple
+
+import tensorflow as tf
+from tensorflow.python.data.util import nest
+
+from tfdist.data.datasets.chain import call_mapped, call_traced
+from tfdist.data.datasets.rebuild import (
+    Batching,
+    no_autograph,
+    on_element,
+    remap,
+    repeat_like,
+    shuffle_like,
+)
+from tfdist.data.sharding_plan import Node
+
+
+class Split(enum.Enum):
+    """How `shard_input` gives a rank its share of a transformation; the manual shows the values."""
+
+    SOURCE = "A rank takes some of its elements"
+    ONE_TO_ONE = "Runs on the share"
+    ANY_SHARE = "Runs on the share if the samples are shuffled"
+    READER = "Splits its files or their records if the samples are shuffled"
+    BY_POSITION = "Selects the same samples as in one process"
+    BATCH = "Makes a rank's shards, or some whole batches"
+    JOIN = "Splits each of its inputs"
+    AFTER = "Every rank runs it, and takes some of its elements if their order is fixed"
+
+
+class Target(NamedTuple):
+    """The datasets to which a transformation is reapplied.
+
+    Attributes:
+        stream: The rank whose own random numbers it draws. With None, it draws those of the user's
+            transformation, as all ranks do.
+    """
+
+    inputs: Sequence[tf.data.Dataset]
+    stream: int | None = None
+
+    @property
+    def first(self) -> tf.data.Dataset:
+        return self.inputs[0]
+
+
+_Apply = Callable[[Node, Target], tf.data.Dataset]
+
+
+class Transformation(NamedTuple):
+    """A row of the table.
+
+    Attributes:
+        apply: Reapplies it; None if it cannot be.
+        selects: Whether the result of its first function decides which elements follow.
+    """
+
+    split: Split
+    apply: _Apply | None = None
+    selects: bool = False
+
+
+def reapply(node: Node, *inputs: tf.data.Dataset, stream: int | None = None) -> tf.data.Dataset:
+    """Applies a user's transformation to other inputs; `can_reapply` must hold."""
+    apply = cast(_Apply, TRANSFORMATIONS[node.kind].apply)
+    return apply(node, Target(inputs, stream))
+
+
+def can_reapply(node: Node) -> bool:
+    """Returns whether `reapply` knows a transformation."""
+    return node.kind in TRANSFORMATIONS and TRANSFORMATIONS[node.kind].apply is not None
+
+
+def interleave_like(
+    node: Node, files: tf.data.Dataset, read: Callable[[object], tf.data.Dataset]
+) -> tf.data.Dataset:
+    """Reapplies a `flat_map` or `interleave` with another function."""
+    original = node.dataset
+    function = on_element(read, files)
+    if node.kind == "flat_map":
+        return files.flat_map(function)
+    lengths = original._cycle_length, original._block_length
+    if node.kind == "interleave":
+        return files.interleave(function, *lengths)
+    calls = getattr(original, "_num_parallel_calls", original._cycle_length)
+    return files.interleave(function, *lengths, calls, deterministic=True)
+
+
+def rank_seed(dataset: tf.data.Dataset, rank: int) -> int:
+    """Returns a rank's own seed for a shuffle or a random source."""
+    # Adding the rank last keeps the order of seeds, by which checkpoints list shuffles.
+    return zlib.crc32(f"{int(dataset._seed)} {int(dataset._seed2)}".encode()) // 4 + rank
+
+
+def _function_of(node: Node, target: Target) -> Callable[..., object]:
+    return on_element(
+        lambda element: call_mapped(node.dataset, element, target.stream), target.first
+    )
+
+
+def _map(node: Node, target: Target) -> tf.data.Dataset:
+    return remap([node], _function_of(node, target), target.first)
+
+
+def _filter(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.filter(_function_of(node, target))
+
+
+def _read(node: Node, target: Target) -> tf.data.Dataset:
+    return interleave_like(
+        node, target.first, lambda file: call_mapped(node.dataset, file, target.stream)
+    )
+
+
+def _shuffle(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    if target.stream is None:
+        return shuffle_like(original, target.first)
+    seed = rank_seed(original, target.stream)
+    return target.first.shuffle(original._buffer_size, seed, original._reshuffle_each_iteration)
+
+
+def _batch(node: Node, target: Target) -> tf.data.Dataset:
+    batching = Batching(node)
+    return batching.like_original(target.first, batching.size, batching.drops_remainder)
+
+
+def _unbatch(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    if node.inputs[0].dataset is original._inputs()[0]:
+        return type(original)(target.first)
+    return _options(node, target)  # `read_chain` has left out the `batch` that it undoes
+
+
+def _options(node: Node, target: Target) -> tf.data.Dataset:
+    if target.stream is not None:  # a share gets the pipeline's options at its end
+        return target.first
+    return target.first.with_options(node.dataset.options())
+
+
+def _assert_cardinality(node: Node, target: Target) -> tf.data.Dataset:
+    if target.stream is not None:  # a share has another length
+        return target.first
+    return target.first.apply(tf.data.experimental.assert_cardinality(node.dataset.cardinality()))
+
+
+def _group_by_window(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    stream = target.stream
+    return target.first.group_by_window(
+        on_element(lambda element: call_traced(original._key_func, element, stream), target.first),
+        no_autograph(lambda *window: call_traced(original._reduce_func, window, stream)),
+        window_size_func=no_autograph(
+            lambda key: call_traced(original._window_size_func, key, stream)
+        ),
+    )
+
+
+def _zip(node: Node, target: Target) -> tf.data.Dataset:
+    return tf.data.Dataset.zip(nest.pack_sequence_as(node.dataset._datasets, target.inputs))
+
+
+def _concatenate(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.concatenate(target.inputs[1])
+
+
+def _restructure(node: Node, target: Target) -> tf.data.Dataset:
+    return type(node.dataset)(target.first, node.dataset.element_spec)
+
+
+def _prefetch(node: Node, target: Target) -> tf.data.Dataset:
+    # Older versions of TensorFlow do not take the size as a tensor.
+    return target.first.prefetch(int(node.dataset._buffer_size))
+
+
+def _ignore_errors(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.ignore_errors(log_warning=True)  # the user's setting cannot be read
+
+
+def _cache(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.cache()  # callers that need a file name it themselves
+
+
+def _repeat(node: Node, target: Target) -> tf.data.Dataset:
+    return repeat_like(node.dataset, target.first)
+
+
+def _take(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.take(node.dataset._count)
+
+
+def _skip(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.skip(node.dataset._count)
+
+
+def _shard(node: Node, target: Target) -> tf.data.Dataset:
+    return target.first.shard(node.dataset._num_shards, node.dataset._index)
+
+
+TRANSFORMATIONS = {
+    "tensor_slice": Transformation(Split.SOURCE),
+    "range": Transformation(Split.SOURCE),
+    "csv": Transformation(Split.SOURCE),
+    "random": Transformation(Split.SOURCE),
+    "sparse_tensor_slice": Transformation(Split.SOURCE),
+    "tensor": Transformation(Split.SOURCE),
+    "map": Transformation(Split.ONE_TO_ONE, _map),
+    "cache": Transformation(Split.ONE_TO_ONE, _cache),
+    "prefetch": Transformation(Split.ONE_TO_ONE, _prefetch),
+    "options": Transformation(Split.ONE_TO_ONE, _options),
+    "assert_cardinality": Transformation(Split.ONE_TO_ONE, _assert_cardinality),
+    "shuffle": Transformation(Split.ANY_SHARE, _shuffle),
+    "filter": Transformation(Split.ANY_SHARE, _filter, selects=True),
+    "ignore_errors": Transformation(Split.ANY_SHARE, _ignore_errors),
+    "repeat": Transformation(Split.ANY_SHARE, _repeat),
+    "flat_map": Transformation(Split.READER, _read),
+    "interleave": Transformation(Split.READER, _read),
+    "parallel_interleave": Transformation(Split.READER, _read),
+    "unbatch": Transformation(Split.READER, _unbatch),
+    # These three wrap a `flat_map` or an `interleave`.
+    "tfrecord": Transformation(Split.READER),
+    "text_line": Transformation(Split.READER),
+    "fixed_length_record": Transformation(Split.READER),
+    "take": Transformation(Split.BY_POSITION, _take),
+    "skip": Transformation(Split.BY_POSITION, _skip),
+    "batch": Transformation(Split.BATCH, _batch),
+    "padded_batch": Transformation(Split.BATCH, _batch),
+    "ragged_batch": Transformation(Split.BATCH, _batch),
+    "rampable": Transformation(Split.BATCH),
+    "zip": Transformation(Split.JOIN, _zip),
+    "concatenate": Transformation(Split.JOIN, _concatenate),
+    # TensorFlow puts this one before each `unbatch`.
+    "restructured": Transformation(Split.ONE_TO_ONE, _restructure),
+    "group_by_window": Transformation(Split.AFTER, _group_by_window, selects=True),
+    "take_while": Transformation(Split.AFTER, selects=True),
+    "shard": Transformation(Split.AFTER, _shard),
+    "rebatch": Transformation(Split.AFTER),
+    "window": Transformation(Split.AFTER),
+    "scan": Transformation(Split.AFTER),
+    "unique": Transformation(Split.AFTER),
+    "directed_interleave": Transformation(Split.AFTER),
+}

@@ -1,0 +1,216 @@
+"""Lets unseeded dataset functions draw new numbers in each pass, and the same ones on all ranks.
+
+The strategy sets a global seed, so that ranks shuffle alike. TensorFlow would derive the seeds of a
+function's operations from it, and each epoch would repeat the first. So functions are traced as if
+there were no such seed, and tf.data runs a copy of each with `stateless_draws`:
+
+```
+key of a pass = hash(the seed of this `fit`, the function's number, its passes so far)
+```
+
+Ranks need no message for this, since they count only the passes that all of them make.
+"""
+
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import hashlib
+import itertools
+from collections.abc import Iterator
+
+import tensorflow as tf
+from tensorflow.python.data.ops.structured_function import StructuredFunctionWrapper
+from tensorflow.python.data.util import random_seed as dataset_seeds
+from tensorflow.python.data.util import structure
+from tensorflow.python.eager import context
+from tensorflow.python.framework.random_seed import DEFAULT_GRAPH_SEED
+
+from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
+from tfdist.data.datasets.chain import holds_datasets, sources
+from tfdist.data.datasets.dataset_info import FunctionInfo
+from tfdist.data.function_copies import call_copy
+from tfdist.data.random_maps import has_unseeded_draws, StreamInfo
+from tfdist.data.stateless_draws import read_key, stateless_form, write_key
+from tfdist.state.seeds import get_input_seed, set_input_seed
+
+_is_tracing = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)
+_is_distributed = contextvars.ContextVar("tfdist_iterates_on_all_ranks", default=False)
+_num_slots = [0]
+
+
+@dataclasses.dataclass
+class _Numbering:
+    """The numbers that are left for functions, since the latest `fit` has begun."""
+
+    distributed: Iterator[int] = dataclasses.field(default_factory=itertools.count)
+    own: Iterator[int] = dataclasses.field(default_factory=lambda: itertools.count(-1, -1))
+
+
+_numberings = [_Numbering()]  # process-wide, as TensorFlow's global seed is
+
+
+@dataclasses.dataclass
+class _Counter:
+    """A function's number within a `numbering`, and its passes since."""
+
+    numbering: _Numbering | None = None
+    number: int = 0
+    count: int = 0
+
+    def update(self, *, is_distributed: bool) -> None:
+        (current,) = _numberings
+        if self.numbering is not current:
+            self.numbering = current
+            self.number = next(current.distributed if is_distributed else current.own)
+            self.count = 0
+
+
+@dataclasses.dataclass(eq=False)
+class _Passes:
+    """The passes over one function.
+
+    All ranks make the same distributed ones, but a script's own loops may run on some only. So the
+    two are counted apart.
+    """
+
+    slot: int = -1  # in the table of keys
+    distributed: _Counter = dataclasses.field(default_factory=_Counter)
+    own: _Counter = dataclasses.field(default_factory=_Counter)
+
+    def next_key(self) -> int:
+        is_distributed = _is_distributed.get()
+        counter = self.distributed if is_distributed else self.own
+        counter.update(is_distributed=is_distributed)
+        counter.count += 1
+        return _hash(get_input_seed(), counter.number, counter.count)
+
+
+class _DrawInfo(Record):
+    """The wrapper of a function that has unseeded operations, or a dataset that holds others."""
+
+    passes = Field[_Passes]()
+
+
+def renew_input_seed() -> None:
+    """Derives the seed of a `fit` from the previous one, and forgets all passes."""
+    set_input_seed(_hash(get_input_seed()))
+    _numberings[:] = [_Numbering()]
+
+
+def number_in_order(dataset: tf.data.Dataset) -> None:
+    """Numbers the functions of a dataset that all ranks are distributing."""
+    for passes in _passes_of(dataset):
+        passes.distributed.update(is_distributed=True)
+
+
+@contextlib.contextmanager
+def distributed_passes() -> Iterator[None]:
+    """Declares that every rank creates the iterators that are created in here."""
+    token = _is_distributed.set(True)
+    try:
+        yield
+    finally:
+        _is_distributed.reset(token)
+
+
+def begin_pass(dataset: tf.data.Dataset) -> None:
+    """Gives new keys to the functions of a pipeline; called before an iterator is created."""
+    # A dataset that is a value, as in `interleave(lambda dataset: dataset)`, hides its functions.
+    # So all get a new key; an iterator that has drawn keeps its own, and a later one sets it.
+    for holder in filter(holds_datasets, sources(dataset)):
+        if not _DrawInfo.passes.is_set(holder):
+            _DrawInfo(holder).passes = _Passes()
+        with tf.init_scope():
+            write_key(range(_num_slots[0]), _DrawInfo(holder).passes.next_key())
+    for passes in _passes_of(dataset):
+        with tf.init_scope():
+            write_key(passes.slot, passes.next_key())
+        if not tf.executing_eagerly():  # each call of the `tf.function` is another pass
+            write_key(passes.slot, read_key(passes.slot) + 1)
+
+
+def draws_by_pass(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a dataset's last transformation depends on the number of earlier passes."""
+    return any(map(_DrawInfo.passes.is_set, dataset._functions()))
+
+
+def ignores_global_seed() -> bool:
+    """Returns whether a dataset function is being traced, under a seed that only we have set."""
+    return _is_tracing.get() and context.global_seed() == DEFAULT_GRAPH_SEED
+
+
+@patch(
+    "The seed that ranks share would make unseeded dataset functions repeat their numbers in each "
+    "epoch.",
+    targets={
+        "tensorflow.python.data.ops.structured_function.StructuredFunctionWrapper": ["__init__"],
+        "tensorflow.python.data.util.random_seed": ["get_seed"],
+    },
+)
+def patch_dataset_functions(patch: Patch) -> None:
+    """Makes tf.data run unseeded functions with the keys of their passes."""
+    trace = StructuredFunctionWrapper.__init__
+    get_seed = dataset_seeds.get_seed
+
+    @functools.wraps(trace)
+    @tf.autograph.experimental.do_not_convert
+    def trace_and_copy(self: StructuredFunctionWrapper, *args: object, **kwargs: object) -> None:
+        token = _is_tracing.set(True)
+        try:
+            trace(self, *args, **kwargs)
+        finally:
+            _is_tracing.reset(token)
+        graph = getattr(self.function, "graph", None)
+        is_nested = _is_tracing.get()  # it is copied with the function that has created it
+        if graph is None or is_nested or StreamInfo(graph).has_rank_streams:
+            return
+        if context.global_seed() == DEFAULT_GRAPH_SEED and has_unseeded_draws(graph):
+            _use_stateless_copy(self)
+
+    def get_dataset_seed(seed: int | tf.Tensor | None) -> tuple[tf.Tensor, tf.Tensor]:
+        if seed is not None or not ignores_global_seed() or tf.executing_eagerly():
+            return get_seed(seed)
+        # A shuffle within `flat_map` has another order for each call, so its seed is a draw.
+        drawn = tf.random.uniform([], 1, tf.int64.max, tf.int64)
+        return tf.constant(DEFAULT_GRAPH_SEED, tf.int64), drawn
+
+    patch.set(StructuredFunctionWrapper, "__init__", trace_and_copy)
+    patch.set(dataset_seeds, "get_seed", get_dataset_seed)
+
+
+def _use_stateless_copy(wrapper: StructuredFunctionWrapper) -> None:
+    function = wrapper.function
+    passes = _Passes(_num_slots[0])
+    _num_slots[0] += 1
+    numbers = itertools.count()
+
+    def with_pass_keys(*tensors: tf.Tensor) -> list[tf.Tensor]:
+        return call_copy(
+            function,
+            [*tensors, *function.captured_inputs],
+            lambda node: stateless_form(node, passes.slot, next(numbers)),
+        )
+
+    copy = tf.function(
+        with_pass_keys,
+        input_signature=structure.get_flat_tensor_specs(wrapper._input_structure),
+        autograph=False,
+        experimental_attributes={"_tf_data_function": True},
+    ).get_concrete_function()
+    if not tf.executing_eagerly():
+        copy.add_to_graph(tf.compat.v1.get_default_graph())
+    wrapper._function = copy
+    FunctionInfo(wrapper).as_written = function
+    _DrawInfo(wrapper).passes = passes
+
+
+def _passes_of(dataset: tf.data.Dataset) -> list[_Passes]:
+    wrappers = [wrapper for source in sources(dataset) for wrapper in source._functions()]
+    drawing = filter(_DrawInfo.passes.is_set, wrappers)
+    return list(dict.fromkeys(_DrawInfo(wrapper).passes for wrapper in drawing))
+
+
+def _hash(*numbers: int) -> int:
+    return int.from_bytes(hashlib.blake2b(repr(numbers).encode(), digest_size=7).digest(), "little")

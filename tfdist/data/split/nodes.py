@@ -1,0 +1,86 @@
+"""What `pipeline` needs to know of a single transformation."""
+
+import math
+
+import tensorflow as tf
+
+from tfdist.data.datasets.chain import operations
+from tfdist.data.datasets.table import Split, TRANSFORMATIONS
+from tfdist.data.sharding_plan import Node
+
+_MAX_INDICES = 10**8
+
+
+def split_of(node: Node) -> Split:
+    """Returns how the table says that a transformation is split."""
+    return TRANSFORMATIONS[node.kind].split
+
+
+def is_shuffled(node: Node) -> bool:
+    """Returns whether elements come from a shuffle, through what neither groups nor counts them."""
+    if node.kind == "shuffle" and buffer_size(node) > 1:
+        return True
+    inputs = without_seeds(node) if node.kind == "zip" else node.inputs
+    is_passed = split_of(node) in (Split.ONE_TO_ONE, Split.ANY_SHARE) or undoes_batch(node)
+    return (is_passed or node.kind == "zip") and len(inputs) == 1 and is_shuffled(inputs[0])
+
+
+def is_indexed(node: Node) -> bool:
+    """Returns whether any element of a dataset can be computed without the others."""
+    if node.kind in ("range", "tensor_slice"):
+        return 0 <= int(node.dataset.cardinality()) <= _MAX_INDICES and all(
+            isinstance(spec, tf.TensorSpec) for spec in tf.nest.flatten(node.dataset.element_spec)
+        )
+    is_passed = split_of(node) in (Split.ONE_TO_ONE, Split.BY_POSITION) or node.kind == "zip"
+    return is_passed and all(map(is_indexed, node.inputs))
+
+
+def without_seeds(node: Node) -> list[Node]:
+    """Returns the inputs of a `zip` but its random numbers, of which any sample may get any."""
+    return [other for other in node.inputs if not getattr(other.dataset, "_rerandomize", False)]
+
+
+def buffer_size(shuffle: Node) -> float:
+    """Returns how many elements a shuffle holds at a time."""
+    size = int(shuffle.dataset._buffer_size)
+    return size if size > 0 else math.inf  # tf.data.UNKNOWN_CARDINALITY buffers everything
+
+
+def count_files(files: Node) -> int | None:
+    """Returns the length of one pass over the input of a reader, if it is known."""
+    length = int(files.dataset.cardinality())
+    if length == tf.data.INFINITE_CARDINALITY and len(files.inputs) == 1:
+        return count_files(files.inputs[0])
+    return length if 0 < length <= _MAX_INDICES else None
+
+
+def is_endless(node: Node) -> bool:
+    """Returns whether this is a `repeat` without a count."""
+    return node.kind == "repeat" and int(node.dataset._count) < 0
+
+
+def undoes_batch(node: Node) -> bool:
+    """Returns whether this is an `unbatch` whose `batch` is left out by `read_chain`."""
+    return node.kind == "unbatch" and not node.why_global()
+
+
+def may_reorder(op: tf.Operation) -> bool:
+    """Returns whether the order of a nested dataset may depend on timing or on the host."""
+    attributes = op.node_def.attr
+    is_unordered = "deterministic" in attributes and attributes["deterministic"].s == b"false"
+    return is_unordered or "Interleave" in op.type
+
+
+def makes_buckets(node: Node) -> bool:
+    """Returns whether it groups by length; other groups, as by query, must stay complete."""
+    if node.kind != "group_by_window":
+        return False
+    name = getattr(node.dataset._reduce_func._func, "__qualname__", "")
+    return name.startswith("DatasetV2.bucket_by_sequence_length")
+
+
+def drops_remainder(buckets: tf.data.Dataset) -> bool:
+    """Returns whether the function of a `group_by_window` may drop short batches."""
+    batches = [op for op in operations(buckets) if "BatchDataset" in op.type]
+    flags = [tf.get_static_value(op.inputs[-1]) for op in batches]
+    return any(flag is None or flag for flag in flags)

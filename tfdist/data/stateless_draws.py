@@ -1,0 +1,173 @@
+"""Replaces an unseeded random operation by its stateless form, seeded by the key of a pass.
+
+An operation's seeds are fixed when it is traced, and each iterator restarts its stream. So it draws
+either other numbers on each rank, or the same ones in each epoch. The replacement's seed is
+
+```
+(the key of this iterator's pass, the next number of a seeded stream)
+```
+
+Keys are in a table that functions find by its name. Unlike a variable, it need not be passed to
+nested functions, and it is created empty wherever a dataset is sent.
+"""
+
+from collections.abc import Callable
+
+import tensorflow as tf
+from tensorflow.core.framework.function_pb2 import FunctionDef
+from tensorflow.core.framework.node_def_pb2 import NodeDef
+from tensorflow.python.framework import op_def_registry
+
+_TABLE = "tfdist_pass_keys"
+_PHILOX = 1
+_Draw = Callable[..., object]
+"""Takes the node, a seed and the node's inputs."""
+
+
+def read_key(slot: int) -> tf.Tensor:
+    """Returns the key of the next pass over the function that owns a slot of the table."""
+    return _find(_table(_TABLE), slot, tf.constant(0, tf.int64))
+
+
+def write_key(slot: int | range, key: int | tf.Tensor) -> None:
+    """Sets that key, or those of several slots. Iterators that have drawn already keep theirs."""
+    _insert(_table(_TABLE), slot, tf.convert_to_tensor(key, tf.int64))
+
+
+def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
+    """Returns a function with the inputs and outputs of an unseeded operation; None for others.
+
+    An operation that has no stateless form, such as a candidate sampler, stays unseeded.
+    `number` tells the operations of a function apart.
+    """
+    if node.op == "While":  # parallel iterations would draw in any order
+        node.attr["parallel_iterations"].i = 1
+    if node.op not in _STATELESS:
+        return None
+    signature = op_def_registry.get(node.op)
+    for attribute in signature.attr:  # a function's definition may omit defaults
+        if attribute.name not in node.attr:
+            node.attr[attribute.name].CopyFrom(attribute.default_value)
+    if node.attr["seed"].i or node.attr["seed2"].i:
+        return None
+    dtypes = [
+        argument.type or node.attr[argument.type_attr].type for argument in signature.input_arg
+    ]
+
+    def stateless_draw(*inputs: tf.Tensor) -> object:
+        return _STATELESS[node.op](node, _next_seed(slot, number), *inputs)
+
+    specs = [tf.TensorSpec(None, tf.as_dtype(dtype)) for dtype in dtypes]
+    traced = tf.function(stateless_draw, autograph=False).get_concrete_function(*specs)
+    definition = FunctionDef()
+    definition.CopyFrom(traced.function_def)
+    # Other nodes refer to an output by its name.
+    for own, original in zip(definition.signature.output_arg, signature.output_arg, strict=True):
+        definition.ret[original.name] = definition.ret.pop(own.name)
+        own.name = original.name
+    return definition
+
+
+def _next_seed(slot: int, number: int) -> tf.Tensor:
+    # A table without a name belongs to its kernel, and so to one iterator. It keeps the first key
+    # that it sees, since a validation may begin a pass while that of the training goes on.
+    own = _table("")
+    key = _find(own, slot, read_key(slot))
+    _insert(own, slot, key)
+    position = tf.raw_ops.RandomUniformInt(
+        shape=tf.zeros([0], tf.int32),
+        minval=tf.constant(0, tf.int64),
+        maxval=tf.constant(tf.int64.max, tf.int64),
+        seed=1,
+        seed2=number,
+    )
+    return tf.stack([key, position])
+
+
+def _table(name: str) -> tf.Tensor:
+    with tf.device("CPU:0"):
+        return tf.raw_ops.MutableHashTableV2(
+            key_dtype=tf.int64, value_dtype=tf.int64, shared_name=name
+        )
+
+
+def _find(table: tf.Tensor, slot: int, default: tf.Tensor) -> tf.Tensor:
+    with tf.device("CPU:0"):
+        keys = tf.constant(slot, tf.int64)
+        found = tf.raw_ops.LookupTableFindV2(table_handle=table, keys=keys, default_value=default)
+        return tf.reshape(found, [])
+
+
+def _insert(table: tf.Tensor, slot: int | range, value: tf.Tensor) -> None:
+    with tf.device("CPU:0"):
+        keys = tf.constant(slot, tf.int64)
+        values = tf.fill(keys.shape, value)
+        tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=keys, values=values)
+
+
+def _of_shape(stateless: Callable[..., tf.Tensor]) -> _Draw:
+    return lambda node, seed, shape: stateless(
+        shape=shape, seed=seed, dtype=node.attr["dtype"].type
+    )
+
+
+def _uniform_int(
+    node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, low: tf.Tensor, high: tf.Tensor
+) -> tf.Tensor:
+    return tf.raw_ops.StatelessRandomUniformInt(shape=shape, seed=seed, minval=low, maxval=high)
+
+
+def _multinomial(node: NodeDef, seed: tf.Tensor, logits: tf.Tensor, count: tf.Tensor) -> tf.Tensor:
+    return tf.raw_ops.StatelessMultinomial(
+        logits=logits, num_samples=count, seed=seed, output_dtype=node.attr["output_dtype"].type
+    )
+
+
+def _shuffle(node: NodeDef, seed: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
+    key, counter = tf.raw_ops.StatelessRandomGetKeyCounter(seed=seed)
+    return tf.raw_ops.StatelessShuffle(value=value, key=key, counter=counter, alg=_PHILOX)
+
+
+def _gamma(node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, alpha: tf.Tensor) -> tf.Tensor:
+    return tf.raw_ops.StatelessRandomGammaV2(shape=_for_each(shape, alpha), seed=seed, alpha=alpha)
+
+
+def _poisson(node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, rate: tf.Tensor) -> tf.Tensor:
+    return tf.raw_ops.StatelessRandomPoisson(
+        shape=_for_each(shape, rate), seed=seed, lam=rate, dtype=node.attr["dtype"].type
+    )
+
+
+def _for_each(shape: tf.Tensor, parameter: tf.Tensor) -> tf.Tensor:
+    """The stateful forms draw a whole `shape` for each value of their parameter."""
+    return tf.concat([shape, tf.shape(parameter, shape.dtype)], 0)
+
+
+def _bounding_box(
+    node: NodeDef, seed: tf.Tensor, size: tf.Tensor, boxes: tf.Tensor, covered: tf.Tensor
+) -> tuple[tf.Tensor, ...]:
+    return tuple(
+        tf.raw_ops.StatelessSampleDistortedBoundingBox(
+            image_size=size,
+            bounding_boxes=boxes,
+            min_object_covered=covered,
+            seed=seed,
+            aspect_ratio_range=list(node.attr["aspect_ratio_range"].list.f),
+            area_range=list(node.attr["area_range"].list.f),
+            max_attempts=node.attr["max_attempts"].i,
+            use_image_if_no_bounding_boxes=node.attr["use_image_if_no_bounding_boxes"].b,
+        )
+    )
+
+
+_STATELESS: dict[str, _Draw] = {
+    "RandomUniform": _of_shape(tf.raw_ops.StatelessRandomUniform),
+    "RandomStandardNormal": _of_shape(tf.raw_ops.StatelessRandomNormal),
+    "TruncatedNormal": _of_shape(tf.raw_ops.StatelessTruncatedNormal),
+    "RandomUniformInt": _uniform_int,
+    "Multinomial": _multinomial,
+    "RandomShuffle": _shuffle,
+    "RandomGamma": _gamma,
+    "RandomPoissonV2": _poisson,
+    "SampleDistortedBoundingBoxV2": _bounding_box,
+}

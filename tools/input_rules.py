@@ -1,0 +1,49 @@
+"""Writes the manual's tables of what `shard_input` splits, and of why it falls back."""
+
+import pathlib
+import re
+
+from tfdist.data.causes import Unsplit
+from tfdist.data.datasets.table import Split, TRANSFORMATIONS
+
+PAGE = pathlib.Path(__file__).resolve().parents[1] / "docs/reference/input_rules.md"
+# As users write them; None for what TensorFlow inserts by itself.
+_NAMES = {
+    "tensor_slice": "from_tensor_slices",
+    "sparse_tensor_slice": None,
+    "tensor": "from_tensors",
+    "csv": "CsvDataset",
+    "options": "with_options",
+    "parallel_interleave": None,
+    "tfrecord": "TFRecordDataset",
+    "text_line": "TextLineDataset",
+    "fixed_length_record": "FixedLengthRecordDataset",
+    "restructured": None,
+    "directed_interleave": "sample_from_datasets",
+}
+
+
+def transformations() -> str:
+    rows = ["| Transformations | With `shard_input` |", "|---|---|"]
+    for split in Split:
+        kinds = [kind for kind, row in TRANSFORMATIONS.items() if row.split is split]
+        names = filter(None, (_NAMES.get(kind, kind) for kind in kinds))
+        rows.append(f"| {', '.join(f'`{name}`' for name in names)} | {split.value} |")
+    return "\n".join(rows)
+
+
+def causes() -> str:
+    rows = ["| It falls back, since | Remedy |", "|---|---|"]
+    rows += [f"| {cause.explanation.format('…')} | {cause.remedy} |" for cause in Unsplit]
+    return "\n".join(rows)
+
+
+def refresh(page: str) -> str:
+    for name, table in (("transformations", transformations()), ("causes", causes())):
+        marker = f"<!-- generated:{name} -->\n"
+        page = re.sub(rf"{marker}(\|.*\n)*", f"{marker}{table}\n", page)
+    return page
+
+
+if __name__ == "__main__":
+    PAGE.write_text(refresh(PAGE.read_text()))
