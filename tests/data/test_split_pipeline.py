@@ -131,6 +131,12 @@ def test_alternating_classes_reach_every_rank(tmp_path):
             lambda data, _: data.map(lambda n: tf.numpy_function(abs, [n], tf.int64)).shuffle(9),
             Unsplit.PYTHON_READER,
         ),
+        (
+            lambda data, _: data.map(tf.as_string).map(
+                lambda path: tf.numpy_function(int, [path], tf.int64)
+            ),
+            Unsplit.SEQUENTIAL_PYTHON,
+        ),
         (lambda data, _: data.map(lambda _: tf.timestamp()).shuffle(9), Unsplit.STATE),
     ],
 )

@@ -60,6 +60,10 @@ class Unsplit(Cause):
         "the Python function of `{}` gets only an integer, and may keep its own position",
         "If that integer decides the sample, use `tf.numpy_function(..., stateful=False)`",
     )
+    SEQUENTIAL_PYTHON = (
+        "the Python function of `{}` is called in order, and may keep its own position",
+        "If its arguments decide the sample, pass `num_parallel_calls` or `stateful=False`",
+    )
     VARYING_ORDER = (
         "elements are chosen by their position in `{}`, whose order may vary",
         "Shuffle the samples before `batch`, and after any `take`, `skip` or `zip`",

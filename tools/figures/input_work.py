@@ -1,6 +1,6 @@
-"""The tables of input_work.json."""
+"""The tables of input_work.json and input_accuracy.json."""
 
-from statistics import median
+from statistics import mean, median, pstdev
 from typing import Any
 
 from tools.figures.tables import Rows, with_range
@@ -38,6 +38,13 @@ def _cells(epochs: list[dict[str, float]], plain: list[dict[str, float]]) -> lis
         "" if is_cached else f"{median(ratios('read_bytes')):.2f}",
         f"{median(ratios('peak_bytes')):.2f}",
     ]
+
+
+def input_accuracy(results: dict[str, Any]) -> Rows:
+    yield ["Accuracy, %", "One process", "`shard_input`, 4 ranks"]
+    for name, sides in results["accuracies"].items():
+        by_seed = (sides["plain"], sides["shard_input"])
+        yield [name, *(f"{100 * mean(runs):.2f}±{100 * pstdev(runs):.2f}" for runs in by_seed)]
 
 
 def input_scaling(results: dict[str, Any]) -> Rows:

@@ -5,6 +5,7 @@ iterator knows the difference. Start with `sources`, which decides whether an in
 
 ```
 pipeline, py_dataset, loader   split a source, and give a rank its own elements
+files, part, selection         choose the files or records of a `tf.data` pipeline
 file_checks, probe, caches     find what ranks must agree on, which each pass compares
 streams                        make global batches of these, by sending samples where needed
 dataset                        hands the shards to Keras

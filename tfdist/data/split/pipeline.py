@@ -6,7 +6,7 @@ those of one process. `table` says how far each transformation lets it.
 - Without a shuffle, a rank takes the positions of its shards, so that batches keep their members
   and order. Only one-to-one transformations let positions through.
 - Before a shuffle, any fair share will do, so it also passes `filter` and readers of files. A rank
-  takes elements at random, and whole files only if it gets enough of them; see `_count_groups`.
+  takes elements at random, and whole files only if it gets enough of them; see `files`.
 
 ```
 as written   files -> interleave -> shuffle -> map -> batch(256)
@@ -22,58 +22,34 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import os
 import zlib
-from typing import Literal, NamedTuple
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.data.batches import local_batch_size
-from tfdist.data.causes import Unsharded, Unsplit
+from tfdist.data.causes import Unsplit
 from tfdist.data.datasets.cache_files import copy_cache, requested_file
 from tfdist.data.datasets.chain import (
     call_mapped,
-    has_state,
     is_repeatable,
-    operations,
     read_chain,
     retraced_for_shards,
     why_not_for_shards,
 )
 from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.facts import checksum_of_arrays, facts_of
-from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
-from tfdist.data.datasets.table import interleave_like, rank_seed, reapply, Split
-from tfdist.data.fingerprint import fingerprint_of
+from tfdist.data.datasets.rebuild import Batching, on_element, remap
+from tfdist.data.datasets.table import rank_seed, reapply, Split
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.data.split import caches, nodes, safety
 from tfdist.data.split.file_checks import sample_files
-from tfdist.data.split.selection import gather, Selection, take_turns
+from tfdist.data.split.files import FileSplitter
+from tfdist.data.split.part import Part, select
+from tfdist.data.split.selection import Selection
 from tfdist.data.split.share import CannotSplitError, Facts, InputLayout, Share, sizes_by_rank
-from tfdist.plans.samples import file_groups, own_indices
 
 _KEEP_BATCHES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
-
-
-class _Part(NamedTuple):
-    """A rank's share of a transformation.
-
-    Attributes:
-        is_exact: Whether it has as many elements as if ranks took their turns in order.
-        is_reordered: Whether the shares do not add up to the order of one process.
-        shared: The transformations that other ranks run on the same elements.
-        cache_files: The files of its caches.
-    """
-
-    dataset: tf.data.Dataset
-    is_exact: bool = False
-    is_reordered: bool = False
-    repeats: Literal["", "samples", "batches"] = ""
-    shared: tuple[Node, ...] = ()
-    cache_files: tuple[str, ...] = ()
-    readers_per_file: int = 1
 
 
 def split_pipeline(
@@ -162,7 +138,7 @@ class _Splitter:
                     return False
         return True
 
-    def _split(self, node: Node, selection: Selection) -> _Part:
+    def _split(self, node: Node, selection: Selection) -> Part:
         """Builds a share once, so that the next `fit` continues its caches and shuffles."""
         parts = DatasetInfo(node.dataset).shares
         # What one rank has built alone must not spare it a collective.
@@ -175,7 +151,7 @@ class _Splitter:
         makes_shards = self._makes_shards if node in self._of_batches else None
         return repr((self._world.rank, self._world.topology.devices, selection, makes_shards))
 
-    def _build(self, node: Node, selection: Selection) -> _Part:
+    def _build(self, node: Node, selection: Selection) -> Part:
         if hasattr(node.dataset, "_impl"):  # a reader of files, which wraps a `flat_map`
             implementation = read_chain(node.dataset._impl, is_batched=False)
             safety.check_known(implementation)
@@ -195,7 +171,7 @@ class _Splitter:
         if split is Split.ONE_TO_ONE or nodes.undoes_batch(node):
             return self._reapply(node, selection)
         if selection.is_positional:
-            return _select(node, selection)
+            return select(node, selection)
         if (
             nodes.is_endless(node) and node in self._of_batches
         ):  # each pass begins with a whole batch
@@ -207,16 +183,16 @@ class _Splitter:
             node in self._of_batches and self._shuffles_samples
         )
         if not selection.is_free and not is_shuffled:
-            return _select(node, selection)
+            return select(node, selection)
         if split is Split.ANY_SHARE:
             return self._reapply(node, selection)
         if split is Split.READER:
-            return self._read_files(node, selection)
+            return FileSplitter(self._world, self._gather, self._split).read(node, selection)
         if node.kind == "concatenate":
             return self._concatenate(node, selection)
-        return _select(node, selection)
+        return select(node, selection)
 
-    def _reapply(self, node: Node, selection: Selection) -> _Part:
+    def _reapply(self, node: Node, selection: Selection) -> Part:
         of_input = selection
         if node.kind == "filter":
             safety.check_filter(node)
@@ -254,7 +230,7 @@ class _Splitter:
             is_reordered=upstream.is_reordered or not is_one_to_one,
         )
 
-    def _cache(self, node: Node, selection: Selection, upstream: _Part) -> _Part:
+    def _cache(self, node: Node, selection: Selection, upstream: Part) -> Part:
         """Caches a share apart from the user's cache, which must hold all elements."""
         file = requested_file(node.dataset)
         if file:
@@ -265,7 +241,7 @@ class _Splitter:
             cache_files=(*upstream.cache_files, file) if file else upstream.cache_files,
         )
 
-    def _batches(self, batching: Batching, selection: Selection) -> _Part:
+    def _batches(self, batching: Batching, selection: Selection) -> Part:
         node = self._batch
         if batching.size is None and (selection.is_positional or not self._makes_shards):
             raise CannotSplitError(Unsplit.RAMPED_BATCHES)
@@ -302,10 +278,10 @@ class _Splitter:
             return ramp.batch(samples, lambda size: tf.maximum(local_size(size), 1))
         return batching.like_original(samples, local_size(batching.size))
 
-    def _buckets(self, node: Node, selection: Selection) -> _Part:
+    def _buckets(self, node: Node, selection: Selection) -> Part:
         """Buckets separate neighbors anyway, so a shuffle of the files is enough."""
         if not any(other.kind == "shuffle" for other in node.walk()):
-            return _select(node, selection)
+            return select(node, selection)
         if nodes.drops_remainder(node.dataset) or self._filters_batches:
             raise CannotSplitError(Unsplit.BUCKET_REMAINDERS)
         of_samples = Selection(selection.index, selection.runs, is_free=True, shuffles=True)
@@ -315,10 +291,10 @@ class _Splitter:
         buckets = reapply(node, samples.dataset, stream=self._world.rank)
         return samples._replace(dataset=buckets, is_exact=False, is_reordered=True)
 
-    def _zip(self, node: Node, selection: Selection) -> _Part:
+    def _zip(self, node: Node, selection: Selection) -> Part:
         others = nodes.without_seeds(node)
         if not others:
-            return _select(node, selection)
+            return select(node, selection)
         if len(others) > 1:
             selection = selection.within(int(node.dataset.cardinality()))
             if not all(map(nodes.is_indexed, others)):
@@ -337,145 +313,16 @@ class _Splitter:
         joined = _joined(reapply(node, *inputs), list(parts.values()))
         return joined._replace(repeats=parts[others[0]].repeats)
 
-    def _concatenate(self, node: Node, selection: Selection) -> _Part:
+    def _concatenate(self, node: Node, selection: Selection) -> Part:
         parts = [self._split(upstream, selection) for upstream in node.inputs]
         if any(part.repeats for part in parts):
             raise CannotSplitError(Unsplit.ENDLESS_INPUT)
         joined = _joined(reapply(node, *(part.dataset for part in parts)), parts)
         return joined._replace(is_exact=False, is_reordered=True)
 
-    def _read_files(self, node: Node, selection: Selection) -> _Part:
-        """Splits the input of a `flat_map` into groups, whose ranks split its records."""
-        ops = operations(node.dataset)
-        if any(op.type == "RepeatDataset" for op in ops):
-            # Endless inputs are mixed in equal parts, whichever rank has how many.
-            return _select(node, selection)
-        count = len(selection.runs)
-        groups = self._count_groups(node, selection)
-        if groups == count:
-            return self._read_group(node, selection, groups)
-        if has_state(node.dataset) or any(map(nodes.may_reorder, ops)):
-            is_generator = safety.reads_generator(node)
-            raise CannotSplitError(Unsplit.GENERATOR if is_generator else Unsplit.FEW_FILES)
-        specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
-        has_names = any(spec.dtype == tf.string or spec.dtype.is_integer for spec in specs)
-        if node.kind == "unbatch" or not has_names or (groups == 1 and is_repeatable(node.dataset)):
-            return _select(node, selection)._replace(readers_per_file=count)
-        return self._read_group(node, selection, groups)
 
-    def _count_groups(self, node: Node, selection: Selection) -> int:
-        """Returns into how many groups files can be split, so that each mixes as all of them do.
-
-        One process mixes the files that it has open, and the records in its shuffle buffer. A group
-        needs twice as many of each, or it would hold the same few classes for good. Of 64 files
-        with 1,000 records each, 4 open and 8,000 buffered, 4 groups get 16,000 records each; 8
-        would get too few, so on 8 ranks each file has two readers.
-        """
-        cycle = int(getattr(node.dataset, "_cycle_length", 1))
-        if cycle == tf.data.AUTOTUNE:
-            cycle = os.cpu_count() or 1
-        # Without a shuffle, a rank makes whole batches, from as many files as one process.
-        min_files = cycle * (2 if selection.buffered and cycle > 1 else 1)
-        num_files = nodes.count_files(node.inputs[0])
-        # If the ranks list other files, the first step says so.
-        if math.isinf(selection.buffered) or len(set(self._of_ranks(num_files or 0))) > 1:
-            return 1
-        for groups in file_groups(num_files, len(selection.runs)):
-            files = self._files_of_group(node, selection, groups).dataset
-            has_enough = _has_at_least(files, min_files) and _has_at_least(
-                self._records_of(node, files, None), int(2 * selection.buffered)
-            )
-            if all(self._of_ranks(int(has_enough))):
-                return groups
-        return 1
-
-    def _of_ranks(self, value: int) -> list[int]:
-        return self._gather("split files", value) if self._gather else [value]
-
-    def _files_of_group(self, node: Node, selection: Selection, groups: int) -> _Part:
-        (files,) = node.inputs
-        count = nodes.count_files(files)
-        # Consecutive files mix as in one process. A shuffle of the files makes the choice random.
-        sizes = map(len, np.array_split(np.arange(count), groups)) if count else (1,) * groups
-        of_files = Selection(
-            selection.index % groups,
-            tuple(sizes),
-            is_free=True,
-            shuffles=not count,
-            buffered=0 if count else selection.buffered,
-            may_fail=selection.may_fail,
-        )
-        return self._split(files, of_files)
-
-    def _read_group(self, node: Node, selection: Selection, groups: int) -> _Part:
-        files = self._files_of_group(node, selection, groups)
-        readers = len(selection.runs) // groups
-        of_records = Selection(selection.index // groups, (1,) * readers, shuffles=True)
-        return files._replace(
-            dataset=self._records_of(node, files.dataset, of_records if readers > 1 else None),
-            is_exact=False,
-            is_reordered=True,
-            shared=(*files.shared, node) if readers > 1 else files.shared,
-            readers_per_file=max(readers, files.readers_per_file),
-        )
-
-    def _records_of(
-        self, node: Node, files: tf.data.Dataset, selection: Selection | None
-    ) -> tf.data.Dataset:
-        rank = self._world.rank
-        if selection is None:
-            return reapply(node, files, stream=rank)
-
-        def own_records(file: object) -> tf.data.Dataset:
-            # The turns depend on the file, and not on its position, which each rank shuffles.
-            return take_turns(call_mapped(node.dataset, file), selection, _offset_of(file))
-
-        return interleave_like(node, files, own_records)
-
-
-def _select(node: Node, selection: Selection) -> _Part:
-    """Takes a rank's elements from a dataset that all ranks have."""
-    dataset = node.dataset
-    length = int(dataset.cardinality())
-    if length == 1 and len(selection.runs) > 1:
-        raise CannotSplitError(Unsplit.ONE_ELEMENT)
-    if not node.inputs and nodes.is_indexed(node) and not selection.is_streamed:
-        count = max((selection.within(length).stop or 0) - selection.start, 0)
-        indices = own_indices(count, selection.runs, selection.index, shuffles=selection.shuffles)
-        own = gather(node, selection.start + indices)
-        return _Part(own, is_exact=True, is_reordered=selection.shuffles)
-
-    upstream = list(node.walk())
-    if any(map(safety.reads_generator, upstream)):
-        raise CannotSplitError(Unsplit.GENERATOR)
-    if node.kind in (*BATCHES, "repeat", "shuffle") and any(n.kind == "map" for n in upstream):
-        # The default can shard that map.
-        raise CannotSplitError(Unsplit.MAP_BEFORE_POSITION, node.kind)
-    reasons = [other.why_global() for other in upstream if other.kind == "cache"]
-    if any(reason and reason.cause is Unsharded.CACHE_FILE for reason in reasons):
-        raise CannotSplitError(Unsplit.VARYING_ORDER, "cache")
-    if any(other.kind == "ignore_errors" for other in upstream):  # it may drop more on one host
-        raise CannotSplitError(Unsplit.VARYING_ORDER, "ignore_errors")
-    if not is_repeatable(dataset):
-        name = "sample_from_datasets" if node.kind == "directed_interleave" else node.kind
-        raise CannotSplitError(Unsplit.VARYING_ORDER, name)
-    if selection.stop is not None:
-        dataset = dataset.take(selection.stop)
-    own = take_turns(dataset.skip(selection.start), selection)
-    return _Part(own, not selection.shuffles, selection.shuffles, shared=(node,))
-
-
-def _offset_of(file: object) -> tf.Tensor:
-    """Hashes what all hosts share of a reader's input: integers, and names without folders."""
-    parts = [
-        tf.strings.regex_replace(part, "(?s)^.*/", "") if part.dtype == tf.string else part
-        for part in tf.nest.flatten(file, expand_composites=True)
-    ]
-    return fingerprint_of(parts)
-
-
-def _joined(dataset: tf.data.Dataset, parts: list[_Part]) -> _Part:
-    return _Part(
+def _joined(dataset: tf.data.Dataset, parts: list[Part]) -> Part:
+    return Part(
         dataset,
         is_exact=all(part.is_exact for part in parts),
         is_reordered=any(part.is_reordered for part in parts),
@@ -485,7 +332,7 @@ def _joined(dataset: tf.data.Dataset, parts: list[_Part]) -> _Part:
     )
 
 
-def _constant_facts(chain: Node, part: _Part) -> Facts:
+def _constant_facts(chain: Node, part: Part) -> Facts:
     facts = facts_of(chain.dataset)
     facts.pop("first numbers", None)  # steps compare floats, with a tolerance
     # Within a rank's own share, the order may depend on its host.
@@ -494,13 +341,3 @@ def _constant_facts(chain: Node, part: _Part) -> Facts:
     ):
         facts.pop("cores", None)
     return {**facts, "arrays": checksum_of_arrays(chain.dataset)}
-
-
-def _has_at_least(dataset: tf.data.Dataset, count: int) -> bool:
-    if count <= 0 or int(dataset.cardinality()) >= count:
-        return True
-    try:
-        marks = dataset.map(no_autograph(lambda *_: True)).take(count).batch(count)
-        return any(len(batch) == count for batch in marks)
-    except tf.errors.OpError:  # the first step reports it, unless the pipeline ignores it
-        return False

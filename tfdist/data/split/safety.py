@@ -7,6 +7,7 @@ from tfdist.data.datasets.chain import (
     graphs_of,
     has_random_ops,
     has_reproducible_draws,
+    is_parallel,
     kind_of,
     operations,
     sources,
@@ -52,12 +53,20 @@ def reads_generator(node: Node) -> bool:
 
 
 def _check_python(node: Node, *, is_batched: bool) -> None:
-    """Python code that gets a sample or its path works on that; one that gets a step may not."""
+    """Refuses Python code that may keep a position, which all ranks would begin at the start.
+
+    With `num_parallel_calls`, a script states that the order of the calls does not matter. That
+    holds for a queue too, so the function must also get more than the number of a step.
+    """
     specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
     max_rank = 1 if is_batched else 0
-    if all(
+    gets_step = all(
         spec.dtype in (tf.int32, tf.int64) and (spec.shape.rank or 0) <= max_rank for spec in specs
-    ):
-        if reads_generator(node):
+    )
+    if reads_generator(node):  # each element starts a new one
+        if gets_step:
             raise CannotSplitError(Unsplit.GENERATOR)
+    elif gets_step:
         raise CannotSplitError(Unsplit.PYTHON_READER, node.kind)
+    elif not is_parallel(node.dataset):
+        raise CannotSplitError(Unsplit.SEQUENTIAL_PYTHON, node.kind)

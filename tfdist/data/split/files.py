@@ -1,0 +1,146 @@
+"""Splits a reader by its files where they mix as well, and otherwise by their records."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.cluster.world import World
+from tfdist.data.causes import Unsplit
+from tfdist.data.datasets.chain import (
+    call_mapped,
+    has_state,
+    is_repeatable,
+    operations,
+)
+from tfdist.data.datasets.rebuild import no_autograph
+from tfdist.data.datasets.table import interleave_like, reapply
+from tfdist.data.fingerprint import fingerprint_of
+from tfdist.data.sharding_plan import Node
+from tfdist.data.split import caches, nodes, safety
+from tfdist.data.split.part import Part, select
+from tfdist.data.split.selection import Selection, take_turns
+from tfdist.data.split.share import CannotSplitError
+from tfdist.plans.samples import file_groups
+
+
+class FileSplitter:
+    """Splits `flat_map` and the like; `split` returns a share of the list of files."""
+
+    def __init__(
+        self, world: World, gather: caches.Gather | None, split: Callable[[Node, Selection], Part]
+    ) -> None:
+        self._world = world
+        self._gather = gather
+        self._split = split
+
+    def read(self, node: Node, selection: Selection) -> Part:
+        """Splits the input of a `flat_map` into groups, whose ranks split its records."""
+        ops = operations(node.dataset)
+        if any(op.type == "RepeatDataset" for op in ops):
+            # Endless inputs are mixed in equal parts, whichever rank has how many.
+            return select(node, selection)
+        count = len(selection.runs)
+        groups = self._count_groups(node, selection)
+        if groups == count:
+            return self._read_group(node, selection, groups)
+        if has_state(node.dataset) or any(map(nodes.may_reorder, ops)):
+            is_generator = safety.reads_generator(node)
+            raise CannotSplitError(Unsplit.GENERATOR if is_generator else Unsplit.FEW_FILES)
+        specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
+        has_names = any(spec.dtype == tf.string or spec.dtype.is_integer for spec in specs)
+        if node.kind == "unbatch" or not has_names or (groups == 1 and is_repeatable(node.dataset)):
+            return select(node, selection)._replace(readers_per_file=count)
+        return self._read_group(node, selection, groups)
+
+    def _count_groups(self, node: Node, selection: Selection) -> int:
+        """Returns into how many groups files can be split, so that each mixes as all of them do.
+
+        One process mixes the files that it has open, and the records in its shuffle buffer. A group
+        needs twice as many of each, or it would hold the same few classes for good. Of 64 files
+        with 1,000 records each, 4 open and 8,000 buffered, 4 groups get 16,000 records each; 8
+        would get too few, so on 8 ranks each file has two readers.
+        """
+        cycle = int(getattr(node.dataset, "_cycle_length", 1))
+        if cycle == tf.data.AUTOTUNE:
+            cycle = os.cpu_count() or 1
+        # Without a shuffle, a rank makes whole batches, from as many files as one process.
+        min_files = cycle * (2 if selection.buffered and cycle > 1 else 1)
+        num_files = nodes.count_files(node.inputs[0])
+        # If the ranks list other files, the first step says so.
+        if math.isinf(selection.buffered) or len(set(self._of_ranks(num_files or 0))) > 1:
+            return 1
+        for groups in file_groups(num_files, len(selection.runs)):
+            files = self._files_of_group(node, selection, groups).dataset
+            has_enough = _has_at_least(files, min_files) and _has_at_least(
+                self._records_of(node, files, None), int(2 * selection.buffered)
+            )
+            if all(self._of_ranks(int(has_enough))):
+                return groups
+        return 1
+
+    def _of_ranks(self, value: int) -> list[int]:
+        return self._gather("split files", value) if self._gather else [value]
+
+    def _files_of_group(self, node: Node, selection: Selection, groups: int) -> Part:
+        (files,) = node.inputs
+        count = nodes.count_files(files)
+        # Consecutive files mix as in one process. A shuffle of the files makes the choice random.
+        sizes = map(len, np.array_split(np.arange(count), groups)) if count else (1,) * groups
+        of_files = Selection(
+            selection.index % groups,
+            tuple(sizes),
+            is_free=True,
+            shuffles=not count,
+            buffered=0 if count else selection.buffered,
+            may_fail=selection.may_fail,
+        )
+        return self._split(files, of_files)
+
+    def _read_group(self, node: Node, selection: Selection, groups: int) -> Part:
+        files = self._files_of_group(node, selection, groups)
+        readers = len(selection.runs) // groups
+        of_records = Selection(selection.index // groups, (1,) * readers, shuffles=True)
+        return files._replace(
+            dataset=self._records_of(node, files.dataset, of_records if readers > 1 else None),
+            is_exact=False,
+            is_reordered=True,
+            shared=(*files.shared, node) if readers > 1 else files.shared,
+            readers_per_file=max(readers, files.readers_per_file),
+        )
+
+    def _records_of(
+        self, node: Node, files: tf.data.Dataset, selection: Selection | None
+    ) -> tf.data.Dataset:
+        rank = self._world.rank
+        if selection is None:
+            return reapply(node, files, stream=rank)
+
+        def own_records(file: object) -> tf.data.Dataset:
+            # The turns depend on the file, and not on its position, which each rank shuffles.
+            return take_turns(call_mapped(node.dataset, file), selection, _offset_of(file))
+
+        return interleave_like(node, files, own_records)
+
+
+def _offset_of(file: object) -> tf.Tensor:
+    """Hashes what all hosts share of a reader's input: integers, and names without folders."""
+    parts = [
+        tf.strings.regex_replace(part, "(?s)^.*/", "") if part.dtype == tf.string else part
+        for part in tf.nest.flatten(file, expand_composites=True)
+    ]
+    return fingerprint_of(parts)
+
+
+def _has_at_least(dataset: tf.data.Dataset, count: int) -> bool:
+    if count <= 0 or int(dataset.cardinality()) >= count:
+        return True
+    try:
+        marks = dataset.map(no_autograph(lambda *_: True)).take(count).batch(count)
+        return any(len(batch) == count for batch in marks)
+    except tf.errors.OpError:  # the first step reports it, unless the pipeline ignores it
+        return False
