@@ -6,6 +6,7 @@
 tfdist    over MPI                         jax       Keras on JAX with DataParallel
 sharded   tfdist with shard_optimizer      ddp       PyTorch DDP
 by-hand   a minimal loop, for the MLPs     horovod   Horovod with Keras 2
+import    the script of `horovod` on tfdist.horovod, over MPI
 
 `-xla` compiles the step, and `-10g` runs on two test hosts at 10 Gbit/s, which needs root. A side
 brings its baseline with it. On one host, each peer also alternates with tfdist at the model's
@@ -188,6 +189,8 @@ class ModelRun:
     def _prepare(self, side: str) -> bool:
         """Starts and warms up a side's job unless it exists; returns whether it works."""
         if side not in self._jobs and side not in self._failed:
+            if SIDES[side].method == "horovod":  # its cycle time depends on the plain step
+                self._prepare(SIDES[side].baseline)
             with self._recording_failure(side):
                 job = self._jobs[side] = self._start(side)
                 # JAX may compile its second step again, and DDP rebuilds its buckets in it.
@@ -265,7 +268,9 @@ def plan_groups(names: list[str], faster: str | None) -> list[list[tuple[str, st
             continue
         group = groups.setdefault((side.framework, side.xla), [])
         group.append((side.baseline, name) if side.method == "by-hand" else (name, side.baseline))
-        if faster and is_peer and side.hosts == 1:
+        if side.method == "import":
+            group.append((name, "horovod-unfused"))
+        elif faster and is_peer and side.hosts == 1:
             group.append((name, faster))
     return list(groups.values())
 

@@ -12,6 +12,7 @@ from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wants_local
+from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist._compat.variables import copies, first_copy
 from tfdist.arguments import check_known, check_number
@@ -125,6 +126,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         check_number(
             "max_skipped_steps", max_skipped_steps, lambda n: n >= 1, "an integer of 1 or more"
         )
+        check_wrappable(inner_optimizer)
         if scales_loss(inner_optimizer):
             raise UnsupportedError(
                 "`inner_optimizer` already scales the loss: remove its LossScaleOptimizer or "

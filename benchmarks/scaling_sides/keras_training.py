@@ -1,5 +1,6 @@
 """Trains a Keras model until the process is ended."""
 
+import importlib
 import itertools
 import math
 
@@ -9,6 +10,11 @@ import numpy as np
 from scaling_sides import keras_models, workloads
 from scaling_sides.sides import Side
 from scaling_sides.turns import Turns
+
+HOROVOD_MODULES = {
+    "horovod": "horovod.tensorflow.keras",
+    "import": "tfdist.horovod.tensorflow.keras",
+}
 
 
 class TakeTurns(keras.callbacks.Callback):
@@ -56,13 +62,13 @@ def disable_thread_spinning() -> None:
 
 def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
     model = keras_models.build(name)
-    optimizer = horovod_adam(side) if side.method == "horovod" else keras_models.adam()
+    optimizer = horovod_adam(side) if side.method in HOROVOD_MODULES else keras_models.adam()
     model.compile(optimizer, keras_models.loss_function(), jit_compile=side.xla)
     if side.xla and not model.jit_compile:
         raise RuntimeError(f"Keras does not compile {name}.")
 
     batch_size = workloads.WORKLOADS[name].batch_size
-    if side.method in ("plain", "horovod"):
+    if side.method in ("plain", *HOROVOD_MODULES):
         arrays = workloads.samples(name, rank)
         batch_size //= workloads.RANKS
     else:
@@ -73,8 +79,7 @@ def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
 
 def horovod_adam(side: Side):
     """All ranks have the same seed, so no broadcast is needed."""
-    import horovod.tensorflow.keras as hvd
-
+    hvd = importlib.import_module(HOROVOD_MODULES[side.method])
     hvd.init()
     # Horovod fails on a group of both dense and sparse gradients.
     groups = 1 if side.is_fused else None

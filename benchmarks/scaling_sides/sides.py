@@ -41,6 +41,8 @@ SIDES = {
     "horovod-10g": Side("keras2", "horovod", "plain-keras2", hosts=2),
     "horovod-unfused": Side("keras2", "horovod", "plain-keras2", is_fused=False),
     "horovod-10g-unfused": Side("keras2", "horovod", "plain-keras2", hosts=2, is_fused=False),
+    # Horovod's script with `tfdist.` before its import, and default arguments.
+    "import": Side("keras2", "import", "horovod", is_fused=False),
     # For default_launch.py.
     "default": Side("tensorflow", "tfdist", is_pinned=False, is_default=True),
     "default-xla": Side("tensorflow", "tfdist", xla=True, is_pinned=False, is_default=True),

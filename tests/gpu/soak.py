@@ -16,8 +16,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.gpu.endurance import assert_level, check_path, PATHS, TIMEOUT_S
-from tests.gpu.launch import visible_gpus
+from tests.gpu.endurance import assert_level, check_path, PATHS, TIMEOUT_S, TWO_RANKS
+from tests.gpu.launch import on_gpus, visible_gpus
+from tests.horovod_api import long_training
 from tests.support.harness import launch_environ, skip_unless_installed
 from tests.support.preloaded import preloaded, Process
 from tfdist.cli.selftest.endurance import FULL, Length
@@ -73,3 +74,11 @@ def test_imagenet(launcher, tmp_path, record_property):
 @pytest.mark.parametrize("name", PATHS)
 def test_path(name, tmp_path, record_property):
     check_path(name, LENGTH, tmp_path, record_property)
+
+
+def test_hvd_script(tmp_path, record_property):
+    start_s = time.monotonic()
+    samples_by_rank = on_gpus(
+        TWO_RANKS, long_training.train, LENGTH, str(tmp_path), timeout_s=TIMEOUT_S, is_traced=False
+    )
+    assert_level(samples_by_rank, LENGTH, time.monotonic() - start_s, record_property)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import tensorflow as tf
 from tensorflow.python.eager import context
 
-from tfdist.cluster.driver import accessible_gpus
+from tfdist.cluster.driver import accessible_gpus, has_driver
 from tfdist.cluster.topology import device_share
 from tfdist.errors import InvalidArgumentError
 
@@ -40,6 +40,15 @@ def default_devices() -> list[str]:
 def has_started() -> bool:
     """Returns whether TensorFlow has created its devices, after which they cannot be configured."""
     return context.context()._context_handle is not None
+
+
+def may_find_gpus() -> bool:
+    """Returns whether TensorFlow may find GPUs. Asking it would fix CUDA_VISIBLE_DEVICES."""
+    if context.context()._physical_devices is not None:  # it has looked already
+        return bool(tf.config.list_physical_devices("GPU"))
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return False
+    return tf.test.is_built_with_rocm() or (tf.test.is_built_with_cuda() and has_driver())
 
 
 def gpu_identity() -> str:

@@ -3,6 +3,7 @@
 TensorFlow is not asked, since it would take their memory.
 """
 
+import ctypes
 import os
 import pathlib
 from collections.abc import Mapping
@@ -26,6 +27,15 @@ def accessible_gpus() -> list[str]:
             continue
         names.append(path.name)
     return names
+
+
+def has_driver() -> bool:
+    """Returns whether CUDA's driver library is installed. Loading it does not initialize it."""
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    return True
 
 
 def expects_gpus(environ: Mapping[str, str]) -> bool:

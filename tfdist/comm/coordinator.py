@@ -19,7 +19,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.settings import differences
 from tfdist.cluster.uncaught import announce_exception
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, terms
+from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, SAME_STEPS, terms
 from tfdist.comm.health.monitor import Monitor, Wait
 from tfdist.errors import RankMismatchError
 
@@ -67,6 +67,7 @@ class Coordinator:
 
     Attributes:
         is_elastic: Whether the other ranks continue when one has failed.
+        advice: How the error for different purposes begins.
         has_join_request: Whether a worker has asked this rank to join.
         has_join_requests: Whether a worker had asked any rank, as of the last barrier.
         is_preempted: Whether a signal has asked this rank to stop.
@@ -88,6 +89,7 @@ class Coordinator:
     def __init__(self, control: ControlPlane, *, is_elastic: bool = False) -> None:
         self._control = control
         self.is_elastic = is_elastic
+        self.advice = SAME_STEPS
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
         self._peer_has_left = False
@@ -364,7 +366,7 @@ class Coordinator:
             self._peer_has_left = bool(left.any()) and not stays
             if (left != stayed).any() or not left.any():
                 self._is_closed = True
-            raise mismatch(texts, left)
+            raise mismatch(texts, left, self.advice)
         if not are_equal(sums[5:], num_fingerprints):
             facts = self.gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")

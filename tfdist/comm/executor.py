@@ -2,9 +2,11 @@
 
 import collections
 import contextlib
+import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Sequence
+from copy import copy as shallow_copy
 from typing import TypeVar
 
 import numpy as np
@@ -370,6 +372,17 @@ class Executor(Sequencer):
         if isinstance(reducer, BackgroundReducer):
             return reducer
         return BackgroundReducer(BlockingAllReduce(self._backend.host))
+
+    def with_compression(self, compression: str) -> "Executor":
+        """Returns an executor that compresses gradients, and shares this one's order of messages.
+
+        This is a collective: every rank must call it. Each must have only one device.
+        """
+        other = shallow_copy(self)
+        other.factory = dataclasses.replace(self.factory, compression=compression)
+        other._compressed_reducer = other.factory.compressed(self._exact_reducer)
+        other.compresses = other._compressed_reducer is not self._exact_reducer
+        return other
 
     def _are_small(self, values: list[Copies]) -> bool:
         sent = [tf.TensorSpec(first.shape, self._wire_dtype(first.dtype)) for first, *_ in values]

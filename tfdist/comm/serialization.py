@@ -10,6 +10,7 @@ the rest   the contents of arrays and bytes, in the order of the JSON
 ```
 """
 
+import argparse
 import collections
 import datetime
 import json
@@ -61,6 +62,11 @@ _CODECS = {
         collections.OrderedDict,
         lambda value: value.items(),
         lambda *items: collections.OrderedDict(items),
+    ),
+    "Namespace": Codec(
+        argparse.Namespace,
+        lambda value: vars(value).items(),
+        lambda *items: argparse.Namespace(**dict(items)),
     ),
     "Counter": Codec(
         collections.Counter, dict.items, lambda *items: collections.Counter(dict(items))

@@ -14,7 +14,7 @@ from typing import Literal
 
 import tensorflow as tf
 
-from tfdist.comm.comparison import NORM_MASK
+from tfdist.comm.comparison import NORM_MASK, NORM_SHIFT
 from tfdist.comm.process_group import EVEN
 from tfdist.data.diagnosis import NUMBER_BITS
 
@@ -60,7 +60,9 @@ def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start")
 
     norms = [tf.math.reduce_euclidean_norm(tf.cast(tensor[:1], tf.float64)) for tensor in floats]
     # The mask selects 4 bits of the exponent, and the 12 most significant bits of the fraction.
-    return _without_norm(fingerprint) + _norm(tf.bitcast(tf.add_n(norms), tf.int64))
+    bits = _norm(tf.bitcast(tf.add_n(norms), tf.int64))
+    # They are all zero for a norm of 0 or 2, but zero stands for no norm.
+    return _without_norm(fingerprint) + tf.maximum(bits, 1 << NORM_SHIFT)
 
 
 def zipped(fingerprints: list[tf.Tensor]) -> tf.Tensor:

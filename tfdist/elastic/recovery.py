@@ -105,6 +105,10 @@ class ElasticRecovery(ScriptProgress):
         )
         self._residuals = Residuals(runner, self.members, self._control)
 
+    @property
+    def size(self) -> int:
+        return self._group.global_world.size
+
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
         variables = functools.partial(training_variables_of, model)

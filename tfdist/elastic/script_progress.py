@@ -27,6 +27,7 @@ class ScriptProgress(Recovery, abc.ABC):
         self._published = Published(members)
         self.skips_fit = False
         self.num_retraces = 0
+        self._earlier_size = 0
         self._num_fits = 0
         self._num_shared = 0
         self._prepared = 0
@@ -35,6 +36,15 @@ class ScriptProgress(Recovery, abc.ABC):
     @property
     def is_joining(self) -> bool:
         return self.members.is_joining
+
+    @property
+    def earlier_size(self) -> int:
+        return self._earlier_size
+
+    @property
+    @abc.abstractmethod
+    def size(self) -> int:
+        """The current number of ranks."""
 
     @abc.abstractmethod
     def join(self, model: keras.Model) -> None:
@@ -49,6 +59,7 @@ class ScriptProgress(Recovery, abc.ABC):
         if self.is_joining:
             set_seed_state(self._published.ask("start"))
         self._published.publish("start", get_seed_state())
+        self._earlier_size = int(self._published.share("first size", b"%d" % self.size))
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:
         compares = self.is_joining and not self.skips_fit
@@ -71,10 +82,11 @@ class ScriptProgress(Recovery, abc.ABC):
         """
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
-            self._published.publish(name, dumps((position, get_seed_state())), replaces=False)
+            message = dumps((position, get_seed_state(), self.size))
+            self._published.publish(name, message, replaces=False)
             return
-        position, seeds = cast(
-            tuple[tuple[object, ...], bytes], loads(self._published.share(name, b""))
+        position, seeds, self._earlier_size = cast(
+            tuple[tuple[object, ...], bytes, int], loads(self._published.share(name, b""))
         )
         if position:
             resume(*position)

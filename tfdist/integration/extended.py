@@ -31,6 +31,7 @@ from tfdist.data.split.sources import split_dataset
 from tfdist.integration.fit.earlier_models import foreign_variable_error
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
+from tfdist.integration.late_settings import patch_late_settings
 from tfdist.integration.losses.gradients import patch_optimizers
 from tfdist.integration.outside.other_strategies import patch_mixed_strategies
 from tfdist.integration.outside.primary import (
@@ -92,6 +93,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self._default_device = None
         patch_replica_context()
         patch_cond()
+        patch_late_settings()
         patch_loaded_functions()
         patch_mixed_strategies()
         if len(devices) > 1:
@@ -103,9 +105,18 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return self.group.active_world
 
     @property
+    def size_for_script(self) -> int:
+        """The number of ranks; on a worker that has yet to join, what the job's script saw here."""
+        if self.group.is_joining and current_call() is None and self.runner.context.step is None:
+            return self.runner.recovery.earlier_size or self._world.size
+        return self._world.size
+
+    @property
     def _num_replicas_in_sync(self) -> object:
         step = self.runner.context.step
         replicas = self._world.num_replicas
+        if self.group.is_joining:
+            replicas = self.size_for_script * self._world.num_local
         is_in_step = step is not None and tf.distribute.get_replica_context() is not None
         if self.runner.options.partition_steps == "always":
             if is_tracing_globally():
@@ -348,6 +359,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return update_primary(var, fn, args, kwargs, group)
         if not isinstance(var, tf.distribute.DistributedValues):
             raise foreign_variable_error(var.name)
+        if self.runner.context.step is None:
+            self.runner.initial_values.record_assignment(var)
         if not self.group.is_serial or self.runner.context.step is None or is_sharded(var):
             return super()._update(var, fn, args, kwargs, group)
         with after_previous_update(var):

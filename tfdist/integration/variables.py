@@ -125,6 +125,9 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         value = tf.cast(tf.convert_to_tensor(value), self.dtype)
         result = super().assign(value, *args, **kwargs)
         self.distribute_total(value)
+        runner = self._distribute_strategy.extended.runner
+        if runner.context.step is None:
+            runner.initial_values.record_assignment(self)
         return result
 
     def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:

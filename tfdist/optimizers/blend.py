@@ -15,6 +15,7 @@ from tfdist._compat.optimizers.capabilities import (
     scales_loss,
     wants_local,
 )
+from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.learning_rate import rate_variable
 from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Gradient
@@ -71,6 +72,7 @@ class Blend(Wrapper):
         name: str = "Blend",
     ) -> None:
         for optimizer in (first, second):
+            check_wrappable(optimizer)
             reasons = {
                 "put accumulation outside, as in GradientAccumulation(Blend(first, second), "
                 "steps)": accumulates(optimizer),

@@ -6,6 +6,7 @@ import gc
 import logging
 import re
 import weakref
+from collections.abc import Iterable
 
 import numpy as np
 import tensorflow as tf
@@ -111,12 +112,46 @@ class InitialValues:
         self.undistributed = UndistributedUpdates(group)
         self._has_warned = False
         self._new: list[weakref.ref[tf.Variable]] = []
+        self._assigned_metrics = weakref.WeakValueDictionary[int, tf.Variable]()
+        self._assigned_others = weakref.WeakValueDictionary[int, tf.Variable]()
 
     def add(self, variable: tf.Variable) -> None:
         # `tf.train.Checkpoint` creates it when it saves or restores.
         is_save_counter = variable.name.startswith("save_counter")
         if self._group.active_world.has_peers and not is_save_counter:
             self._new.append(weakref.ref(variable))
+
+    def record_assignment(self, variable: tf.Variable) -> None:
+        """Notes that this rank assigns a variable between steps, which others may not do."""
+        world = self._group.global_world
+        # A worker that joins has run other parts of the script than the rest.
+        if world.size == 1 or world.is_elastic or not tf.executing_eagerly():
+            return
+        if total_of(variable) is not None:
+            self._assigned_metrics[id(variable)] = variable
+        elif current_call() is None:  # Keras's methods compare the weights themselves
+            self._assigned_others[id(variable)] = variable
+
+    def take_assigned_metrics(self, variables: Iterable[tf.Variable]) -> list[int]:
+        """Returns the indices of those that were assigned, and forgets that they were."""
+        assigned = self._assigned_metrics
+        if not assigned:
+            return []
+        return [i for i, one in enumerate(variables) if assigned.pop(id(one), None) is not None]
+
+    def take_assigned_others(self) -> list[str]:
+        """Returns the names of the other shared variables that were assigned, and forgets them."""
+        if not self._assigned_others:
+            return []
+        private = {id(reference()) for reference in self._new}
+        shared = [one for key, one in self._assigned_others.items() if key not in private]
+        self._assigned_others.clear()
+        return list(map(_portable_name, replicated(shared)))
+
+    def _forget_assignments(self, variables: list[tf.Variable]) -> None:
+        for key in map(id, variables):
+            self._assigned_metrics.pop(key, None)
+            self._assigned_others.pop(key, None)
 
     def broadcast_new(self) -> None:
         """Broadcasts rank 0's values of the variables that were created since the last call."""
@@ -201,6 +236,7 @@ class InitialValues:
         if rate is not None and not any(variable is rate for variable in variables):
             variables = [*variables, rate]
         variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
+        self._forget_assignments(variables)
         rates = [variable for variable in variables if variable is rate]
         rest = [variable for variable in variables if variable is not rate]
         max_words = None if is_thorough else _COMPARED
@@ -264,6 +300,7 @@ class InitialValues:
         `on_devices` avoids host memory but sends more, which would slow down sync policies.
         """
         self.undistributed.forget(variables)
+        self._forget_assignments(variables)
         variables = replicated(variables)
         if self._group.active_world.size == 1 or not variables:
             return

@@ -172,6 +172,11 @@ class Recovery(Component):
         return False
 
     @property
+    def earlier_size(self) -> int:
+        """On a joining worker, the job's size when it was at this point of the script; else 0."""
+        return 0
+
+    @property
     def num_committed(self) -> int:
         """How many operations all ranks have finished, where that is counted."""
         return 0

@@ -130,6 +130,11 @@ class StepExecution:
             step.comparison.record(planned.trace.graph.get_operations())
         step.averages = False  # the replicas' gradients are terms of a sum
         runner.has_global_outputs = True
+        # Such a step never sees a replica's own part. Keras resets its metrics on all ranks, so its
+        # own step is spared the writes, and in an elastic job another rank may become rank 0.
+        step.moves_metrics_to_chief = (step.is_custom or not step.is_keras_step) and not (
+            runner.group.in_local_step or runner.inputs.shards_may_change
+        )
         arguments = (self._shards, self._kwargs)
         count_shards(step, arguments, runner.group, runner.sync)  # the step's barrier
         with after_barrier(arguments, runner.group):

@@ -140,7 +140,13 @@ def _store(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) ->
             del step.written[id(variable)]
             continue
         if variable.aggregation == _SUM:
-            variable.tfdist_total.assign(value)
+            if step.comparison is not None:
+                step.comparison.metrics[id(variable)] = variable
+                step.comparison.are_metrics_on_chief = step.moves_metrics_to_chief
+            if step.moves_metrics_to_chief:
+                variable.distribute_total(value)
+            else:
+                variable.tfdist_total.assign(value)
             continue
         per_device = copies_of(value) or itertools.repeat(value)
         for copy, own in zip(variable.values, per_device, strict=False):

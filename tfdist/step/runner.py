@@ -317,6 +317,8 @@ class StepRunner:
         )
         if self.group.in_local_step:
             self.group.round_comparison = step.comparison
+        else:
+            step.comparison.assignments = self.initial_values
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

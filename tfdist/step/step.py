@@ -40,6 +40,8 @@ class Step:
         is_per_replica: Whether it runs under the analysis of `tfdist.per_replica`.
         is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
+        moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
+            that it can reset a metric alone.
         has_read_sizes: Whether user code may have turned the local batch size, or values of the
             batch, into constants.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
@@ -74,6 +76,7 @@ class Step:
         self.is_per_replica = False
         self.is_whole_batch = False
         self.is_in_stage = False
+        self.moves_metrics_to_chief = False
         self.has_global_batch = False
         self.has_static_sizes = False
         self.has_read_sizes = False

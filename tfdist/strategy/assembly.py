@@ -34,6 +34,7 @@ from tfdist.strategy.collectives import create_executor, describe_path, Reductio
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
 from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
+from tfdist.strategy.one_api import api_in_use
 from tfdist.strategy.options import Options
 from tfdist.strategy.preflight import versions
 from tfdist.sync.base import create_deferred, eager_arguments, Sync
@@ -57,8 +58,11 @@ class Assembly(NamedTuple):
 
 def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
+    api_in_use.check_strategy()
     communicator = _connect(options)
     control, backend = communicator
+    if not backend.is_alone:
+        api_in_use.connected = "tfdist.distribute"
     prepare_devices(backend, options.devices, hide_other_gpus=options.hide_other_gpus)
     features = options.features(backend)
     # One process ignores `sync`: see below.

@@ -43,7 +43,8 @@ def check_call(
         raise UnsupportedError(
             "Pass the plain optimizer to `compile`: the strategy all-reduces the gradients, and "
             "Horovod's DistributedOptimizer would do so once more (Keras 2) or not at all (Keras "
-            "3).",
+            "3). To keep a Horovod script as it is, remove the strategy, and write `import "
+            "tfdist.horovod.tensorflow.keras as hvd`.",
             optimizer=type(model.optimizer).__name__,
         )
     if replicas > 1:

@@ -14,7 +14,7 @@ from tfdist._compat.call_stack import calling_module
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import choice, keras
 from tfdist._compat.unsupported import check_backend, check_installed_versions, check_keras_package
-from tfdist._compat.variables import finalize_layers, optimizer_variables, training_variables_of
+from tfdist._compat.variables import finalize_layers, unwrap
 from tfdist.arguments import check_known
 from tfdist.cluster.launch import is_child_of_rank
 from tfdist.cluster.topology import Topology
@@ -36,7 +36,7 @@ from tfdist.step.logs import global_metrics
 from tfdist.step.mode import Reason
 from tfdist.step.step import Batch
 from tfdist.strategy.assembly import assemble
-from tfdist.strategy.object_collectives import ObjectCollectives
+from tfdist.strategy.object_collectives import check_eager, ObjectCollectives
 from tfdist.strategy.options import method_with_arguments_of, Options
 from tfdist.strategy.preflight import Preflight
 from tfdist.strategy.reductions import (
@@ -46,6 +46,7 @@ from tfdist.strategy.reductions import (
     reduce_extremum,
     reduce_host_number,
 )
+from tfdist.strategy.script_variables import holders_in, reducible, variables_of
 
 _Value = TypeVar("_Value")
 RunOptions: TypeAlias = tf.distribute.RunOptions | None
@@ -175,7 +176,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def size(self) -> int:
         """The number of processes."""
-        return self._world.size
+        return self.extended.size_for_script
 
     @property
     def local_rank(self) -> int:
@@ -318,14 +319,16 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         if self.extended.group.global_world.rank == 0:
             print(*values, sep=sep, end=end, file=file, flush=flush)
 
-    def broadcast(self, model: keras.Model, *optimizers: keras.optimizers.Optimizer) -> None:
+    @tf.autograph.experimental.do_not_convert
+    def broadcast(self, model: object, *optimizers: keras.optimizers.Optimizer) -> None:
         """Broadcasts rank 0's current weights and optimizer state to all ranks.
 
         Call it on all ranks before a custom training loop, after rank 0 alone has loaded a
         checkpoint; `fit` does so by itself.
 
         Args:
-            model: A Keras model that was built, in this strategy's scope, on every rank.
+            model: A Keras model that was built, in this strategy's scope, on every rank. It may
+                also be a variable, layer, metric, `tf.Module` or `tf.train.Checkpoint`, or a list.
             *optimizers: Its optimizers besides the compiled one, as in a custom training loop. If
                 one trains other models too, and with Keras 2, call its `build` on all ranks first.
 
@@ -336,21 +339,30 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> optimizer = keras.optimizers.Adam()
             >>> strategy.broadcast(model, optimizer)
         """
-        for optimizer in filter(None, (getattr(model, "optimizer", None), *optimizers)):
-            # The first step would create the optimizer's variables too late for the broadcast.
+        runner = self.extended.runner
+        if self._world.has_peers:
+            check_eager("broadcast", is_in_step=runner.context.step is not None)
+        holders = holders_in([model, *optimizers])
+        models = [holder for holder in holders if isinstance(holder, keras.Model)]
+        if len(models) == 1:
+            self._build_optimizers(models[0], holders)
+        variables = variables_of(holders)
+        runner.initial_values.compare_local_copies(variables)
+        runner.initial_values.broadcast(variables)
+        runner.weights.reshard(variables)
+        for holder in holders:
+            if isinstance(holder, keras.layers.Layer):
+                finalize_layers(holder)
+
+    def _build_optimizers(self, model: keras.Model, holders: list[object]) -> None:
+        """Creates their state, which the first step would do too late for the broadcast."""
+        for optimizer in (getattr(model, "optimizer", None), *holders):
+            if not isinstance(optimizer, keras.optimizers.Optimizer):
+                continue
             if not getattr(optimizer, "built", True) and model.trainable_variables:
                 adopt(optimizer, self)
                 with self.scope():
                     optimizer.build(model.trainable_variables)
-        of_optimizers = [
-            variable for optimizer in optimizers for variable in optimizer_variables(optimizer)
-        ]
-        self.extended.runner.initial_values.compare_local_copies(
-            training_variables_of(model) + of_optimizers
-        )
-        self.extended.runner.initial_values.broadcast(training_variables_of(model) + of_optimizers)
-        self.extended.runner.weights.reshard(training_variables_of(model) + of_optimizers)
-        finalize_layers(model)
 
     def run(
         self,
@@ -426,6 +438,17 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """Reduces one value that is not nested; `caller` is the module that has called `reduce`."""
         if id(value) in self._final_results:
             return value
+        is_in_step = self.extended.runner.context.step is not None
+        if is_in_step and not tf.distribute.in_cross_replica_context():
+            raise UsageError(
+                "Remove `reduce` from the step: in `fit` and `tfdist.data_parallel`, its values "
+                "cover the global batch already. With `run`, call `reduce` on the result.",
+                reduce_op=str(getattr(reduce_op, "value", reduce_op)).upper(),
+            )
+        if self._world.has_peers and not is_in_step and not is_library_module(caller):
+            # `unwrap` would make tfdist choose a Keras package, which only its variables have done.
+            is_keras_variable = hasattr(value, "path")
+            value = reducible(unwrap(value) if is_keras_variable else value, self.extended.group)
         if self._world.has_other_replicas:
             check_numbers(value)
         if axis is not None and all(

@@ -54,12 +54,12 @@ class ObjectCollectives:
                 call=call,
             )
 
-        message = _encode(value)
+        message = encode(value)
         self._coordinator.barrier(f"call {call}")
         messages = self._coordinator.gather_texts(message)
         if self._runner.group.global_world.is_elastic and not is_running():
             messages = self._share_with_joining_workers(messages, call)
-        return [_decode(message, rank) for rank, message in enumerate(messages)]
+        return [decode(message, rank) for rank, message in enumerate(messages)]
 
     def broadcast(self, value: object, root_rank: int) -> object:
         """Returns a copy of one rank's value."""
@@ -128,14 +128,19 @@ class ObjectCollectives:
         return kept_messages.split()
 
     def _check_outside_step(self, call: str) -> None:
-        if not tf.executing_eagerly() or self._runner.context.step is not None:
-            raise UsageError(
-                "This call runs in Python between steps: move it out of the `tf.function` or step.",
-                call=call,
-            )
+        check_eager(call, is_in_step=self._runner.context.step is not None)
 
 
-def _encode(value: object) -> str:
+def check_eager(call: str, *, is_in_step: bool = False) -> None:
+    """Refuses a collective of Python in a graph, which would run it only while it is traced."""
+    if is_in_step or not tf.executing_eagerly():
+        raise UsageError(
+            "This call runs in Python between steps: move it out of the `tf.function` or step.",
+            call=call,
+        )
+
+
+def encode(value: object) -> str:
     """Serializes a value, or else the reason why that fails, so that all ranks raise alike."""
     try:
         data = dumps((value, None), TENSOR_CODECS)
@@ -144,7 +149,8 @@ def _encode(value: object) -> str:
     return base64.b64encode(data).decode()
 
 
-def _decode(message: str, rank: int) -> object:
+def decode(message: str, rank: int) -> object:
+    """Returns the value that a rank has encoded."""
     decoded = loads(base64.b64decode(message), TENSOR_CODECS)
     value, refusal = cast(tuple[object, dict[str, object] | None], decoded)
     if refusal is not None:

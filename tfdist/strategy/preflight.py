@@ -49,7 +49,7 @@ class Preflight:
             component.on_fit_begin(arguments)
         check_compatible(self._runner.features, callback_features(arguments.get("callbacks")))
         renew_input_seed()
-        if self._strategy.size > 1 and not is_per_rank(arguments.get("x")):
+        if self._runner.group.active_world.size > 1 and not is_per_rank(arguments.get("x")):
             share_seeds(self._runner.group, self._coordinator)
         for component in self._runner.components:
             component.on_fit_ready(arguments)
@@ -96,7 +96,7 @@ class Preflight:
         if runner.recovery.is_prepared():
             self._reduction_checked = True  # workers that join later do not take part in it
             return
-        if self._strategy.size == 1:
+        if self._runner.group.active_world.size == 1:
             if tf.executing_eagerly():
                 self._check_reduction(call)
             self._reduction_checked = True

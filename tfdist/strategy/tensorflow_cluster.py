@@ -20,7 +20,13 @@ def is_cluster_connected() -> bool:
 
 
 def connect_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
-    """Starts TensorFlow as part of a cluster.
+    """Starts TensorFlow as part of a cluster; see `configure_cluster`."""
+    configure_cluster(control, hosts)
+    context.context().ensure_initialized()
+
+
+def configure_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
+    """Makes TensorFlow a part of a cluster whenever it starts.
 
     This is a collective: every rank must call it once, before TensorFlow has started.
 
@@ -39,16 +45,26 @@ def connect_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
         device_filters=(f"/job:worker/task:{control.rank}",),
         scoped_allocator_enabled_ops=(),  # it would merge consecutive buckets
     )
-    runtime.enable_collective_ops(
-        tensorflow_server_pb2.ServerDef(
+    runtime.enable_collective_ops(_LateServerDef(addresses, control.rank))
+
+
+class _LateServerDef:
+    """A `ServerDef` with the GPUs and threads that are set when TensorFlow starts and reads it."""
+
+    def __init__(self, addresses: Sequence[str], rank: int) -> None:
+        self._definition = tensorflow_server_pb2.ServerDef(
             cluster=tf.train.ClusterSpec({"worker": addresses}).as_cluster_def(),
-            default_session_config=runtime.config,
             job_name="worker",
-            task_index=control.rank,
+            task_index=rank,
             protocol="grpc",
         )
-    )
-    runtime.ensure_initialized()
+
+    def SerializeToString(self) -> bytes:  # noqa: N802
+        self._definition.default_session_config.CopyFrom(context.context().config)
+        return self._definition.SerializeToString()
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._definition, name)
 
 
 def _bypass_proxy(addresses: Sequence[str]) -> None:

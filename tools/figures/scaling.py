@@ -98,6 +98,12 @@ def scaling_throughput(results: dict) -> Rows:
     return _table(results["step"], title, CORE, rows, lambda ours, peer: _ratio_cell(peer, ours))
 
 
+def scaling_import(results: dict) -> Rows:
+    rows = {"Horovod": ("import", "horovod")}
+    title = "Throughput of `tfdist.horovod` over"
+    return _table(results["step"], title, CORE, rows, lambda ours, peer: _ratio_cell(peer, ours))
+
+
 def scaling_xla(results: dict) -> Rows:
     def cell(*times_s):
         return " / ".join(milliseconds(1000 * median(values), ".1f") for values in times_s)
@@ -155,6 +161,7 @@ TABLES = (
     scaling,
     scaling_two_hosts,
     scaling_throughput,
+    scaling_import,
     scaling_xla,
     scaling_by_hand,
 )

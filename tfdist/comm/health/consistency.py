@@ -13,9 +13,13 @@ _PREAMBLE = re.compile(
     r"\s*$|\t|  (?!\(0\))|Traceback|Graph execution error|Detected at node|Node: "
     r"|<stack traces|\d+ root error"
 )
+SAME_STEPS = (
+    "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with the "
+    "same data and epochs."
+)
 
 
-def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
+def mismatch(texts: Sequence[str], left: np.ndarray, advice: str = SAME_STEPS) -> RankMismatchError:
     """Builds an error from each rank's text: its purpose, or its reason if it has `left`."""
     gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
     present = [
@@ -26,11 +30,7 @@ def mismatch(texts: Sequence[str], left: np.ndarray) -> RankMismatchError:
             "A rank has failed, and the others cannot continue without it.",
             ranks="; ".join(gone + present),
         )
-    return RankMismatchError(
-        "Every rank must run the same steps: call fit, evaluate and predict on all ranks, with "
-        "the same data and epochs.",
-        ranks="; ".join(gone + present),
-    )
+    return RankMismatchError(advice, ranks="; ".join(gone + present))
 
 
 def describe_error(error: BaseException) -> str:

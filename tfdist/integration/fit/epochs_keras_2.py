@@ -15,7 +15,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.torch_loaders import TorchInput
-from tfdist.integration.fit.inputs import with_local_shards
+from tfdist.integration.fit.inputs import ComparedPyDataset, with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -60,7 +60,8 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         kwargs = with_rampable_input(kwargs)
         self.input = kwargs.get("x")
         arguments = with_local_shards(kwargs, tf.distribute.get_strategy())
-        if arguments is not kwargs and not arguments["model"].built:
+        is_whole = arguments is kwargs or isinstance(arguments["x"], ComparedPyDataset)
+        if not is_whole and not arguments["model"].built:
             # Builds the model from one of the user's batches.
             data_adapter.KerasSequenceAdapter(**kwargs)
         super().__init__(

@@ -14,8 +14,9 @@ from tfdist._compat.calls import current_call, is_trained_on
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.older_keras import check_input
 from tfdist.cluster.world import World
-from tfdist.comm.process_group import is_ours
+from tfdist.comm.process_group import is_ours, ProcessGroup
 from tfdist.data.datasets.dataset_info import DatasetInfo
+from tfdist.data.first_batch import compare_first_batch
 from tfdist.data.grain_batches import GrainBatches, read_grain
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.data.split.loader import OwnLoader
@@ -53,7 +54,8 @@ def with_local_shards(
         return arguments
     has_rows = callable(getattr(x, "rows", None)) and callable(getattr(x, "num_rows", None))
     if isinstance(x, _PyDataset) and (arguments.get("class_weight") or not has_rows):
-        return _with_own_batches(arguments, strategy)
+        split = _with_own_batches(arguments, strategy)
+        return _with_comparison(arguments, strategy) if split is arguments else split
     if arguments.get("class_weight"):
         return arguments
     if runner.sync.has_client_data and is_trained_on(current_call()):
@@ -86,6 +88,14 @@ def _with_own_batches(
     return arguments
 
 
+def _with_comparison(arguments: dict[str, Any], strategy: tf.distribute.Strategy) -> dict[str, Any]:
+    runner = runner_of(strategy)
+    # A worker that joins an elastic job prepares its input alone.
+    if not runner.compares_values or runner.inputs.shards_may_change or runner.sync.has_client_data:
+        return arguments
+    return arguments | {"x": ComparedPyDataset(arguments["x"], runner.group)}
+
+
 def split_loader(torch_input: TorchInput, x: object, strategy: tf.distribute.Strategy) -> None:
     """Makes a `DataLoader` load only this rank's share, under `shard_input`."""
     call = splitting_call(strategy)
@@ -98,23 +108,52 @@ def split_loader(torch_input: TorchInput, x: object, strategy: tf.distribute.Str
         torch_input.own_batches = loader
 
 
-class SplitPyDataset(_PyDataset):
-    """Presents `OwnBatches` to Keras."""
+class _WrappedPyDataset(_PyDataset):
+    """Has the length, the workers and the hooks of a user's dataset."""
 
-    def __init__(self, dataset: keras.utils.PyDataset, batches: OwnBatches, num_ranks: int) -> None:
+    def __init__(self, dataset: keras.utils.PyDataset, batches_per_worker: int = 0) -> None:
         if KERAS_3:
-            # Most places in the queue go to empty batches.
-            queue_size = max(dataset.max_queue_size, dataset.workers * num_ranks)
+            queue_size = max(dataset.max_queue_size, dataset.workers * batches_per_worker)
             super().__init__(dataset.workers, dataset.use_multiprocessing, queue_size)
         self._original = dataset
-        self._batches = batches
 
     def __len__(self) -> int:
         return len(self._original)
 
     @property
     def num_batches(self) -> int | None:
+        """The number of batches; None if endless."""
         return count_batches(self._original)
+
+    def on_epoch_begin(self) -> None:
+        self._original.on_epoch_begin()
+
+    def on_epoch_end(self) -> None:
+        self._original.on_epoch_end()
+
+
+class ComparedPyDataset(_WrappedPyDataset):
+    """Has ranks compare the batch that Keras reads first, to infer shapes, before any step."""
+
+    def __init__(self, dataset: keras.utils.PyDataset, group: ProcessGroup) -> None:
+        super().__init__(dataset)
+        self._group: ProcessGroup | None = group
+
+    def __getitem__(self, index: int) -> object:
+        batch = self._original[index]
+        if self._group is not None:
+            group, self._group = self._group, None
+            compare_first_batch(batch, lambda: self._original[index], group)
+        return batch
+
+
+class SplitPyDataset(_WrappedPyDataset):
+    """Presents `OwnBatches` to Keras."""
+
+    def __init__(self, dataset: keras.utils.PyDataset, batches: OwnBatches, num_ranks: int) -> None:
+        # Most places in the queue go to empty batches.
+        super().__init__(dataset, batches_per_worker=num_ranks)
+        self._batches = batches
 
     def __getitem__(self, index: int) -> object:
         return self._batches[index]
@@ -127,26 +166,16 @@ class SplitPyDataset(_PyDataset):
         self._batches.run_hook(self._original.on_epoch_end, begins_pass=not KERAS_3)
 
 
-class ShardedPyDataset(_PyDataset):
+class ShardedPyDataset(_WrappedPyDataset):
     """This rank's shards of the batches of a user's `PyDataset` that has `rows` and `num_rows`."""
 
     def __init__(self, dataset: keras.utils.PyDataset, world: World) -> None:
-        if KERAS_3:
-            super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
-        self._original = dataset
+        super().__init__(dataset)
         self._shards = ShardReader(dataset, world)
         self._shards.probe()
         # A dataset without workers may not be thread-safe.
         is_serial = world.is_elastic and dataset.workers <= 1 and not dataset.use_multiprocessing
         self._lock = threading.Lock() if is_serial else contextlib.nullcontext()
-
-    def __len__(self) -> int:
-        return len(self._original)
-
-    @property
-    def num_batches(self) -> int | None:
-        """The number of batches; None if endless."""
-        return self._original.num_batches
 
     def __getitem__(self, index: int) -> object:
         with self._lock:
@@ -155,12 +184,6 @@ class ShardedPyDataset(_PyDataset):
     def tfdist_reread(self, index: int, world: World) -> object:
         with self._lock:
             return self._shards.reread(index, world)
-
-    def on_epoch_begin(self) -> None:
-        self._original.on_epoch_begin()
-
-    def on_epoch_end(self) -> None:
-        self._original.on_epoch_end()
 
 
 def _dataset(batches: GrainBatches, world: World) -> tf.data.Dataset:

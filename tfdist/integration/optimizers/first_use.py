@@ -119,7 +119,7 @@ def build_if_any_rank_has(model: keras.Model) -> None:
     """
     strategy = model.distribute_strategy
     is_custom = type(model).train_step is not keras.Model.train_step
-    if not (is_custom and strategy.size > 1 and _may_postpone(strategy)):
+    if not (is_custom and strategy.topology.size > 1 and _may_postpone(strategy)):
         return
     optimizer = getattr(model, "optimizer", None)
     is_built = np.array([getattr(optimizer, "built", False)], np.int64)

@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
+from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.slots import Slots
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
@@ -32,6 +33,7 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     wants_local = False
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, name: str) -> None:
+        check_wrappable(optimizer)
         if KERAS_3:
             super().__init__(learning_rate=0.0, name=name)
         else:

@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import sys
+import weakref
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,7 +21,9 @@ from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import RankMismatchError
 from tfdist.graph.user_code import is_installed
+from tfdist.state.initial_values import InitialValues
 from tfdist.state.random_states import random_state
+from tfdist.step.agreement.assignments import Assigned, compare_metrics, unequally_assigned
 from tfdist.step.agreement.constants import (
     Constant,
     constants_of,
@@ -55,6 +58,7 @@ class _Status(NamedTuple):
     input_checksum: int
     norm: int
     is_new_trace: bool
+    assigned: Assigned
 
 
 class _Details(NamedTuple):
@@ -138,6 +142,17 @@ class AgreementChecker:
                 _log.warning(_OTHER_SAMPLES, rank)
             return
 
+    def warn_of_assignments(self, names: Sequence[str]) -> None:
+        """Logs them once. It is no error, since a rank may swap weights to save them, and back."""
+        if self.rank == 0 and not set(names) <= self._reported:
+            self._reported.update(names)
+            _log.warning(
+                "Only some ranks have assigned %s, so ranks now train with different values, "
+                "unless they were restored. Assign them on every rank, or call "
+                "`strategy.broadcast(variables)` on every rank afterwards.",
+                ", ".join(names[:_MAX_LINES]),
+            )
+
     def warn(self, subject: str, differing: Sequence[tuple[int, Difference]]) -> None:
         """Logs differences on rank 0, once for each location."""
         locations = {difference.location for _, difference in differing}
@@ -155,11 +170,20 @@ class StepComparison:
         name: The step's name in messages.
         may_differ: Whether the step need not mean what it means in one process.
         is_stated: Whether the user has stated that it does, so that no source is consulted.
+
+    Attributes:
+        assignments: Says what was assigned between steps, which makes it due too; None to skip.
+        metrics: The metric variables that the step sums over the ranks, by id.
+        are_metrics_on_chief: Whether the step leaves all of their state on rank 0.
     """
 
     def __init__(
         self, checker: AgreementChecker, name: str, *, may_differ: bool, is_stated: bool = False
     ) -> None:
+        self.assignments: InitialValues | None = None
+        self.metrics = weakref.WeakValueDictionary[int, tf.Variable]()
+        self.are_metrics_on_chief = False
+        self._assigned = Assigned()
         self._is_stated = is_stated
         self._checker = checker
         self._name = name
@@ -191,13 +215,25 @@ class StepComparison:
             self._may_differ = True
 
     def is_due(self, norm: int) -> bool:
-        return self._checker.is_due(norm) or self._is_new_trace
+        if self.assignments is not None:
+            self._assigned = Assigned(
+                self.assignments.take_assigned_metrics(self.metrics.values()),
+                self.assignments.take_assigned_others(),
+            )
+        return self._checker.is_due(norm) or self._is_new_trace or any(self._assigned)
 
     def run(self, norm: int, gather: GatherTexts) -> None:
         """Compares the input and the constants. This is a collective: every rank must call it."""
-        own = _Status(self._checksum, self._checker.checksum(), norm, self._is_new_trace)
+        own = _Status(
+            self._checksum, self._checker.checksum(), norm, self._is_new_trace, self._assigned
+        )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
         self._checker.compare(statuses, gather)
+        assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
+        compare_metrics(
+            assigned, list(self.metrics.values()), are_on_chief=self.are_metrics_on_chief
+        )
+        self._checker.warn_of_assignments(unequally_assigned(assigned))
         if any(status.is_new_trace for status in statuses):
             self._compare_constants(statuses, gather)
         self._is_new_trace = False

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import tensorflow as tf
 
+from tfdist.cluster.devices import may_find_gpus
 from tfdist.cluster.launch import Launch
 from tfdist.cluster.topology import has_cores_to_spare
 from tfdist.comm.backends.backend import Backend
@@ -245,7 +246,7 @@ def _set_defaults(local_size: int) -> None:
         # A step waits for a few short messages, so this is below the default of 1 ms. It costs
         # three quarters of a core.
         os.environ.setdefault("HOROVOD_CYCLE_TIME", "0.2")
-    if not tf.config.list_physical_devices("GPU"):
+    if not may_find_gpus():
         # Buckets are already packed, and fusion would copy them twice more while the network idles.
         os.environ.setdefault("HOROVOD_FUSION_THRESHOLD", "0")
         # Without spare cores its loop competes with the model: idle, it takes a third of a core at

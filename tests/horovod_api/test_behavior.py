@@ -1,0 +1,192 @@
+"""What Horovod cannot be the oracle for: errors in place of hangs, and tfdist's own features."""
+
+import argparse
+import tempfile
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+import tfdist.horovod.tensorflow as hvd
+import tfdist.horovod.tensorflow.keras as hvd_keras
+from tests.horovod_api import parts
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
+from tfdist.errors import CompilationError, RankMismatchError, UnsupportedError, UsageError
+
+TWO = Layout(2, 1, "tensorflow")
+
+
+@pytest.fixture
+def initialized():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+@on_ranks(TWO)
+def test_unequal_numbers_of_steps_raise_on_all_ranks():
+    hvd.init()
+    model = parts.network(0)
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+    x, y = parts.samples(0, 8 + 4 * hvd.rank())
+    with pytest.raises(RankMismatchError, match="steps_per_epoch.*the logs loss.*reduce gradients"):
+        model.fit(x, y, 4, callbacks=[hvd_keras.callbacks.MetricAverageCallback()], verbose=0)
+
+
+@on_ranks(TWO)
+def test_collectives_that_differ_raise_on_all_ranks():
+    hvd.init()
+    rank = hvd.rank()
+    assert int(hvd.join()) == int(tf.function(hvd.join)()) == 1
+    of_any_length = tf.function(lambda x: hvd.allreduce(x), input_signature=[tf.TensorSpec([None])])
+    calls = [
+        lambda: hvd.allreduce(1.0) if rank else hvd.join(),
+        lambda: hvd.allreduce([1, 1.0][rank]),
+        lambda: hvd.allreduce(1.0, name=f"metric {rank}"),
+        lambda: hvd.broadcast(1.0, rank),
+        lambda: hvd.allgather(tf.ones((1, rank + 1))),
+        lambda: of_any_length(tf.ones(rank + 1)),
+    ]
+    for call in calls:
+        with pytest.raises(RankMismatchError):
+            call()
+
+
+@on_ranks(TWO)
+def test_a_collective_on_one_rank_raises_when_the_others_end():
+    hvd.init()
+    if hvd.rank() == 0:
+        with pytest.raises(RankMismatchError, match="rank 1 left"):
+            hvd.allreduce(1.0)
+
+
+@pytest.mark.slow(except_for=["tensorflow-2x1"])
+@on_ranks(TWO, Layout(2, 1, "horovod"))
+def test_settings_and_seeds_stay_those_of_the_rank():
+    hvd.init()
+    tf.config.threading.set_inter_op_parallelism_threads(3)
+    tf.config.threading.set_intra_op_parallelism_threads(3)
+    keras.utils.set_random_seed(hvd.rank())
+    model = parts.network(hvd.rank(), keras.layers.Dropout(0.5))
+    hvd.broadcast_variables(model.variables, 0)
+    x, _ = parts.samples(0)
+    assert np.array_equal(*hvd.allgather_object(model(x)))
+    assert not np.array_equal(*hvd.allgather_object(model(x, training=True)))
+    assert hvd.broadcast_object(argparse.Namespace(rank=hvd.rank()), 1).rank == 1
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_lars_takes_the_steps_of_one_process_and_is_saved_as_itself():
+    hvd.init()
+    x, y = parts.samples(0)
+
+    def train(wrap, own, batch_size):
+        model = parts.network(0)
+        model.compile(wrap(tfdist.optimizers.LARS(0.5, trust_coefficient=0.1, clipnorm=0.2)), "mse")
+        warmup = hvd_keras.callbacks.LearningRateWarmupCallback(0.5, 2)
+        model.fit(x[own], y[own], batch_size, 2, shuffle=False, callbacks=[warmup], verbose=0)
+        return model
+
+    alone = train(lambda optimizer: optimizer, slice(None), 8)
+    model = train(hvd.DistributedOptimizer, slice(hvd.rank(), None, 2), 4)
+    np.testing.assert_allclose(parts.weights_of(model), parts.weights_of(alone), atol=1e-5)
+    model.save(path := f"{tempfile.mkdtemp()}/model.keras")
+    loaded = keras.models.load_model(path).optimizer
+    assert (type(loaded), loaded.momentum) == (tfdist.optimizers.LARS, 0.9)
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_gradients_count_once_with_any_pair_of_tape_and_optimizer():
+    hvd.init()
+
+    def step(wrap_tape, op, change=lambda gradient: gradient):
+        weight = tf.Variable(0.0)
+        with tf.GradientTape() as tape:
+            loss = -weight * (hvd.rank() + 1)
+        gradient = (hvd.DistributedGradientTape(tape, op=op) if wrap_tape else tape).gradient(
+            loss, weight
+        )
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=op)
+        optimizer.apply_gradients([(change(gradient), weight)])
+        return float(weight)
+
+    assert step(False, hvd.Sum) == step(True, hvd.Sum) == 3
+    assert step(True, hvd.Average, lambda gradient: 2 * gradient) == 3
+    with refused(UnsupportedError, op="Sum"):
+        step(True, hvd.Sum, lambda gradient: 2 * gradient)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(4, 1, "tensorflow"))
+def test_fp16_rounds_gradients_between_hosts():
+    host = mock.Mock(gethostname=lambda: f"127.0.0.{1 + this_rank() // 2}")
+    with mock.patch("tfdist.comm.backends.control_plane.socket", host):
+        hvd.init()
+        hvd.join()
+    assert (hvd.cross_rank(), hvd.local_rank()) == divmod(hvd.rank(), 2)
+    assert (hvd.cross_size(), hvd.local_size()) == (2, 2)
+    slopes = np.random.default_rng(0).normal(size=(4, 20_000)).astype("float32")
+    weight = tf.Variable(slopes[0])
+
+    def error(compression):
+        with hvd.DistributedGradientTape(tf.GradientTape(), compression=compression) as tape:
+            loss = weight * slopes[hvd.rank()]
+        return tf.reduce_max(tf.abs(tape.gradient(loss, weight) - slopes.mean(0)))
+
+    for function in (error, tf.function(error), tf.function(error, jit_compile=True)):
+        assert function(hvd.Compression.none) < 1e-6 < function(hvd.Compression.fp16) < 5e-3
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_a_compiled_function_whose_first_call_has_no_collective_cannot_gain_one():
+    hvd.init()
+    function = tf.function(lambda x, shares: hvd.allreduce(x) if shares else -x, jit_compile=True)
+    assert function(tf.ones([]), False) == -1
+    with refused(CompilationError):
+        function(tf.ones([]), True)
+
+
+def test_what_is_missing_is_refused_by_name(initialized):
+    calls = {
+        "elastic": lambda: hvd_keras.elastic,
+        "ProcessSet": lambda: hvd.ProcessSet,
+        "process_sets": lambda: hvd.init(process_sets="dynamic"),
+        "process_set": lambda: hvd.allreduce(1.0, process_set=[0]),
+        "Adasum": lambda: hvd.DistributedOptimizer(keras.optimizers.SGD(), op=hvd.Adasum),
+    }
+    for name, call in calls.items():
+        with refused(UnsupportedError, name=name):
+            call()
+    with refused(UnsupportedError, optimizer="DGC"):
+        hvd.DistributedOptimizer(tfdist.optimizers.DGC())
+    with refused(UnsupportedError, inner_optimizer="SGD"):
+        tfdist.optimizers.GlobalClip(hvd.DistributedOptimizer(keras.optimizers.SGD()), clipnorm=1.0)
+    with refused(UnsupportedError, hosts="a:2"):
+        hvd.run(print, hosts="a:2")
+
+
+def test_the_two_apis_are_never_mixed(initialized):
+    with refused(UsageError, earlier="hvd.init"):
+        tfdist.distribute()
+    hvd.shutdown()
+    with refused(UsageError, is_initialized=False):
+        hvd.rank()
+    with tfdist.HierarchicalStrategy().scope(), refused(UsageError, strategy=...):
+        hvd.init()
+
+
+@pytest.mark.slow
+def test_run_returns_the_result_of_each_rank():
+    def function(first, *, second):
+        hvd.init()
+        return hvd.rank(), int(hvd.allreduce(first + second, op=hvd.Sum))
+
+    assert hvd.run(function, (1,), {"second": 2}, np=2, use_gloo=True) == [(0, 6), (1, 6)]

@@ -1,0 +1,170 @@
+"""Code that acts on one rank, as in a Horovod script, works under a strategy or is refused."""
+
+import time
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.data.counting import logged_lines
+from tests.data.shards import tiny_model
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
+
+TWO = Layout(2, 1, "tensorflow")
+
+
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_rank_0_resets_a_metric_alone():
+    strategy = tfdist.distribute()
+    mean = keras.metrics.Mean()
+
+    @tfdist.data_parallel
+    def step(x):
+        mean.update_state(x)
+        return mean.result()
+
+    results = []
+    for value in (1.0, 2.0, 3.0, 4.0):
+        results.append(float(step(tf.fill((7,), value))))
+        if strategy.is_chief and value != 2:
+            mean.reset_state()
+    assert results == [1, 2, 2.5, 4]
+
+    step(tf.ones(7))
+    if not strategy.is_chief:
+        mean.reset_state()
+    with refused(RankMismatchError, ranks=[1]):
+        step(tf.ones(7))
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_a_reset_on_rank_0_is_refused_where_replicas_keep_their_own_state():
+    tfdist.distribute()
+    model = tiny_model()
+    reset = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: model.reset_metrics()
+    )
+    x = np.ones((16, 1), "float32")
+    model.fit(x, x, 4, callbacks=[reset], verbose=0)
+    with refused(RankMismatchError, ranks=[0]):
+        model.fit(x, x, 4, callbacks=[tfdist.callbacks.RankZeroOnly(reset)], verbose=0)
+
+
+@on_ranks(TWO)
+def test_an_assignment_on_one_rank_is_reported_unless_it_is_broadcast():
+    strategy = tfdist.distribute()
+    lines = logged_lines()
+    beta = tf.Variable(1.0, trainable=False, name="beta")
+    step = tfdist.data_parallel(lambda x: tf.reduce_mean(beta * x))
+    step(tf.ones(4))
+    beta.assign(2.0)
+    step(tf.ones(4))
+    if strategy.is_chief:
+        beta.assign(3.0)
+    strategy.broadcast(beta)
+    assert float(step(tf.ones(4))) == 3
+    assert not [line for line in lines if "beta" in line]
+    if strategy.rank == 1:
+        beta.assign(4.0)
+    step(tf.ones(4))
+    assert sum("beta" in line for line in lines) == strategy.is_chief
+
+
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_variables_of_every_kind_are_reduced_and_broadcast():
+    plain = tf.Variable(0.0)
+    strategy = tfdist.distribute()
+    layer = keras.layers.Dense(1)
+    layer.build((None, 1))
+    on_read = {"synchronization": tf.VariableSynchronization.ON_READ}
+    averaged = tf.Variable(0.0, aggregation=tf.VariableAggregation.MEAN, **on_read)
+    summed = tf.Variable(0.0, aggregation=tf.VariableAggregation.SUM, **on_read)
+    module = tf.Module()
+    module.nested = {"list": [tf.Variable(0.0), tf.Variable(0)]}
+    variables = [plain, layer.bias, averaged, *module.variables]
+
+    def assign_by_rank():
+        for variable in (*variables, summed):
+            variable.assign(tf.ones_like(variable) * (strategy.rank + 1))
+
+    assign_by_rank()
+    for variable in variables:
+        assert strategy.reduce("MEAN", variable) == 1.5
+        assert strategy.reduce("MAX", variable) == 2
+    with refused(RankMismatchError, variable=summed.name):
+        strategy.reduce("SUM", summed)
+    assert strategy.reduce("SUM", summed.read_value()) == 3
+
+    loose = [plain, averaged, summed]
+    checkpoint = tf.train.Checkpoint(layer=layer, module=module, loose=loose)
+    for holder in ([*variables, summed], [layer, module, loose], checkpoint):
+        assign_by_rank()
+        strategy.broadcast(holder)
+        assert all(variable.numpy() == 1 for variable in (*variables, summed))
+    with refused(ArgumentTypeError, type="float"):
+        strategy.broadcast(1.0)
+
+
+@on_ranks(TWO)
+def test_calls_at_the_wrong_time_say_where_they_belong():
+    strategy = tfdist.distribute()
+    with refused(UsageError, setting="inter_op_parallelism_threads"):
+        tf.config.threading.set_inter_op_parallelism_threads(7)
+    with refused(UsageError, setting="set_visible_devices"):
+        tf.config.set_visible_devices([], "CPU")
+    model = tiny_model()
+    with refused(UsageError, call="broadcast"):
+        tfdist.data_parallel(lambda x: strategy.broadcast(model))(tf.ones(4))
+    with refused(UsageError, reduce_op="MEAN"):
+        tfdist.data_parallel(lambda x: strategy.reduce("MEAN", x))(tf.ones(4))
+
+
+class Masks(keras.utils.Sequence):
+    """Has no scalar labels, which each step would compare."""
+
+    def __init__(self, numbers, noise=0.0):
+        super().__init__()
+        self.masks = np.eye(8, dtype="float32")[numbers]
+        self.noise = noise
+
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        noise = np.random.default_rng().random(self.masks.shape, "float32")
+        return noise[:, :1], self.masks + self.noise * noise
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augmented():
+    strategy = tfdist.distribute()
+    model = tiny_model()
+    model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
+    for method in (model.evaluate, model.fit):
+        with refused(RankMismatchError, ranks=[1]):
+            method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "tensorflow", most=4))
+def test_a_joining_worker_sees_the_size_that_the_script_had():
+    strategy = tfdist.distribute()
+    assert (strategy.size, strategy.num_replicas_in_sync) == (3, 3)
+    model = tiny_model()
+
+    def wait_for_the_worker(epoch, logs):
+        time.sleep(0.1)
+        model.stop_training = strategy.size == 4
+
+    x = np.ones((24, 1), "float32")
+    callback = keras.callbacks.LambdaCallback(on_epoch_end=wait_for_the_worker)
+    model.fit(x, x, 4 * strategy.size, epochs=600, callbacks=[callback], verbose=0)
+    assert strategy.size == 4

@@ -1,0 +1,103 @@
+"""Intercepts the gradients that an optimizer applies, on Keras 2 and Keras 3."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeAlias
+
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.optimizers.applying import build
+from tfdist._compat.optimizers.nested import innermost, nested
+from tfdist.attached import Field, Record
+from tfdist.errors import UnsupportedError
+
+Apply: TypeAlias = Callable[[Sequence[tf.Tensor]], object]
+Interceptor: TypeAlias = Callable[
+    ["keras.optimizers.Optimizer", list[tf.Tensor], list[tf.Variable], Apply], object
+]
+"""Takes an optimizer, gradients, their variables, and a function that applies gradients to them."""
+
+
+class InterceptionInfo(Record):
+    """An optimizer, which has an interceptor if `tfdist.horovod` has distributed it."""
+
+    interceptor = Field["Interceptor | None"](None)
+
+
+def interceptor_within(optimizer: keras.optimizers.Optimizer) -> Interceptor | None:
+    """Returns the interceptor of an optimizer, or of one inside it."""
+    found = (InterceptionInfo(part).interceptor for part in nested(optimizer))
+    return next(filter(None, found), None)
+
+
+def check_wrappable(optimizer: keras.optimizers.Optimizer) -> None:
+    """Refuses to wrap an optimizer of `tfdist.horovod`: the wrapper would see local gradients."""
+    if interceptor_within(optimizer) is not None:
+        raise UnsupportedError(
+            "Put `DistributedOptimizer` outside of tfdist's optimizers, as in "
+            "hvd.DistributedOptimizer(GlobalClip(...)).",
+            inner_optimizer=type(optimizer).__name__,
+        )
+
+
+def is_optimizer(value: object) -> bool:
+    """Returns whether a value is an optimizer of Keras, including Keras 2's legacy ones."""
+    is_legacy = not KERAS_3 and isinstance(value, keras.optimizers.legacy.Optimizer)
+    return is_legacy or isinstance(value, keras.optimizers.Optimizer)
+
+
+def loss_scale_classes() -> list[type]:
+    """Returns the wrappers that `compile` adds under `mixed_float16`."""
+    if KERAS_3:
+        return [keras.optimizers.LossScaleOptimizer]
+    module = keras_module("src.mixed_precision.loss_scale_optimizer")
+    return [module.LossScaleOptimizer, module.LossScaleOptimizerV3]
+
+
+def build_early(optimizer: keras.optimizers.Optimizer, variables: list[tf.Variable]) -> None:
+    """Creates the optimizer state as the first update would, also while a step is traced."""
+    if KERAS_3:
+        # Outside of `init_scope`, so that the step is traced again: the loss was scaled by a
+        # constant, since the variable did not exist.
+        build(optimizer, variables)
+        return
+    with tf.init_scope():
+        build(innermost(optimizer), variables)
+
+
+def intercept(cls: type, interceptor: Interceptor) -> tuple[str, Callable[..., object]]:
+    """Returns the name of the method that all updates pass through, and its replacement."""
+    name = "apply" if KERAS_3 else "apply_gradients"
+    original = getattr(cls, name)
+
+    def apply(
+        self: keras.optimizers.Optimizer,
+        grads: Iterable[tf.Tensor],
+        trainable_variables: Iterable[tf.Variable] | None = None,
+    ) -> object:
+        if trainable_variables is None and not self.built:
+            return original(self, grads)  # which explains the mistake
+        known = self._trainable_variables if trainable_variables is None else trainable_variables
+        variables = list(known)
+        return interceptor(self, list(grads), variables, lambda new: original(self, new, variables))
+
+    def apply_gradients(
+        self: keras.optimizers.Optimizer,
+        grads_and_vars: Iterable[tuple[tf.Tensor, tf.Variable]],
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        pairs = list(grads_and_vars)
+        variables = [variable for _, variable in pairs]
+        return interceptor(
+            self,
+            [gradient for gradient, _ in pairs],
+            variables,
+            lambda new: original(self, list(zip(new, variables, strict=True)), *args, **kwargs),
+        )
+
+    replacement = tf.autograph.experimental.do_not_convert(apply if KERAS_3 else apply_gradients)
+    return name, functools.wraps(original)(replacement)

@@ -1,0 +1,162 @@
+"""Starting and ending, the numbers of a rank, and what is installed."""
+
+import importlib.util
+
+import tensorflow as tf
+
+from tfdist.cluster.devices import may_find_gpus
+from tfdist.horovod.compilation import patch_function_calls
+from tfdist.horovod.job import connect, current_job
+from tfdist.horovod.refusals import refuse
+from tfdist.strategy.one_api import api_in_use
+
+__all__ = [
+    "ccl_built",
+    "cross_rank",
+    "cross_size",
+    "cuda_built",
+    "ddl_built",
+    "gloo_built",
+    "init",
+    "is_initialized",
+    "local_rank",
+    "local_rank_op",
+    "local_size",
+    "local_size_op",
+    "mpi_built",
+    "nccl_built",
+    "rank",
+    "rank_op",
+    "rocm_built",
+    "shutdown",
+    "size",
+    "size_op",
+]
+
+
+def init(comm: object = None, process_sets: object = None) -> None:
+    """Connects this process with the others that its launcher has started.
+
+    This is a collective: every rank must call it, before it creates a tensor. Pinning a GPU and
+    setting the numbers of threads may follow. A second call does nothing.
+
+    Args:
+        comm: Must be None: the job has all ranks.
+        process_sets: Must be None.
+
+    Raises:
+        UsageError: If the program also uses a strategy.
+
+    Example:
+        >>> import tfdist.horovod.tensorflow as hvd
+        >>> hvd.init()
+        >>> hvd.rank(), hvd.size()
+        (0, 1)
+        >>> hvd.shutdown()
+    """
+    if comm is not None:
+        refuse("comm")
+    if process_sets:
+        refuse("process_sets")
+    api_in_use.check_horovod()
+    if connect().size > 1:
+        api_in_use.connected = "hvd.init"
+        patch_function_calls()
+    api_in_use.is_horovod = True
+
+
+def shutdown() -> None:
+    """Ends the use of this API until the next `init`. Connections close when the process exits."""
+    api_in_use.is_horovod = False
+
+
+def is_initialized() -> bool:
+    """Returns whether `init` was called, and `shutdown` has not been since."""
+    return api_in_use.is_horovod
+
+
+def rank() -> int:
+    """Returns this process's rank, from 0."""
+    return current_job().rank
+
+
+def size() -> int:
+    """Returns the number of processes."""
+    return current_job().size
+
+
+def local_rank() -> int:
+    """Returns this process's index among those of its host."""
+    return current_job().local_rank
+
+
+def local_size() -> int:
+    """Returns the number of processes on this host."""
+    return current_job().local_size
+
+
+def cross_rank() -> int:
+    """Returns this process's index among those that have its local rank."""
+    return current_job().cross_rank
+
+
+def cross_size() -> int:
+    """Returns the number of processes that have this one's local rank."""
+    return current_job().cross_size
+
+
+def rank_op(name: str | None = None) -> tf.Tensor:
+    """Returns `rank()` as a tensor."""
+    return tf.identity(rank(), name)
+
+
+def size_op(process_set_id: int = 0, name: str | None = None) -> tf.Tensor:
+    """Returns `size()` as a tensor."""
+    if process_set_id:
+        refuse("process_set")
+    return tf.identity(size(), name)
+
+
+def local_rank_op(name: str | None = None) -> tf.Tensor:
+    """Returns `local_rank()` as a tensor."""
+    return tf.identity(local_rank(), name)
+
+
+def local_size_op(name: str | None = None) -> tf.Tensor:
+    """Returns `local_size()` as a tensor."""
+    return tf.identity(local_size(), name)
+
+
+def mpi_built() -> bool:
+    """Returns whether mpi4py is installed, which `mpirun` needs."""
+    return importlib.util.find_spec("mpi4py") is not None
+
+
+def gloo_built() -> bool:
+    """Returns True: tfdist's TCP backend takes the place of Gloo, and is always there."""
+    return True
+
+
+def nccl_built() -> bool:
+    """Returns whether TensorFlow has NCCL, and this host a driver for it."""
+    return cuda_built() and may_find_gpus()
+
+
+def cuda_built() -> bool:
+    """Returns whether TensorFlow was built for CUDA."""
+    return tf.test.is_built_with_cuda()
+
+
+def rocm_built() -> bool:
+    """Returns whether TensorFlow was built for ROCm."""
+    return tf.test.is_built_with_rocm()
+
+
+def ddl_built() -> bool:
+    """Returns False: there is no backend for IBM's DDL."""
+    return False
+
+
+def ccl_built() -> bool:
+    """Returns False: there is no backend for Intel's oneCCL."""
+    return False

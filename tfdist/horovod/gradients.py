@@ -1,0 +1,152 @@
+"""The all-reduce of a model's gradients, which optimizers and tapes share."""
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+
+import tensorflow as tf
+from tensorflow.python.eager import record
+
+from tfdist._compat.variables import unwrap
+from tfdist.arguments import check_number
+from tfdist.attached import Field, Record
+from tfdist.comm.reducers.reducer_state import ReducerState
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import InvalidArgumentError, UnsupportedError
+from tfdist.horovod.collectives import grouped_allreduce
+from tfdist.horovod.job import current_job
+from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
+from tfdist.horovod.ordering import run_collective, Shape
+from tfdist.horovod.primitives import multiply
+
+Gradients = Sequence[Gradient | None]
+
+
+class _ReducedInfo(Record):
+    """A gradient that a script has received reduced, or the variable of one."""
+
+    is_reduced = Field[bool](False)
+
+
+@dataclasses.dataclass(frozen=True)
+class GradientReducer:
+    """Reduces gradients by the arguments of a `DistributedOptimizer` or of a tape.
+
+    ```
+    Average   f / size * sum over ranks (gradient / f)      f is the predivide factor
+    Sum       sum over ranks (gradient)
+    ```
+    """
+
+    compression: Compressor = Compression.none
+    sparse_as_dense: bool = False
+    op: ReduceOp = Average
+    predivide_factor: float = 1.0
+
+    def __post_init__(self) -> None:
+        factor = self.predivide_factor
+        check_number("gradient_predivide_factor", factor, lambda f: f > 0, "a positive number")
+        if resolve_op(self.op) != Average and factor != 1:
+            raise InvalidArgumentError(
+                "`gradient_predivide_factor` needs op=Average.", gradient_predivide_factor=factor
+            )
+
+    def for_script(self, gradients: Gradients, sources: Sequence[tf.Variable]) -> Gradients:
+        """Reduces gradients that the script may pass to a `DistributedOptimizer` afterwards."""
+        reduced = self._reduce(gradients, sources)
+        for gradient, source in zip(reduced, sources, strict=True):
+            if gradient is not None and current_job().size > 1:
+                _ReducedInfo(gradient).is_reduced = True
+                _ReducedInfo(unwrap(source)).is_reduced = True
+        return reduced
+
+    def for_update(self, gradients: Gradients, variables: Sequence[tf.Variable]) -> Gradients:
+        """Reduces gradients, unless they come straight from `for_script`."""
+        if all(gradient is None or _ReducedInfo(gradient).is_reduced for gradient in gradients):
+            return gradients
+        # The script may have clipped reduced gradients. Averaging them again changes nothing.
+        op = resolve_op(self.op)
+        if op != Average and any(_ReducedInfo(unwrap(one)).is_reduced for one in variables):
+            raise UnsupportedError(
+                "These gradients may have been reduced already, and would count several times. "
+                "Use a DistributedGradientTape with a plain optimizer.",
+                op=op.name,
+            )
+        return self._reduce(gradients, variables)
+
+    def _reduce(self, gradients: Gradients, sources: Sequence[tf.Variable]) -> Gradients:
+        present = {
+            index: tf.convert_to_tensor(gradient)
+            if self.sparse_as_dense or not isinstance(gradient, tf.IndexedSlices)
+            else gradient
+            for index, gradient in enumerate(gradients)
+            if gradient is not None
+        }
+        if current_job().size == 1:
+            totals = list(present.values())
+        elif self._can_use_buckets(list(present.values()), sources):
+            totals = self._in_buckets(present, [tf.TensorShape(one.shape) for one in sources])
+        else:
+            totals = grouped_allreduce(
+                present.values(),
+                compression=self.compression,
+                op=self.op,
+                prescale_factor=1 / self.predivide_factor,
+                postscale_factor=self.predivide_factor,
+                name=f"gradients {list(present)}",
+            )
+        by_index = dict(zip(present, totals, strict=True))
+        return [by_index.get(index) for index in range(len(gradients))]
+
+    def _can_use_buckets(self, gradients: list[Gradient], sources: Sequence[tf.Variable]) -> bool:
+        """Buckets only add, need shapes that all ranks know, and have no gradient themselves."""
+        tensors = tf.nest.flatten(gradients, expand_composites=True)
+        return (
+            resolve_op(self.op) in (Average, Sum)
+            and self.compression in (Compression.none, Compression.fp16)
+            and all(isinstance(unwrap(source), tf.Variable) for source in sources)
+            and all(unwrap(source).shape.is_fully_defined() for source in sources)
+            and not record.should_record_backprop(tensors)
+        )
+
+    def _in_buckets(
+        self, gradients: dict[int, Gradient], shapes: Sequence[tf.TensorShape]
+    ) -> list[Gradient]:
+        job = current_job()
+        compresses = self.compression is Compression.fp16
+        group = job.fp16_group if compresses else job.group
+        operands: list[tuple[str, Shape]] = []
+        values = []
+        for index, gradient in gradients.items():
+            is_sparse = isinstance(gradient, tf.IndexedSlices)
+            kind = f"{index}: {'sparse ' * is_sparse}{gradient.dtype.name}"
+            operands.append((kind, shapes[index].as_list()))
+            with tf.device(group.device or None):
+                scaled = _scaled(gradient, 1 / self.predivide_factor)
+                values.append([_with_shape(scaled, shapes[index])])
+
+        op = resolve_op(self.op)
+        state = ReducerState() if compresses else None  # float16 keeps no residuals in it
+        # An optimizer gets the slices that one process would give it, duplicates included.
+        send = functools.partial(group.all_reduce, values, state, merges_slices=False)
+        purpose = f"reduce gradients ({op.name}{', fp16' * compresses})"
+        factor = self.predivide_factor / job.size if op == Average else 1
+        return [_scaled(total, factor) for total in run_collective(purpose, operands, send)]
+
+
+def _with_shape(gradient: Gradient, shape: tf.TensorShape) -> Gradient:
+    """Puts a gradient on the current device, with the shape by which buckets are laid out."""
+    if isinstance(gradient, tf.IndexedSlices):
+        values = _with_shape(gradient.values, tf.TensorShape([None, *shape[1:]]))
+        indices = _with_shape(gradient.indices, tf.TensorShape([None]))
+        return tf.IndexedSlices(values, indices, tf.constant(shape.as_list(), indices.dtype))
+    placed = tf.identity(gradient)
+    placed.set_shape(shape)
+    return placed
+
+
+def _scaled(gradient: Gradient, factor: float) -> Gradient:
+    if isinstance(gradient, tf.IndexedSlices):
+        values = multiply(gradient.values, factor)
+        return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+    return multiply(gradient, factor)

@@ -1,0 +1,144 @@
+"""This process's connections to the other ranks, from `init` on."""
+
+import functools
+import logging
+import os
+
+import tensorflow as tf
+
+from tfdist._compat.unsupported import check_backend, check_installed_versions
+from tfdist.cluster.devices import default_devices, has_started, may_find_gpus
+from tfdist.cluster.launch import COLLECTIVES, is_child_of_rank, MIN_RANKS
+from tfdist.cluster.notice import notice
+from tfdist.cluster.topology import Topology
+from tfdist.cluster.world import World
+from tfdist.comm.backends.communicator import create_communicator
+from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.executor import Executor
+from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import RankMismatchError, UsageError
+from tfdist.horovod.refusals import refuse
+from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer, prepare_tensorflow
+from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
+from tfdist.strategy.collectives import create_executor, describe_path, Reduction
+from tfdist.strategy.devices import agree_on_devices
+from tfdist.strategy.one_api import api_in_use
+from tfdist.strategy.tensorflow_cluster import configure_cluster
+
+_log = logging.getLogger(__name__)
+_ADVICE = (
+    "Every rank must run the same collectives in the same order, and so the same number of "
+    "training steps: repeat the data, and give all ranks one `steps_per_epoch`."
+)
+
+
+class Job:
+    """The ranks of a Horovod script. Creating it is a collective: every rank must do so.
+
+    A script pins its GPU and sets its threads after `init`, which TensorFlow allows only until it
+    starts. So this connects the hosts at once, and the devices in the first collective on tensors.
+
+    Attributes:
+        mismatch: The error that a barrier has raised, of which a graph passes on only the text.
+    """
+
+    def __init__(self) -> None:
+        check_installed_versions()
+        check_backend()
+        if os.environ.get(MIN_RANKS) or os.environ.get("HOROVOD_ELASTIC") == "1":
+            refuse("elastic")
+        if is_child_of_rank(os.environ):
+            raise UsageError(
+                "A process that a rank has started cannot join the job. Call `init` under "
+                '`if __name__ == "__main__":`, and pass the rank to your workers.',
+                pid=os.getpid(),
+            )
+        self._communicator = create_communicator()
+        self.control, backend = self._communicator
+        self.rank = self.control.rank
+        self.size = self.control.size
+        self.coordinator = Coordinator(self.control)
+        self.coordinator.advice = _ADVICE
+        self.mismatch: RankMismatchError | None = None
+
+        if backend.local_rank_and_size is not None:
+            # Any message of Horovod's own backend would start TensorFlow.
+            self.local_rank, self.local_size = backend.local_rank_and_size
+            self.cross_rank = int(os.environ["HOROVOD_CROSS_RANK"])
+            self.cross_size = int(os.environ["HOROVOD_CROSS_SIZE"])
+        else:
+            hosts = self.control.all_gather_host_names()
+            self._locate(Topology(hosts, (1,) * self.size))
+            self._prepare_nccl(backend.hosts or hosts)
+        prepare_tensorflow(self.local_size)
+        if self.size > 1:
+            disable_arithmetic_optimizer()
+
+    def _locate(self, topology: Topology) -> None:
+        self.local_rank = topology.local_rank(self.rank)
+        self.local_size = topology.local_size(self.rank)
+        peers = [rank for rank in range(self.size) if topology.local_rank(rank) == self.local_rank]
+        self.cross_rank = peers.index(self.rank)
+        self.cross_size = len(peers)
+
+    def _prepare_nccl(self, hosts: tuple[str, ...]) -> None:
+        """Tells TensorFlow of the other ranks, which it must know when it starts."""
+        wanted = os.environ.get(COLLECTIVES)
+        is_needed = wanted == "device" or (wanted != "host" and may_find_gpus())
+        votes = self.coordinator.barrier("call init", int(is_needed and not has_started()))
+        if self.size > 1 and votes == self.size:
+            configure_cluster(self.control, hosts)
+
+    @functools.cached_property
+    def device(self) -> str:
+        """The device on which Keras computes without a strategy. Reading it starts TensorFlow."""
+        with tf.init_scope():
+            return default_devices()[0]
+
+    @functools.cached_property
+    def executor(self) -> Executor:
+        """Sends tensors. The first read is a collective: every rank must make it."""
+        with tf.init_scope():
+            own = [self.device]
+            self.coordinator.barrier("begin its first collective on tensors")
+            devices = agree_on_devices(
+                self._communicator, self.coordinator, own, pipelined=False, hide_other_gpus=False
+            )
+            reduction = Reduction("auto", "none", DEFAULT_FUSION_BYTES, [])
+            executor = create_executor(self._communicator, self.coordinator, devices, reduction)
+        is_slow, line = describe_path(devices, self._communicator.backend.name, "auto", [])
+        if self.rank == 0 and is_slow:
+            _log.warning("%s Pin one GPU to each rank, right after `init`.", line)
+        elif self.rank == 0:
+            notice(_log, "%s", line)
+        return executor
+
+    @functools.cached_property
+    def group(self) -> ProcessGroup:
+        """The process group. The first read is a collective: every rank must make it."""
+        return self._group_of(self.executor)
+
+    @functools.cached_property
+    def fp16_group(self) -> ProcessGroup:
+        """The same with compression. The first read is a collective: every rank must make it."""
+        executor = self.executor
+        self.coordinator.barrier("begin its first compressed all-reduce")
+        with tf.init_scope():
+            return self._group_of(executor.with_compression("fp16"))
+
+    def _group_of(self, executor: Executor) -> ProcessGroup:
+        world = World(self.rank, executor.factory.topology)
+        return ProcessGroup(world, self._communicator, executor)
+
+
+@functools.cache
+def connect() -> Job:
+    """Returns the job. It outlasts `shutdown`, since MPI and TensorFlow start only once."""
+    return Job()
+
+
+def current_job() -> Job:
+    """Returns the job between `init` and `shutdown`."""
+    if not api_in_use.is_horovod:
+        raise UsageError("Call `hvd.init()` first.", is_initialized=False)
+    return connect()

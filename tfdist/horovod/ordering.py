@@ -1,0 +1,107 @@
+"""The barrier before each collective, which makes ranks raise where they would hang."""
+
+import zlib
+from collections.abc import Callable, Sequence
+from typing import TypeAlias, TypeVar
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist.attached import Field, Record
+from tfdist.comm.graph_state import graph_state
+from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.horovod.compilation import prepare_collective
+from tfdist.horovod.job import current_job, Job
+from tfdist.strategy.one_api import api_in_use
+from tfdist.xla.scopes import is_compiled, outside_xla
+
+_Result = TypeVar("_Result")
+Shape: TypeAlias = Sequence[int] | tf.Tensor
+_MAX_DESCRIBED = 120  # characters
+
+
+class _GraphInfo(Record):
+    """A graph that has collectives."""
+
+    last_results = Field[Sequence[tf.Tensor]](())
+
+
+def shape_of(tensor: tf.Tensor, first_axis: int = 0) -> Shape:
+    """Returns a shape from some axis on; as a tensor only if it is unknown while tracing."""
+    static = tensor.shape[first_axis:]
+    return static.as_list() if static.is_fully_defined() else tf.shape(tensor)[first_axis:]
+
+
+def run_collective(
+    purpose: str, operands: Sequence[tuple[str, Shape]], communicate: Callable[[], _Result]
+) -> _Result:
+    """Communicates after a barrier that compares the purpose and the operands of all ranks.
+
+    Args:
+        purpose: The call, with those of its arguments that must be equal.
+        operands: The kind and the shape of each tensor.
+        communicate: Runs or traces the collective, and returns its tensors.
+    """
+    job = current_job()
+    api_in_use.check_horovod()
+    if not tf.compat.v1.executing_eagerly_outside_functions():
+        raise UnsupportedError(
+            "tfdist.horovod does not run in TensorFlow 1's graphs. Remove "
+            "`disable_eager_execution`, and use `tf.function`.",
+            call=purpose,
+        )
+    executor = job.executor
+    if tf.executing_eagerly():
+        _barrier(job, f"{purpose} {_describe(operands)}")
+        return communicate()
+
+    prepare_collective()
+    # Backends match messages by their number in the function, and compilation changes buckets.
+    kind = "a compiled function" if is_compiled() else "a tf.function"
+    place = f"in {kind}, after {graph_state().get('sent', 0)} messages"
+    # TensorFlow keeps the order of effects in a function, but not in the gradient of one.
+    info = _GraphInfo(tf.compat.v1.get_default_graph())
+    with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(list(info.last_results)):
+        barrier = executor.between_collectives(lambda: _barrier_op(job, purpose, operands, place))
+    graph_state()["barrier"] = barrier  # each message of the executor waits for it
+    results = communicate()
+    tensors = tf.nest.flatten(results, expand_composites=True)
+    info.last_results = list(filter(tf.is_symbolic_tensor, tensors))
+    return results
+
+
+def _barrier_op(
+    job: Job, purpose: str, operands: Sequence[tuple[str, Shape]], place: str
+) -> tf.Tensor:
+    unknown = [shape for _, shape in operands if tf.is_tensor(shape)]
+    known = [(kind, None if tf.is_tensor(shape) else shape) for kind, shape in operands]
+    # A model's gradients are described once, and not in each step.
+    fixed = "" if unknown else _describe(operands)
+
+    def enter(*shapes: np.ndarray) -> np.int64:
+        remaining = iter(shapes)
+        description = fixed or _describe(
+            [(kind, next(remaining) if shape is None else shape) for kind, shape in known]
+        )
+        _barrier(job, f"{purpose} {description} {place}")
+        return np.int64(0)
+
+    result = tf.numpy_function(enter, unknown, tf.int64, name="tfdist_barrier")
+    result.set_shape([])
+    return result
+
+
+def _barrier(job: Job, purpose: str) -> None:
+    try:
+        job.coordinator.barrier(purpose)
+    except RankMismatchError as error:
+        job.mismatch = error
+        raise
+
+
+def _describe(operands: Sequence[tuple[str, Shape]]) -> str:
+    text = ", ".join(f"{kind} {tuple(map(int, shape))}" for kind, shape in operands)
+    if len(text) > _MAX_DESCRIBED:
+        checksum = zlib.crc32(text.encode())
+        text = f"{text[:_MAX_DESCRIBED]}... of {len(operands)}, checksum {checksum:08x}"
+    return f"[{text}]"

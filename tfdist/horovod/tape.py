@@ -1,0 +1,69 @@
+"""A gradient tape whose gradients are reduced over all ranks."""
+
+import tensorflow as tf
+import wrapt
+
+from tfdist.errors import ArgumentTypeError
+from tfdist.horovod.gradients import GradientReducer
+from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp
+from tfdist.horovod.refusals import check_process_set, global_process_set
+
+
+class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
+    """Wraps a tape, so that `gradient` returns the average over all ranks.
+
+    It takes the arguments of `DistributedOptimizer` that concern the all-reduce.
+
+    Example:
+        >>> import tfdist.horovod.tensorflow as hvd
+        >>> hvd.init()
+        >>> weight = tf.Variable(3.0)
+        >>> with tf.GradientTape() as tape:
+        ...     loss = weight**2
+        >>> float(hvd.DistributedGradientTape(tape).gradient(loss, weight))
+        6.0
+        >>> hvd.shutdown()
+    """
+
+    def __init__(
+        self,
+        gradtape: tf.GradientTape,
+        device_dense: str = "",
+        device_sparse: str = "",
+        compression: Compressor = Compression.none,
+        sparse_as_dense: bool = False,
+        op: ReduceOp = Average,
+        gradient_predivide_factor: float = 1.0,
+        num_groups: int = 0,
+        groups: object = None,
+        process_set: object = global_process_set,
+        scale_local_gradients: bool = True,
+    ) -> None:
+        check_process_set(process_set)
+        if isinstance(gradtape, DistributedGradientTape):
+            # A script may wrap a persistent tape again for each of its losses.
+            gradtape = gradtape.__wrapped__
+        if not isinstance(gradtape, tf.GradientTape):
+            raise ArgumentTypeError("Pass a tf.GradientTape.", gradtape=type(gradtape).__name__)
+        super().__init__(gradtape)
+        self._self_reducer = GradientReducer(
+            compression, sparse_as_dense, op, gradient_predivide_factor
+        )
+
+    def __enter__(self) -> "DistributedGradientTape":
+        self.__wrapped__.__enter__()
+        return self
+
+    @tf.autograph.experimental.do_not_convert
+    def gradient(
+        self,
+        target: object,
+        sources: object,
+        output_gradients: object = None,
+        use_generic_names: bool = False,
+        **options: object,
+    ) -> object:
+        """Returns the reduced gradients. This is a collective: every rank must call it."""
+        local = self.__wrapped__.gradient(target, sources, output_gradients, **options)
+        reduced = self._self_reducer.for_script(tf.nest.flatten(local), tf.nest.flatten(sources))
+        return tf.nest.pack_sequence_as(local, reduced)

@@ -1,0 +1,3 @@
+"""The callbacks of `horovod.tensorflow.keras`, which are those of `horovod.keras`."""
+
+from tfdist.horovod.keras.callbacks import *  # noqa: F403
