@@ -165,6 +165,10 @@ def test_what_is_missing_is_refused_by_name(initialized):
     for name, call in calls.items():
         with refused(UnsupportedError, name=name):
             call()
+    assert not hasattr(hvd, "elastic")
+    if hasattr(keras, "ops"):
+        with refused(UnsupportedError, backward_passes_per_step=2):
+            hvd.DistributedOptimizer(keras.optimizers.SGD(use_ema=True), backward_passes_per_step=2)
     with refused(UnsupportedError, optimizer="DGC"):
         hvd.DistributedOptimizer(tfdist.optimizers.DGC())
     with refused(UnsupportedError, inner_optimizer="SGD"):

@@ -57,6 +57,22 @@ def test_a_reset_on_rank_0_is_refused_where_replicas_keep_their_own_state():
 
 
 @on_ranks(TWO)
+def test_a_reset_on_rank_0_is_refused_after_a_step_for_replicas():
+    strategy = tfdist.distribute()
+    total = keras.metrics.Sum()
+
+    def for_replicas(x):
+        strategy.run(lambda: total.update_state(1.0))
+
+    for step in (for_replicas, tfdist.data_parallel(lambda x: total(x))):
+        for_replicas(None)
+        if strategy.is_chief:
+            total.reset_state()
+        with refused(RankMismatchError, ranks=[0]):
+            step(tf.ones(4))
+
+
+@on_ranks(TWO)
 def test_an_assignment_on_one_rank_is_reported_unless_it_is_broadcast():
     strategy = tfdist.distribute()
     lines = logged_lines()
@@ -110,6 +126,9 @@ def test_variables_of_every_kind_are_reduced_and_broadcast():
         assert all(variable.numpy() == 1 for variable in (*variables, summed))
     with refused(ArgumentTypeError, type="float"):
         strategy.broadcast(1.0)
+    if hasattr(keras, "ops"):  # it is unknown which variables the optimizer will train
+        with refused(UsageError, optimizer="Adam"):
+            strategy.broadcast([tiny_model(), module], keras.optimizers.Adam())
 
 
 @on_ranks(TWO)
@@ -148,6 +167,11 @@ def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augme
     strategy = tfdist.distribute()
     model = tiny_model()
     model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
+    lines = logged_lines()
+    smoothed = Masks(np.arange(8))
+    smoothed.masks += 0.1 * (1 + strategy.rank)
+    model.evaluate(smoothed, verbose=0)
+    assert sum("this PyDataset" in line for line in lines) == strategy.is_chief
     for method in (model.evaluate, model.fit):
         with refused(RankMismatchError, ranks=[1]):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)

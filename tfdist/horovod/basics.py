@@ -17,6 +17,7 @@ __all__ = [
     "cuda_built",
     "ddl_built",
     "gloo_built",
+    "gloo_enabled",
     "init",
     "is_initialized",
     "local_rank",
@@ -24,6 +25,8 @@ __all__ = [
     "local_size",
     "local_size_op",
     "mpi_built",
+    "mpi_enabled",
+    "mpi_threads_supported",
     "nccl_built",
     "rank",
     "rank_op",
@@ -130,6 +133,21 @@ def local_size_op(name: str | None = None) -> tf.Tensor:
 def mpi_built() -> bool:
     """Returns whether mpi4py is installed, which `mpirun` needs."""
     return importlib.util.find_spec("mpi4py") is not None
+
+
+def mpi_enabled() -> bool:
+    """Returns whether the job runs over MPI."""
+    return current_job().backend_name == "mpi"
+
+
+def mpi_threads_supported() -> bool:
+    """Returns whether the script may use mpi4py too, as it may in any job over MPI."""
+    return mpi_enabled()
+
+
+def gloo_enabled() -> bool:
+    """Returns whether the job runs without MPI."""
+    return not mpi_enabled()
 
 
 def gloo_built() -> bool:

@@ -32,6 +32,10 @@ _ADVICE = (
 )
 
 
+class _NotInitializedError(UsageError, ValueError):
+    """Scripts catch Horovod's `ValueError` to find out whether `init` was called."""
+
+
 class Job:
     """The ranks of a Horovod script. Creating it is a collective: every rank must do so.
 
@@ -55,6 +59,7 @@ class Job:
             )
         self._communicator = create_communicator()
         self.control, backend = self._communicator
+        self.backend_name = backend.name
         self.rank = self.control.rank
         self.size = self.control.size
         self.coordinator = Coordinator(self.control)
@@ -106,7 +111,7 @@ class Job:
             )
             reduction = Reduction("auto", "none", DEFAULT_FUSION_BYTES, [])
             executor = create_executor(self._communicator, self.coordinator, devices, reduction)
-        is_slow, line = describe_path(devices, self._communicator.backend.name, "auto", [])
+        is_slow, line = describe_path(devices, self.backend_name, "auto", [])
         if self.rank == 0 and is_slow:
             _log.warning("%s Pin one GPU to each rank, right after `init`.", line)
         elif self.rank == 0:
@@ -140,5 +145,5 @@ def connect() -> Job:
 def current_job() -> Job:
     """Returns the job between `init` and `shutdown`."""
     if not api_in_use.is_horovod:
-        raise UsageError("Call `hvd.init()` first.", is_initialized=False)
+        raise _NotInitializedError("Call `hvd.init()` first.", is_initialized=False)
     return connect()

@@ -111,6 +111,14 @@ def distribute(
                 "This optimizer communicates by itself, and needs `tfdist.distribute()`.",
                 optimizer=type(part).__name__,
             )
+        # Keras 3, which alone has the second of these, bases both on its count of updates.
+        if passes > 1 and hasattr(part, "gradient_accumulation_steps"):
+            if part.use_ema or part.gradient_accumulation_steps:
+                raise UnsupportedError(
+                    "`backward_passes_per_step` cannot be combined with `use_ema` or "
+                    "`gradient_accumulation_steps`. Accumulate with the latter alone.",
+                    backward_passes_per_step=passes,
+                )
     _patch_loss_scaling()
     InterceptionInfo(optimizer).interceptor = _Distribution(
         reducer, passes, averages_passes=averages_passes

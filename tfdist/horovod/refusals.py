@@ -34,9 +34,13 @@ _INSTEAD = {
 }
 
 
+class _RefusedNameError(UnsupportedError, AttributeError):
+    """Lets a script test for a feature with `hasattr`."""
+
+
 def refuse(name: str) -> NoReturn:
     """Raises the error for a name or an argument of Horovod."""
-    raise UnsupportedError(f"tfdist.horovod has no `{name}`. {_INSTEAD[name]}.", name=name)
+    raise _RefusedNameError(f"tfdist.horovod has no `{name}`. {_INSTEAD[name]}.", name=name)
 
 
 def missing_attribute(name: str) -> NoReturn:

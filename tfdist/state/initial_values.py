@@ -6,7 +6,7 @@ import gc
 import logging
 import re
 import weakref
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 import numpy as np
 import tensorflow as tf
@@ -132,12 +132,12 @@ class InitialValues:
         elif current_call() is None:  # Keras's methods compare the weights themselves
             self._assigned_others[id(variable)] = variable
 
-    def take_assigned_metrics(self, variables: Iterable[tf.Variable]) -> list[int]:
-        """Returns the indices of those that were assigned, and forgets that they were."""
+    def take_assigned_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
+        """Returns the keys of those that were assigned, and forgets that they were."""
         assigned = self._assigned_metrics
         if not assigned:
             return []
-        return [i for i, one in enumerate(variables) if assigned.pop(id(one), None) is not None]
+        return [key for key, one in variables.items() if assigned.pop(id(one), None) is not None]
 
     def take_assigned_others(self) -> list[str]:
         """Returns the names of the other shared variables that were assigned, and forgets them."""

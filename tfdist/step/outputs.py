@@ -141,8 +141,7 @@ def _store(step: Step, variables: list[tf.Variable], totals: list[tf.Tensor]) ->
             continue
         if variable.aggregation == _SUM:
             if step.comparison is not None:
-                step.comparison.metrics[id(variable)] = variable
-                step.comparison.are_metrics_on_chief = step.moves_metrics_to_chief
+                step.comparison.metrics.add(variable, is_on_chief=step.moves_metrics_to_chief)
             if step.moves_metrics_to_chief:
                 variable.distribute_total(value)
             else:

@@ -27,7 +27,6 @@ from tfdist.errors import ArgumentTypeError, UsageError
 from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.integration.extended import HierarchicalExtended
 from tfdist.integration.install import patch_keras
-from tfdist.integration.optimizers.adoption import adopt
 from tfdist.integration.rank_zero import register_group
 from tfdist.integration.trackers.install import track_on_rank_zero
 from tfdist.step.execution import Keywords
@@ -46,7 +45,7 @@ from tfdist.strategy.reductions import (
     reduce_extremum,
     reduce_host_number,
 )
-from tfdist.strategy.script_variables import holders_in, reducible, variables_of
+from tfdist.strategy.script_variables import build_optimizers, holders_in, reducible, variables_of
 
 _Value = TypeVar("_Value")
 RunOptions: TypeAlias = tf.distribute.RunOptions | None
@@ -343,9 +342,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         if self._world.has_peers:
             check_eager("broadcast", is_in_step=runner.context.step is not None)
         holders = holders_in([model, *optimizers])
-        models = [holder for holder in holders if isinstance(holder, keras.Model)]
-        if len(models) == 1:
-            self._build_optimizers(models[0], holders)
+        build_optimizers(holders, self)
         variables = variables_of(holders)
         runner.initial_values.compare_local_copies(variables)
         runner.initial_values.broadcast(variables)
@@ -353,16 +350,6 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         for holder in holders:
             if isinstance(holder, keras.layers.Layer):
                 finalize_layers(holder)
-
-    def _build_optimizers(self, model: keras.Model, holders: list[object]) -> None:
-        """Creates their state, which the first step would do too late for the broadcast."""
-        for optimizer in (getattr(model, "optimizer", None), *holders):
-            if not isinstance(optimizer, keras.optimizers.Optimizer):
-                continue
-            if not getattr(optimizer, "built", True) and model.trainable_variables:
-                adopt(optimizer, self)
-                with self.scope():
-                    optimizer.build(model.trainable_variables)
 
     def run(
         self,

@@ -5,9 +5,11 @@ import tensorflow as tf
 from tensorflow.python.distribute.values import MirroredVariable, PerReplica
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import build
 from tfdist._compat.variables import optimizer_variables, total_of, training_variables_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.errors import ArgumentTypeError, RankMismatchError
+from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
+from tfdist.integration.optimizers.adoption import adopt
 
 
 def holders_in(value: object) -> list[object]:
@@ -19,9 +21,8 @@ def holders_in(value: object) -> list[object]:
         if id(part) in visited:
             return
         visited[id(part)] = part
-        is_optimizer = hasattr(part, "apply_gradients")
         is_keras = isinstance(part, keras.layers.Layer | keras.metrics.Metric)
-        if is_optimizer or is_keras or isinstance(unwrap(part), tf.Variable):
+        if _is_optimizer(part) or is_keras or isinstance(unwrap(part), tf.Variable):
             found[id(part)] = part
         elif isinstance(part, tf.__internal__.tracking.Trackable):
             for name, child in sorted(tf.train.TrackableView.children(part).items()):
@@ -38,6 +39,35 @@ def holders_in(value: object) -> list[object]:
                 )
         visit(part)
     return list(found.values())
+
+
+def build_optimizers(holders: list[object], strategy: tf.distribute.Strategy) -> None:
+    """Creates their state, which the first step would do too late for a broadcast."""
+    optimizers: list[keras.optimizers.Optimizer] = list(filter(_is_optimizer, holders))
+    trained = [one for one in holders if not _is_optimizer(one) and _trainable_variables(one)]
+    pairs = [(getattr(holder, "optimizer", None), [holder]) for holder in trained]
+    for optimizer, owners in [*pairs, *((optimizer, trained) for optimizer in optimizers)]:
+        if getattr(optimizer, "built", True) or not owners:
+            continue
+        if len(owners) > 1:
+            raise UsageError(
+                "It is unknown which variables this optimizer trains. Call its `build` on every "
+                "rank before `broadcast`.",
+                optimizer=type(optimizer).__name__,
+            )
+        adopt(optimizer, strategy)
+        with strategy.scope():
+            build(optimizer, _trainable_variables(owners[0]))
+
+
+def _is_optimizer(value: object) -> bool:
+    return hasattr(value, "apply_gradients") and not isinstance(value, keras.layers.Layer)
+
+
+def _trainable_variables(holder: object) -> list[tf.Variable]:
+    if isinstance(unwrap(holder), tf.Variable):
+        return [holder] if unwrap(holder).trainable and unwrap(holder).dtype.is_floating else []
+    return getattr(holder, "trainable_variables", [])
 
 
 def variables_of(holders: list[object]) -> list[tf.Variable]:

@@ -1,11 +1,14 @@
 """Finds the variables that only some ranks have assigned between two steps."""
 
 import collections
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist._compat.variables import first_copy
+from tfdist.attached import Field, Record
 from tfdist.errors import RankMismatchError
 
 
@@ -13,7 +16,7 @@ class Assigned(NamedTuple):
     """What one rank has assigned since its last step.
 
     Attributes:
-        metrics: Indices among the metric variables that the coming step sums.
+        metrics: The numbers of the metric variables that the coming step sums.
         others: The names of weights, learning rates and other variables that all ranks share.
     """
 
@@ -21,25 +24,40 @@ class Assigned(NamedTuple):
     others: Sequence[str] = ()
 
 
-def compare_metrics(
-    by_rank: Sequence[Assigned], metrics: Sequence[tf.Variable], *, are_on_chief: bool
-) -> None:
-    """Raises if a reset has missed some of a metric's state, which is a sum over the ranks.
+class _MetricInfo(Record):
+    """A variable that a step has summed over the ranks."""
 
-    Args:
-        by_rank: What each rank has assigned.
-        metrics: The metric variables of the step.
-        are_on_chief: Whether the step leaves all of their state on rank 0.
-    """
-    for index, variable in enumerate(metrics):
-        ranks = [rank for rank, assigned in enumerate(by_rank) if index in assigned.metrics]
-        if 0 < len(ranks) < len(by_rank) and not (are_on_chief and ranks[0] == 0):
-            raise RankMismatchError(
-                "A metric was reset or updated on some ranks only, but the others hold a part of "
-                "its state. Call `reset_state` on every rank.",
-                variable=variable.name,
-                ranks=ranks,
-            )
+    metric_number = Field[int]()
+    is_spread = Field[bool](False)
+    """Whether any step leaves a part of its sum on each rank."""
+
+
+class SummedMetrics:
+    """The metric variables of one step, under numbers that are equal on all ranks."""
+
+    def __init__(self, numbers: Iterator[int]) -> None:
+        self._numbers = numbers
+        self.variables = weakref.WeakValueDictionary[int, tf.Variable]()
+
+    def add(self, variable: tf.Variable, *, is_on_chief: bool) -> None:
+        info = _MetricInfo(first_copy(variable))
+        if not _MetricInfo.metric_number.is_set(info.target):
+            info.metric_number = next(self._numbers)
+        info.is_spread |= not is_on_chief
+        self.variables[info.metric_number] = variable
+
+    def compare(self, by_rank: Sequence[Assigned]) -> None:
+        """Raises if a reset has missed some of a metric's state."""
+        for number, variable in self.variables.items():
+            ranks = [rank for rank, assigned in enumerate(by_rank) if number in assigned.metrics]
+            has_all_state = 0 in ranks and not _MetricInfo(first_copy(variable)).is_spread
+            if 0 < len(ranks) < len(by_rank) and not has_all_state:
+                raise RankMismatchError(
+                    "A metric was reset or updated on some ranks only, but the others hold a part "
+                    "of its state. Call `reset_state` on every rank.",
+                    variable=variable.name,
+                    ranks=ranks,
+                )
 
 
 def unequally_assigned(by_rank: Sequence[Assigned]) -> list[str]:

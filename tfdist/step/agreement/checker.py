@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import sys
-import weakref
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -23,7 +22,7 @@ from tfdist.errors import RankMismatchError
 from tfdist.graph.user_code import is_installed
 from tfdist.state.initial_values import InitialValues
 from tfdist.state.random_states import random_state
-from tfdist.step.agreement.assignments import Assigned, compare_metrics, unequally_assigned
+from tfdist.step.agreement.assignments import Assigned, SummedMetrics, unequally_assigned
 from tfdist.step.agreement.constants import (
     Constant,
     constants_of,
@@ -87,10 +86,19 @@ class AgreementChecker:
         self._num_batches = 0
         self._next_batch = 1
         self._reported: set[str] = set()
+        self._metric_numbers = itertools.count()
+        self._eager_metrics: dict[str, SummedMetrics] = {}
 
     @property
     def rank(self) -> int:
         return self._group.global_world.rank
+
+    def metrics_of(self, step_name: str) -> SummedMetrics:
+        """Returns a new record; an eager step's barrier comes first, and needs its last run's."""
+        metrics = SummedMetrics(self._metric_numbers)
+        if tf.executing_eagerly():
+            return self._eager_metrics.setdefault(step_name, metrics)
+        return metrics
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
         """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
@@ -173,16 +181,14 @@ class StepComparison:
 
     Attributes:
         assignments: Says what was assigned between steps, which makes it due too; None to skip.
-        metrics: The metric variables that the step sums over the ranks, by id.
-        are_metrics_on_chief: Whether the step leaves all of their state on rank 0.
+        metrics: The metric variables that the step sums over the ranks.
     """
 
     def __init__(
         self, checker: AgreementChecker, name: str, *, may_differ: bool, is_stated: bool = False
     ) -> None:
         self.assignments: InitialValues | None = None
-        self.metrics = weakref.WeakValueDictionary[int, tf.Variable]()
-        self.are_metrics_on_chief = False
+        self.metrics = checker.metrics_of(name)
         self._assigned = Assigned()
         self._is_stated = is_stated
         self._checker = checker
@@ -217,7 +223,7 @@ class StepComparison:
     def is_due(self, norm: int) -> bool:
         if self.assignments is not None:
             self._assigned = Assigned(
-                self.assignments.take_assigned_metrics(self.metrics.values()),
+                self.assignments.take_assigned_metrics(self.metrics.variables),
                 self.assignments.take_assigned_others(),
             )
         return self._checker.is_due(norm) or self._is_new_trace or any(self._assigned)
@@ -230,9 +236,7 @@ class StepComparison:
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
         self._checker.compare(statuses, gather)
         assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
-        compare_metrics(
-            assigned, list(self.metrics.values()), are_on_chief=self.are_metrics_on_chief
-        )
+        self.metrics.compare(assigned)
         self._checker.warn_of_assignments(unequally_assigned(assigned))
         if any(status.is_new_trace for status in statuses):
             self._compare_constants(statuses, gather)

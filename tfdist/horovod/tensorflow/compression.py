@@ -1,0 +1,3 @@
+"""Replaces `horovod.tensorflow.compression`."""
+
+from tfdist.horovod.options import Compression as Compression
