@@ -177,6 +177,18 @@ def test_what_is_missing_is_refused_by_name(initialized):
         hvd.run(print, hosts="a:2")
 
 
+@pytest.mark.skipif(not hasattr(keras, "ops"), reason="Keras 2 restores the optimizer")
+def test_a_model_from_an_h5_file_trains_on_with_a_warning(initialized, tmp_path, caplog):
+    model = parts.network(0)
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam()), "mean_squared_error")
+    model.fit(*parts.samples(0), verbose=0)
+    model.save(tmp_path / "model.h5")
+    loaded = hvd_keras.load_model(tmp_path / "model.h5")
+    loaded.fit(*parts.samples(0), verbose=0)
+    assert loaded.history.history["loss"] < model.history.history["loss"]
+    assert "starts anew" in caplog.text
+
+
 def test_the_two_apis_are_never_mixed(initialized):
     with refused(UsageError, earlier="hvd.init"):
         tfdist.distribute()

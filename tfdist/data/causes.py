@@ -25,7 +25,7 @@ class Unsharded(Cause):
     FILTERS = "filter needs all samples", "filter before `map`"
     READS = "{} needs all samples", "map after it"
     OTHER = "{} needs all samples", ""
-    CACHE_FILE = "cache writes all samples to a file", "cache in memory"
+    CACHE_FILE = "cache writes all samples to a file", "distribute(shard_input=True)"
     CACHE_VARIES = (
         "cache keeps one pass over data that may differ between passes",
         "nothing random before `cache`; `list_files` shuffles by default",
@@ -66,7 +66,8 @@ class Unsplit(Cause):
     )
     VARYING_ORDER = (
         "elements are chosen by their position in `{}`, whose order may vary",
-        "Shuffle the samples before `batch`, and after any `take`, `skip` or `zip`",
+        "Shuffle the samples before `batch`, and after any `take`, `skip` or `zip`; or shuffle "
+        "nothing, as with `list_files(..., shuffle=False)`",
     )
     MAP_BEFORE_POSITION = (
         "elements are chosen by their position after `map` and `{}`",

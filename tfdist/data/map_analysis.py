@@ -32,7 +32,10 @@ SEEDLESS = SELF_SEEDING | {"SamplingDataset", "ShuffleAndRepeatDataset", "Shuffl
 class Effect(enum.Enum):
     """What an operation does besides computing its result from its inputs."""
 
-    PYTHON = "calls Python, which may be stateful: use numpy_function(..., stateful=False)"
+    PYTHON = (
+        "calls Python, which may be stateful: use numpy_function(..., stateful=False) unless it is "
+        "random, or else distribute(shard_input=True)"
+    )
     DRAWS = "draws random numbers"
     MODIFIES_STATE = "modifies state"
     UNKNOWN = "may be stateful"

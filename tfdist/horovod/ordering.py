@@ -58,7 +58,9 @@ def run_collective(
     prepare_collective()
     # Backends match messages by their number in the function, and compilation changes buckets.
     kind = "a compiled function" if is_compiled() else "a tf.function"
-    place = f"in {kind}, after {graph_state().get('sent', 0)} messages"
+    place = f"in {kind}"
+    if sent := graph_state().get("sent"):
+        place += f" that has sent {sent} earlier messages"
     # TensorFlow keeps the order of effects in a function, but not in the gradient of one.
     info = _GraphInfo(tf.compat.v1.get_default_graph())
     with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(list(info.last_results)):

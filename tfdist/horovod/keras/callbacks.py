@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.variables import (
     optimizer_variables,
@@ -18,7 +17,6 @@ from tfdist._compat.variables import (
     write_number,
 )
 from tfdist.arguments import check_number
-from tfdist.cluster.notice import notice
 from tfdist.errors import InvalidArgumentError
 from tfdist.horovod.basics import rank, size
 from tfdist.horovod.collectives import broadcast_variables, grouped_allreduce
@@ -30,7 +28,6 @@ __all__ = [
     "LearningRateWarmupCallback",
     "MetricAverageCallback",
 ]
-_log = logging.getLogger(__name__)
 Logs = dict[str, float] | None
 
 
@@ -193,7 +190,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
         warmup_epochs: The length of the warmup.
         momentum_correction: See `LearningRateScheduleCallback`.
         steps_per_epoch: Needed if Keras does not know it.
-        verbose: Whether rank 0 logs the end of the warmup.
+        verbose: Whether rank 0 reports the end of the warmup.
 
     Example:
         >>> import tfdist.horovod.keras as hvd
@@ -235,4 +232,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
         super().on_epoch_end(epoch, logs)
         if self.verbose and epoch + 1 == self.end_epoch and rank() == 0:
             rate = read_number(rate_variable(self.model.optimizer))
-            notice(_log, "The warmup has ended after epoch %d, at a rate of %g.", epoch + 1, rate)
+            # As Keras's own callbacks do, whose `verbose` does not depend on a logging level.
+            keras_module("src.utils.io_utils").print_msg(
+                f"\nEpoch {epoch + 1}: the warmup has ended at a learning rate of {rate:g}."
+            )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterable, Mapping
 
@@ -15,6 +16,7 @@ from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp
 from tfdist.horovod.refusals import check_process_set, global_process_set
 
 __all__ = ["DistributedOptimizer", "allgather", "allreduce", "broadcast", "load_model"]
+_log = logging.getLogger(__name__)
 
 
 def DistributedOptimizer(  # noqa: N802
@@ -87,8 +89,18 @@ def load_model(
     """
     classes: dict[str, object] = {cls.__name__: cls for cls in custom_optimizers or ()}
     model = keras.models.load_model(filepath, custom_objects={**classes, **(custom_objects or {})})
-    if getattr(model, "optimizer", None) is not None:
-        distribute(model.optimizer, GradientReducer(compression))
+    optimizer = getattr(model, "optimizer", None)
+    if optimizer is None:
+        return model
+    # Keras 3 builds the optimizer of such a file for no variables, and `fit` would fail.
+    if getattr(optimizer, "built", False) and not optimizer._trainable_variables:
+        _log.warning(
+            "Keras 3 cannot restore the optimizer's state from %s, so it starts anew. Save "
+            "checkpoints as .keras instead of .h5.",
+            filepath,
+        )
+        model.optimizer = type(optimizer).from_config(optimizer.get_config())
+    distribute(model.optimizer, GradientReducer(compression))
     return model
 
 
