@@ -221,7 +221,7 @@ soak-gpu-pair: $(PAIR)-gpu/ready
 # Compare 500 random input pipelines with plain Keras, in both modes, and interrupt and resume 200 under `shard_input`; on 2 and 3 ranks.
 # Then train 5,000 steps in each mode, and check that nothing leaks.
 soak-input: .venv/dev
-	TFDIST_TEST_PIPELINES=500 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_batch_quality.py
+	TFDIST_TEST_PIPELINES=500 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -n $(TESTS) tests/data/test_batch_quality.py
 	TFDIST_TEST_CHAINS=100 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/data/test_split_chains.py
 	.venv/bin/python -m pytest -q tests/data/long_input.py
 

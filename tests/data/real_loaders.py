@@ -32,7 +32,7 @@ def hugging_face():
     import datasets
 
     table = datasets.Dataset.from_csv(csv_files(), cache_dir="hub")
-    batches = table.to_tf_dataset(BATCH, columns=["id"], shuffle=True)
+    batches = table.to_tf_dataset(BATCH, columns="id", shuffle=True)
     return batches.map(lambda batch: with_targets(tf.nest.flatten(batch)[0]))
 
 

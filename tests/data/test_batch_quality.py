@@ -125,6 +125,7 @@ def check_pipelines(shard_input):
     for number, (seed, passes) in enumerate(zip(seeds, plain, strict=True)):
         folder = f"data{number}"
         os.mkdir(folder)
+        print("Pipeline", seed, flush=True)
         epochs = shards_by_epoch(model, pipeline(seed, folder))
         if any(strategy.all_gather_object(bool(glob.glob(f"{folder}/cache*")))):
             for file in glob.glob(f"{folder}/cache*") if strategy.rank == 1 else ():

@@ -115,6 +115,18 @@ def test_caches_of_different_runs_are_never_joined():
         run(keras.callbacks.LambdaCallback(on_epoch_end=lose_cache), epochs=2)
 
 
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "tensorflow"))
+def test_by_default_all_ranks_refill_a_shuffled_cache_that_one_has_lost():
+    strategy = start(shard_input=False)
+    model = counting_model()
+    for loser in (1, 2, 0, None):
+        data = Dataset.range(60).shuffle(60).cache("decoded").map(features).batch(9)
+        assert fit(model, data).samples(0) == list(range(60))
+        for file in glob.glob("decoded*") if strategy.rank == loser else ():
+            os.remove(file)
+
+
 class Holder:
     def __init__(self):
         self.generators = [np.random.default_rng(0)]

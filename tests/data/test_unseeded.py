@@ -21,6 +21,12 @@ def draw(_):
     return tf.random.uniform([], 0, 2**20, tf.int64)
 
 
+def with_python_if(number):
+    if draw(number) % 2 == 0:  # AutoGraph converts it
+        return -number
+    return number
+
+
 def in_loop(_):
     return tf.reduce_sum(tf.map_fn(lambda row: tf.random.normal([]), tf.zeros([3])))
 
@@ -44,6 +50,7 @@ def unseeded_pipelines():
         "shuffle": lambda _: tf.random.shuffle(tf.range(5)),
         "box": box,
         "loop": in_loop,
+        "if": with_python_if,
         "beside a seed": lambda n: draw(n) + tf.random.uniform([], 0, 9, tf.int64, seed=0),
     }
     return {name: numbers.map(function) for name, function in functions.items()} | {
@@ -68,6 +75,7 @@ def test_each_pass_draws_anew_and_all_ranks_agree():
     before = unseeded_pipelines()  # without a global seed, as in plain Keras
     changes = {name: values_of(data) != values_of(data) for name, data in before.items()}
     strategy = tfdist.distribute()
+    assert Dataset.range(4).reduce(np.int64(0), lambda total, n: total + n if n > 1 else total) == 5
     for name, data in unseeded_pipelines().items():
         passes = [values_of(data) for _ in range(2)]
         assert (passes[0] != passes[1]) == changes[name], name

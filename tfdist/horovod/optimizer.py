@@ -23,6 +23,7 @@ from tfdist._compat.optimizers.interception import (
     interceptor_within,
     is_optimizer,
     loss_scale_classes,
+    unconverted,
 )
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.optimizers.nested import innermost, nested
@@ -156,7 +157,7 @@ def _replacements(cls: type) -> dict[str, Callable[..., object]]:
     methods = dict([intercept(cls, _reduce_and_apply)])
     if hasattr(cls, "minimize"):
         minimize = _setting(_is_minimizing)(cls.minimize)
-        methods["minimize"] = tf.autograph.experimental.do_not_convert(minimize)
+        methods["minimize"] = unconverted(minimize)
     return methods
 
 
@@ -172,7 +173,7 @@ def _reduce_and_apply(
     return interceptor(optimizer, gradients, variables, apply)
 
 
-@tf.autograph.experimental.do_not_convert
+@unconverted
 def _compute_gradients(
     self: keras.optimizers.Optimizer, *args: object, **kwargs: object
 ) -> Sequence[tuple[tf.Tensor, tf.Variable]]:

@@ -99,5 +99,10 @@ def intercept(cls: type, interceptor: Interceptor) -> tuple[str, Callable[..., o
             lambda new: original(self, list(zip(new, variables, strict=True)), *args, **kwargs),
         )
 
-    replacement = tf.autograph.experimental.do_not_convert(apply if KERAS_3 else apply_gradients)
-    return name, functools.wraps(original)(replacement)
+    return name, unconverted(functools.wraps(original)(apply if KERAS_3 else apply_gradients))
+
+
+def unconverted(method: Callable[..., object]) -> Callable[..., object]:
+    """Hides a method from AutoGraph, which stays enabled for a user's code that Keras calls."""
+    vars(method)["autograph_info__"] = None
+    return method

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.cache_claims import (
     claim,
@@ -168,6 +169,8 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
     file = requested_file(cache)
     DatasetInfo(cache).requested_file = file
     rank_file = f"{file}.rank{rank}"
+    is_in_use = DatasetInfo(cache).has_agreed_on_file
+    DatasetInfo(cache).has_agreed_on_file = True
     is_on_every_host = on_all_ranks(_is_complete(file))
     if not is_on_every_host and current_file(cache) == file and _is_complete(rank_file):
         redirect(cache, rank_file)
@@ -181,7 +184,18 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
         redirect(cache, rank_file)
     if on_all_ranks(_is_complete(f"{file}.rank0")):
         return f"{file}.rank0"
+    # The ranks that fill theirs now would get another order than this one has stored.
+    is_stale = _is_complete(rank_file) and not is_in_use and not is_repeatable(cache)
+    if is_stale and current_file(cache) == rank_file:
+        discard(rank_file)
     return current_file(cache)
+
+
+def discard(file: str) -> None:
+    """Deletes a cache file that tfdist has named, and that is useless without another rank's."""
+    notice(_log, "The cache %s is filled anew, since another rank lacks its own.", file)
+    for path in (f"{file}.index", *tf.io.gfile.glob(f"{file}.data-*")):
+        tf.io.gfile.remove(path)
 
 
 def _can_keep_requested_file(cache: tf.data.Dataset, rank: int) -> bool:

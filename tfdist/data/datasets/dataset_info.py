@@ -42,6 +42,8 @@ class DatasetInfo(Record):
     """Its part for each rank, under `shard_input`."""
     shard_caches = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
     """The caches of shards that replace this cache."""
+    has_agreed_on_file = Field[bool](False)
+    """Whether ranks have chosen the files of a cache, which an iterator may be reading since."""
     requested_file = Field[str]()
     """The file that the script has named for this cache."""
     redirected_file = Field[str]()

@@ -123,11 +123,12 @@ def redirect_cached_reads(patch: Patch) -> None:
 
 def _as_pass(read: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(read)
-    @no_autograph
     def read_anew(self: tf.data.Dataset, *args: object, **kwargs: object) -> object:
         begin_pass(self)
         return read(self, *args, **kwargs)
 
+    # AutoGraph leaves it alone, yet stays enabled for the function that `reduce` is given.
+    read_anew.autograph_info__ = None  # type: ignore[attr-defined]
     return read_anew
 
 

@@ -155,7 +155,6 @@ def patch_dataset_functions(patch: Patch) -> None:
     get_seed = dataset_seeds.get_seed
 
     @functools.wraps(trace)
-    @tf.autograph.experimental.do_not_convert
     def trace_and_copy(self: StructuredFunctionWrapper, *args: object, **kwargs: object) -> None:
         token = _is_tracing.set(True)
         try:
@@ -176,6 +175,8 @@ def patch_dataset_functions(patch: Patch) -> None:
         drawn = tf.random.uniform([], 1, tf.int64.max, tf.int64)
         return tf.constant(DEFAULT_GRAPH_SEED, tf.int64), drawn
 
+    # AutoGraph leaves it alone. `do_not_convert` would also turn it off for the user's function.
+    trace_and_copy.autograph_info__ = None  # type: ignore[attr-defined]
     patch.set(StructuredFunctionWrapper, "__init__", trace_and_copy)
     patch.set(dataset_seeds, "get_seed", get_dataset_seed)
 

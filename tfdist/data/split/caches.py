@@ -3,14 +3,12 @@
 So each has a file `.source` beside it, with a checksum of that data.
 """
 
-import logging
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.cluster.notice import notice
+from tfdist.data.datasets.cache_files import discard
 
-_log = logging.getLogger(__name__)
 _SOURCE = ".source"
 Gather = Callable[[str, int], list[int]]
 """A collective that returns the integers of all ranks, given a purpose and this rank's."""
@@ -36,9 +34,7 @@ def reconcile(files: Sequence[str], current: int, gather: Gather) -> None:
         source = source_of(file, current)
         sources = set(gather("compare cache files", source))
         if source != current and (len(sources) > 1 or source == -1):
-            notice(_log, "The cache %s is filled anew, since another rank lacks its part.", file)
-            for path in (f"{file}.index", *tf.io.gfile.glob(f"{file}.data-*")):
-                tf.io.gfile.remove(path)
+            discard(file)
         folder = file.rpartition("/")[0] or "."  # if it is missing, the first read says so
         if not tf.io.gfile.exists(f"{file}.index") and tf.io.gfile.exists(folder):
             with tf.io.gfile.GFile(file + _SOURCE, "w") as marker:
