@@ -8,6 +8,7 @@ import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.interception import unconverted
 from tfdist._compat.optimizers.nested import innermost
 from tfdist._compat.variables import read_number, write_number
 from tfdist.attached import Field, Record
@@ -74,8 +75,8 @@ def _read_from_variable(optimizer: keras.optimizers.Optimizer, variable: tf.Vari
     """Swaps it in only during an update, so that the config and saved files keep the number."""
     original = optimizer.update_step
 
+    @unconverted
     @functools.wraps(original)
-    @tf.autograph.experimental.do_not_convert
     def update_step(*args: object, **kwargs: object) -> object:
         number = optimizer.momentum
         object.__setattr__(optimizer, "momentum", variable)
