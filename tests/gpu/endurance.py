@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import keras
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 from tests.gpu.cases import Case, options
 from tests.gpu.emulator import control
@@ -98,8 +99,20 @@ def lose_ranks(ranks):
     return keras.callbacks.LambdaCallback(on_epoch_begin=kill)
 
 
+def allocate_exactly():
+    """Makes the count of GPU bytes that of the tensors.
+
+    TensorFlow's allocator otherwise hands out a free chunk of up to twice the size, and counts it
+    whole. XLA moves the weights at each step, so the count would wander by a part of their size.
+    """
+    config = tf.compat.v1.ConfigProto()
+    config.gpu_options.experimental.internal_fragmentation_fraction = 2e-9  # under 256 bytes
+    context.context()._config = config
+
+
 def train_on_rank(name, length, folder):
     case, layout, build_model = PATHS[name]
+    allocate_exactly()
     tfdist = distribute(case, layout)
     keras.mixed_precision.set_global_policy(case.policy)
     model = build_model()
