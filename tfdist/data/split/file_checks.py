@@ -1,6 +1,8 @@
 """Samples the files that several ranks read, since each assumes that the others see the same."""
 
 import contextlib
+import functools
+import os
 import zlib
 from collections.abc import Callable
 
@@ -27,6 +29,14 @@ def sample_files(shared: list[Node]) -> Callable[[], int]:
     samples = [sample for node in nodes for sample in _samples_of(node)]
 
     def checksum() -> int:
+        # Opening the readers takes longer than an epoch over a small cache.
+        versions = [_version_of(name) for names, _ in samples for name in names]
+        if not all(versions) or not all(names for names, _ in samples):
+            read.cache_clear()
+        return read(tuple(versions))
+
+    @functools.lru_cache(maxsize=1)
+    def read(versions: object) -> int:
         found = []
         for names, records in samples:
             # A file may be gone once it is cached, or have a record that `ignore_errors` drops.
@@ -81,6 +91,14 @@ def _some_elements(node: Node) -> tf.data.Dataset | None:
     if node.kind not in ("range", "tensor_slice") or length <= 0 or not is_dense:
         return None
     return gather(node, np.unique(np.linspace(0, length - 1, _NUM_FILES).astype(np.int64)))
+
+
+def _version_of(path: bytes) -> tuple[int, ...]:
+    """Returns what changes when a local file is written; nothing for any other string."""
+    if not os.path.isfile(path):
+        return ()
+    status = os.stat(path)
+    return status.st_ino, status.st_size, status.st_ctime_ns
 
 
 def _size_of(path: bytes) -> int:
