@@ -114,6 +114,9 @@ class Results:
         rounded = {side: [round(s, 6) for s in values] for side, values in times_s.items()}
         stored = figures.stored()
         stored["step"].setdefault(model, {})[pair] = {**self._origin, "times_s": rounded}
+        # Comparisons are merged from several runs, which may be on different machines.
+        runs = [run for pairs in stored["step"].values() for run in pairs.values() if "cpu" in run]
+        stored["cpus"] = {run["revision"]: run["cpu"] for run in runs}
         common.write("scaling", stored, threads="one for each rank, pinned to a core")
 
 
