@@ -4,6 +4,7 @@ import functools
 import importlib.util
 import os
 import time
+from multiprocessing.process import BaseProcess
 from unittest import mock
 
 import keras
@@ -303,7 +304,11 @@ def test_a_torch_loader_is_split_by_its_sampler():
             on_epoch_begin=lambda *_, own=samples: own.reads.clear()
         )
         create = functools.partial(data.DataLoader, samples, 6, shuffle=True, **options)
-        fit(model, create(), [forget], epochs=2)
+        with mock.patch.object(
+            BaseProcess, "start", autospec=True, side_effect=BaseProcess.start
+        ) as starts:
+            fit(model, create(), [forget], epochs=2)
+        assert 1 not in [call.args[0].exitcode for call in starts.call_args_list]
         if "num_workers" not in options:
             assert of_all_ranks(strategy, samples.reads) == list(range(45))
 

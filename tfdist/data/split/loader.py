@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from tfdist.cluster.world import World
 from tfdist.data.causes import Unsplit
+from tfdist.data.loader_workers import iterate
 from tfdist.data.split.generators import seeded
 from tfdist.data.split.probe import is_cheap, Probe
 from tfdist.data.split.share import CannotSplitError, InputLayout, sizes_by_rank
@@ -77,7 +78,7 @@ class OwnLoader:
 
         dataset = self._original.dataset
         with seeded(dataset, seed, self._world.rank):  # workers take their seeds from here
-            self._iterator = iter(self._loader)
+            self._iterator = iterate(self._loader)
         for number in itertools.count():
             with seeded(dataset, seed, self._world.rank, number):
                 batch = next(self._iterator, None)
@@ -108,7 +109,7 @@ class OwnLoader:
             # A dataset may work only in workers, and those that persist must not get this seed.
             loader = copy.copy(self._loader)
             vars(loader)["persistent_workers"] = False
-            self._probe = Probe(loader.dataset, lambda: next(iter(loader)))
+            self._probe = Probe(loader.dataset, lambda: next(iterate(loader)))
             self._facts["first samples"] = self._probe.first_checksum
             return
         # Workers that persist keep the dataset as it was in the first pass.
