@@ -23,6 +23,7 @@ def refresh(text: str) -> str:
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))
+    rows["input_accuracy"] = input_work.input_accuracy(tables.stored("input_accuracy"))
     rows["gpu_hosts"] = gpu_cost.gpu_hosts(tables.stored("gpu_cost"))
     for table in accuracy.TABLES:
         rows[table.__name__] = table(tables.stored("accuracy"))
