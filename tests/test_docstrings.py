@@ -18,7 +18,7 @@ FILES = [
     for path in sorted((ROOT / folder).rglob("*.py"))
 ]
 MODULES = [
-    ".".join(path.with_suffix("").parts).replace("callbacks", "tfdist.callbacks", 1)
+    "tfdist." + ".".join(path.with_suffix("").parts).removeprefix("tfdist.")
     for path in FILES
     if ">>>" in (ROOT / path).read_text()
 ]

@@ -1,5 +1,7 @@
 """Horovod's programs on GPUs: compiled, over NCCL, and with Horovod's values."""
 
+import subprocess
+import sys
 from unittest import mock
 
 import keras
@@ -8,9 +10,9 @@ import pytest
 
 import tfdist.horovod.tensorflow.keras as hvd
 from tests.gpu import tracing
-from tests.gpu.launch import needs_emulator, on_gpus
+from tests.gpu.launch import needs_emulator, on_gpus, TIMEOUT_S, visible_gpus
 from tests.horovod_api import oracle, parts
-from tests.support.harness import Layout
+from tests.support.harness import launch_command, launch_environ, Layout, skip_unless_installed
 from tests.xla.programs import recording
 from tfdist.horovod.job import current_job
 
@@ -60,3 +62,26 @@ def test_each_bucket_has_a_segment_and_stays_on_the_gpu():
     assert sum(tracing.sizes(step, "d2h")) < 100
     first = next(event for event in step if event.kind == "nccl")
     assert any(event.detail == "gemm" and event.last_kernel > first.last_kernel for event in step)
+
+
+PINS_BY_VARIABLE = """
+import os
+import tensorflow as tf
+import tfdist.horovod.tensorflow as hvd
+
+hvd.init()
+os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["CUDA_VISIBLE_DEVICES"].split(",")[hvd.local_rank()]
+assert len(tf.config.list_physical_devices("GPU")) == 1
+assert hvd.allreduce(float(hvd.rank())) == 0.5
+"""
+
+
+@pytest.mark.parametrize("launcher", ["mpi", "horovod"])
+def test_cuda_visible_devices_may_follow_init(launcher, tmp_path):
+    """The ranks of `on_gpus` have listed their devices before a test begins."""
+    skip_unless_installed(launcher)
+    command = [*launch_command(Layout(2, 1, launcher)), sys.executable, "-c", PINS_BY_VARIABLE]
+    environ = launch_environ(tmp_path) | visible_gpus(2)
+    job = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert job.returncode == 0, job.stderr
+    assert "(NCCL)" in job.stdout + job.stderr

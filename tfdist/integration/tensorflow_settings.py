@@ -48,7 +48,7 @@ def prepare_tensorflow(processes: int) -> None:
     if not has_cores_to_spare(os.cpu_count() or 1, processes):
         # Idle threads would spin on a core that another rank computes on, which costs a fifth of a
         # small step.
-        eager._config = eager._config or config_pb2.ConfigProto()
+        eager._config = _base_config()
         eager._config.experimental.disable_thread_spinning = True
 
 
@@ -58,10 +58,19 @@ def _share_cores(processes: int) -> None:
     The inter-op threads stay: with only one, a Python function that calls TensorFlow may deadlock.
     """
     threading = tf.config.threading
-    is_set = threading.get_intra_op_parallelism_threads() or "TF_NUM_INTRAOP_THREADS" in os.environ
+    # The public getters list the GPUs, after which a script could not set CUDA_VISIBLE_DEVICES.
+    is_set = (
+        context.context()._intra_op_parallelism_threads
+        or _base_config().intra_op_parallelism_threads
+        or "TF_NUM_INTRAOP_THREADS" in os.environ
+    )
     if not is_set and not expects_gpus(os.environ):
         share = max((os.cpu_count() or 1) // processes, 1)
         threading.set_intra_op_parallelism_threads(min(share, usable_cores()))
+
+
+def _base_config() -> config_pb2.ConfigProto:
+    return context.context()._config or config_pb2.ConfigProto()
 
 
 def synchronize_process_settings(
@@ -95,7 +104,9 @@ def disable_arithmetic_optimizer() -> None:
     It orders operands differently in each process, so a norm may differ in the last bit and the
     ranks' weights drift apart.
     """
-    if "arithmetic_optimization" not in tf.config.optimizer.get_experimental_options():
+    # As in `_share_cores`, the public getter would list the GPUs.
+    chosen = context.context()._optimizer_experimental_options.get("arithmetic_optimization")
+    if chosen is None and not _base_config().graph_options.rewrite_options.arithmetic_optimization:
         tf.config.optimizer.set_experimental_options({"arithmetic_optimization": False})
 
 
