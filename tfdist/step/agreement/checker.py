@@ -57,7 +57,7 @@ class _Status(NamedTuple):
     input_checksum: int
     norm: int
     is_new_trace: bool
-    assigned: Assigned
+    assigned: Assigned = Assigned()
 
 
 class _Details(NamedTuple):
