@@ -12,12 +12,15 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
+import tfdist.horovod.keras as hvd
 from tests.gpu import tracing
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
+from tests.horovod_api.parts import pin_gpu
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
 from tests.xla.programs import recording
@@ -32,7 +35,7 @@ LAYER_BYTES = 4 * WIDTH * WIDTH
 NUM_PRODUCTS = 3 * NUM_LAYERS - 1
 
 
-def train(*schedules, jit_compile="auto"):
+def train(*schedules, jit_compile="auto", optimizer="sgd"):
     """Takes a first step, and then one for each schedule, which lets its kernels run."""
     futures = []
 
@@ -53,7 +56,7 @@ def train(*schedules, jit_compile="auto"):
         for _ in range(NUM_LAYERS)
     ]
     model = keras.Sequential([keras.Input((WIDTH,)), *layers])
-    model.compile("sgd", "mse", jit_compile=jit_compile)
+    model.compile(optimizer, "mse", jit_compile=jit_compile)
     x = np.ones((32 * (1 + len(schedules)), WIDTH), "float32")
     callback = keras.callbacks.LambdaCallback(
         on_train_batch_begin=begin_step,
@@ -136,3 +139,18 @@ def check_overlap():
 @needs_emulator
 def test_buckets_start_within_the_backward_pass_which_does_not_wait_for_them():
     on_gpus(Layout(2, 1, "tensorflow"), check_overlap)
+
+
+def check_hvd_script():
+    hvd.init()
+    pin_gpu(hvd)
+    with mock.patch("tfdist.horovod.job.DEFAULT_FUSION_BYTES", LAYER_BYTES):
+        train(slow_gpu, slow_peer, optimizer=hvd.DistributedOptimizer(keras.optimizers.SGD()))
+    assert [event.size // LAYER_BYTES for event in all_reduces()] == [1] * NUM_LAYERS
+    assert sum(tracing.sizes(tracing.last_epoch()[-1], "d2h")) < 100
+
+
+@needs_emulator
+@pytest.mark.smoke
+def test_the_buckets_of_an_hvd_script_overlap_and_stay_on_the_gpu():
+    on_gpus(Layout(2, 1, "tensorflow"), check_hvd_script)
