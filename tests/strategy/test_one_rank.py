@@ -12,6 +12,8 @@ from tests.data.counting import logged_lines
 from tests.data.shards import tiny_model
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tfdist.cli.selftest.growth import measure_growth
+from tfdist.cli.selftest.resources import count_resources, counting
 from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
 
 TWO = Layout(2, 1, "tensorflow")
@@ -192,3 +194,22 @@ def test_a_joining_worker_sees_the_size_that_the_script_had():
     callback = keras.callbacks.LambdaCallback(on_epoch_end=wait_for_the_worker)
     model.fit(x, x, 4 * strategy.size, epochs=600, callbacks=[callback], verbose=0)
     assert strategy.size == 4
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_resets_and_assignments_before_each_of_5000_steps_leak_nothing():
+    strategy = tfdist.distribute()
+    mean = keras.metrics.Mean()
+    beta = tf.Variable(0.0, trainable=False)
+    step = tfdist.data_parallel(lambda x: mean(beta * x))
+    samples = []
+    with counting():
+        for _ in range(25):
+            for value in range(200):
+                beta.assign(value)
+                assert float(step(tf.ones(7))) == value
+                if strategy.is_chief:
+                    mean.reset_state()
+            samples.append(count_resources([]))
+    assert [str(growth) for growth in measure_growth(samples, 200) if not growth.is_level] == []
