@@ -4,6 +4,7 @@ import math
 import mmap
 import os
 import threading
+import time
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest import endurance, resources
+from tfdist.data.datasets.iterator_cleanup import destroy_in_background
 
 MEBIBYTE = 2**20
 
@@ -36,6 +38,31 @@ def test_each_resource_is_counted_while_it_is_held():
     garbage.append(garbage)
     del memory, garbage
     assert resources.count_resources(())["host bytes"] < before["host bytes"] + 8 * MEBIBYTE
+
+
+class Iterator:
+    """Holds a resource that calls `end` when it is destroyed."""
+
+    def __init__(self, end):
+        self.resource = type("Resource", (), {"__del__": lambda _: end()})()
+        destroy_in_background(self)
+
+
+@on_ranks(Layout())
+def test_an_iterator_that_ends_slowly_is_no_leak_but_one_that_hangs_is():
+    before = resources.count_resources(())["threads"]
+    for _ in range(8):
+        Iterator(lambda: time.sleep(0.5))
+    # The system may list a thread for a moment after Python has joined it.
+    assert resources.count_resources(())["threads"] <= before + 4
+
+    done = threading.Event()
+    for _ in range(3):
+        Iterator(done.wait)
+    with mock.patch.object(resources, "_CLEANUP_TIMEOUT_S", 0.1):
+        during = resources.count_resources(())["threads"]
+    done.set()
+    assert during >= before + 3
 
 
 @pytest.mark.slow

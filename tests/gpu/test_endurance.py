@@ -13,6 +13,7 @@ from tests.gpu.endurance import check_path, count_all
 from tests.gpu.launch import on_gpus
 from tests.support.harness import Layout
 from tfdist.cli.selftest.endurance import build_model, SHORT
+from tfdist.data.datasets.iterator_cleanup import wait_until_destroyed
 
 STEPS = 30
 SMALLEST_TENSOR_BYTES = 256
@@ -51,9 +52,12 @@ def threads_without_garbage_collection(shard_input):
     model = build_model()
     model.compile("sgd", "mse", jit_compile=False)
     counts = []
-    count = keras.callbacks.LambdaCallback(
-        on_epoch_end=lambda epoch, logs: counts.append(len(os.listdir("/proc/self/task")))
-    )
+
+    def count_threads(epoch, logs):
+        wait_until_destroyed(timeout_s=10)
+        counts.append(len(os.listdir("/proc/self/task")))
+
+    count = keras.callbacks.LambdaCallback(on_epoch_end=count_threads)
     x, y = np.ones((10, 4), "float32"), np.ones((10, 2), "float32")
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(10).batch(4)
     gc.disable()

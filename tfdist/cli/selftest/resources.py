@@ -9,7 +9,10 @@ from collections.abc import Iterator, Sequence
 
 import tensorflow as tf
 
+from tfdist.data.datasets.iterator_cleanup import wait_until_destroyed
+
 _PROCESS = pathlib.Path("/proc/self")
+_CLEANUP_TIMEOUT_S = 10.0
 _PR_SET_THP_DISABLE = 41
 _PR_GET_THP_DISABLE = 42
 
@@ -59,6 +62,8 @@ def counting() -> Iterator[None]:
 def _release_unused_memory() -> None:
     """Frees garbage, which would look like a leak, and unused pages, which would hide one."""
     gc.collect()
+    # On a busy host, the last iterators still have their threads. One that never ends is counted.
+    wait_until_destroyed(_CLEANUP_TIMEOUT_S)
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim"):  # glibc
         library.malloc_trim(0)

@@ -2,9 +2,11 @@
 
 import signal
 import threading
+import time
 import weakref
 from types import FrameType
 
+_THREAD_NAME = "tfdist-drop-iterator"
 _WAIT_S = 0.01
 _RERAISE_DELAY_S = 0.1
 # Not SIGINT, whose handler the script or `DeferredCtrlC` may replace during the delay.
@@ -21,9 +23,17 @@ def destroy_in_background(iterator: object) -> None:
     weakref.finalize(iterator, _destroy, iterator.__dict__).atexit = False
 
 
+def wait_until_destroyed(timeout_s: float) -> None:
+    """Waits for the iterators that are being destroyed, for at most that time in all."""
+    deadline_s = time.monotonic() + timeout_s
+    for thread in threading.enumerate():
+        if thread.name == _THREAD_NAME and thread.is_alive():
+            thread.join(max(0.0, deadline_s - time.monotonic()))
+
+
 def _destroy(attributes: dict[str, object]) -> None:
     try:
-        thread = threading.Thread(target=attributes.clear, name="tfdist-drop-iterator")
+        thread = threading.Thread(target=attributes.clear, name=_THREAD_NAME)
         thread.start()
         thread.join(_WAIT_S)
     except (KeyboardInterrupt, SystemExit) as error:
