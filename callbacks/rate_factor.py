@@ -6,7 +6,7 @@ import abc
 from typing import Any
 
 from tfdist.callbacks._parts.control_callback import ControlCallback
-from tfdist.callbacks._parts.rate_hooks import patch_rate_hooks
+from tfdist.callbacks._parts.logged_rate import patch_logged_rate
 from tfdist.callbacks._parts.rate_product import RateProduct
 
 
@@ -48,7 +48,7 @@ class RateFactor(ControlCallback, abc.ABC):
 
     def __init__(self, momentum_correction: bool = True, *, unit: str = "epoch") -> None:
         super().__init__()
-        patch_rate_hooks()
+        patch_logged_rate()
         self._set_unit(unit)
         self.momentum_correction = momentum_correction
         self._product: RateProduct | None = None
@@ -73,7 +73,7 @@ class RateFactor(ControlCallback, abc.ABC):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._check_unit()
-        product = RateProduct.of_models.get(self.model)
+        product = RateProduct.of(self.model)
         if product is None or product.params is not self.params:
             RateProduct.close(self.model)  # of a `fit` that was interrupted
             product = RateProduct(self.model, self.params)
@@ -92,7 +92,7 @@ class RateFactor(ControlCallback, abc.ABC):
         self._product.end_epoch()
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
-        if self._product is not None and self.model in RateProduct.of_models:
+        if self._product is not None and RateProduct.of(self.model):
             self._product.end_fit()
             RateProduct.close(self.model)
         self._product = None

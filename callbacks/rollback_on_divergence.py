@@ -36,7 +36,7 @@ class _Snapshot:
         self.epoch = epoch
         self.batch = batch
         drain(model)
-        product = RateProduct.of_models.get(model)
+        product = RateProduct.of(model)
         self.rate = None if product is None else product.get_state()
         self._strategy = model.distribute_strategy
         self._runner = runner_of(model.distribute_strategy)
@@ -243,8 +243,9 @@ class RollbackOnDivergence(RateFactor):
         good = self._good
         self.rollbacks = self.rollbacks + 1
         good.restore()
-        if good.rate is not None:
-            RateProduct.of_models[self.model].set_state(good.rate)
+        product = RateProduct.of(self.model)
+        if product is not None and good.rate is not None:
+            product.set_state(good.rate)
         is_rewound = rewind(good.position)
         if is_rewound:
             good.restore_read_ahead()

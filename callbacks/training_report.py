@@ -156,7 +156,7 @@ class TrainingReport(keras.callbacks.Callback):
         numbers = {
             name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0
         }
-        product = RateProduct.of_models.get(self.model)
+        product = RateProduct.of(self.model)
         used = product.rate if product else current_learning_rate(self.model.optimizer)
         rate = {"learning_rate": used}
         row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}

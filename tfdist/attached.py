@@ -28,6 +28,13 @@ class Record:
         self.target = target
 
 
+class NotCopied:
+    """A value that belongs to one object: a deep copy or a pickle of that object gets None."""
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        return type(None), ()
+
+
 class Field(Generic[_Value]):
     """An attribute that is stored on the record's object, with the prefix `tfdist_`.
 
@@ -80,6 +87,14 @@ class Field(Generic[_Value]):
     def get(self, target: object, default: _Value) -> _Value:
         """Returns the attribute of an object, or a default that depends on the object."""
         return getattr(target, self._name, default)
+
+    def get_own(self, target: object, default: _Value) -> _Value:
+        """Like `get`, but without `__getattr__`, in which a distributed variable reads itself."""
+        return getattr(target, "__dict__", {}).get(self._name, default)
+
+    def put(self, target: object, value: _Value) -> None:
+        """Sets the attribute behind the back of Keras, which would track the value and keep it."""
+        vars(target)[self._name] = value
 
     def pop(self, target: object, default: _Value) -> _Value:
         """Removes and returns the attribute of an object."""

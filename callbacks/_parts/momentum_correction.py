@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
-import weakref
 from collections.abc import Callable
-from typing import NamedTuple
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import create_rescaler, velocities
 from tfdist._compat.variables import local_buffers
+from tfdist.attached import Field, NotCopied, Record
 from tfdist.integration.optimizers.scaled_rate import TOLERANCE
 
 
-class _EndOfFit(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class _EndOfFit(NotCopied):
     rate: float
     largest_velocity: float  # differs if other state was loaded or trained since
 
 
-# Process-wide, since the next `fit` may get new callbacks.
-_ends: weakref.WeakKeyDictionary[object, _EndOfFit] = weakref.WeakKeyDictionary()
+class _OptimizerInfo(Record):
+    """An optimizer between two calls of `fit`, of which the next may get new callbacks."""
+
+    end_of_fit = Field[_EndOfFit | None](None)
 
 
 class MomentumCorrection:
@@ -33,7 +36,7 @@ class MomentumCorrection:
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
         self._optimizer = optimizer
-        self._previous_fit = _ends.pop(optimizer, None)
+        self._previous_fit = _OptimizerInfo.end_of_fit.pop(optimizer, None)
         self._rescale: Callable[[float], None] | None = None
         self.rate: float | None = None
 
@@ -53,7 +56,8 @@ class MomentumCorrection:
 
     def end_fit(self) -> None:
         if self.rate is not None:
-            _ends[self._optimizer] = _EndOfFit(self.rate, self._largest_velocity())
+            end = _EndOfFit(self.rate, self._largest_velocity())
+            _OptimizerInfo.end_of_fit.put(self._optimizer, end)
 
     def _largest_velocity(self) -> float:
         buffers = [part for whole in velocities(self._optimizer) for part in local_buffers(whole)]

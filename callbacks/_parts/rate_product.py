@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-import weakref
 from collections.abc import Iterator, Mapping
-from typing import cast, ClassVar, Protocol
+from typing import cast, Protocol
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import count_updates
 from tfdist._compat.variables import write_number
+from tfdist.attached import NotCopied
 from tfdist.callbacks._parts.momentum_correction import MomentumCorrection
 from tfdist.errors import InvalidArgumentError
+from tfdist.integration.fit.hooks import TrainingInfo
 from tfdist.integration.optimizers.scaled_rate import ScaledRate
 
 _RESTART = 10  # no warm-up raises the rate by more in one step
@@ -35,18 +36,13 @@ class Factor(Protocol):
     def _prepare_step(self) -> bool: ...
 
 
-class RateProduct:
-    """The learning rate of a model during one `fit`.
+class RateProduct(NotCopied):
+    """The learning rate of a model during one `fit`; `Fit` calls it around all callbacks.
 
     Attributes:
         params: Keras gives all callbacks of a `fit` the same ones, so they identify the `fit`.
         rate: The rate of the last step.
     """
-
-    # Process-wide, since callbacks have no other way to find each other.
-    of_models: ClassVar[weakref.WeakKeyDictionary[keras.Model, RateProduct]] = (
-        weakref.WeakKeyDictionary()
-    )
 
     def __init__(self, model: keras.Model, params: dict[str, object]) -> None:
         self._optimizer = model.optimizer
@@ -63,7 +59,13 @@ class RateProduct:
         # The rate that the last step gave velocities, and the factor that the next epoch will.
         self._in_last_step: float | None = None
         self._next_factor = 0.0
-        self.of_models[model] = self
+        TrainingInfo.learning_rate.put(model, self)
+
+    @classmethod
+    def of(cls, model: keras.Model | None) -> RateProduct | None:
+        """Returns the product of a model that trains with learning rate callbacks, or None."""
+        product = TrainingInfo(model).learning_rate
+        return product if isinstance(product, cls) else None
 
     def add(self, owner: Factor) -> None:
         """Adds a callback's factor."""
@@ -177,10 +179,10 @@ class RateProduct:
     @classmethod
     def close(cls, model: keras.Model) -> None:
         """Leaves a model's optimizer with its base rate."""
-        product = cls.of_models.pop(model, None)
-        if product is not None:
+        if product := cls.of(model):
+            TrainingInfo.learning_rate.pop(model, None)
             product.end_epoch()
-            del ScaledRate.of_models[model]
+            product._scaled.detach(model)
 
     def get_state(self) -> dict[str, object]:
         """Returns the state to save. It has the base if an elastic job asks within a step."""

@@ -87,8 +87,8 @@ def check_unusual_stops():
     signal.signal(signal.SIGUSR2, lambda number, frame: stop(model))
     decide = Stopper.end_train_batch
 
-    def decide_and_signal(self, batch):
-        decide(self, batch)
+    def decide_and_signal(self, batch, before_ctrl_c):
+        decide(self, batch, before_ctrl_c)
         if batch == 1 and strategy.rank == 1:
             signal.raise_signal(signal.SIGUSR2)
 

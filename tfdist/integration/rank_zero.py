@@ -1,10 +1,15 @@
 """Tells code that has no strategy at hand whether it runs on rank 0."""
 
+from __future__ import annotations
+
 import functools
 import os
-from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from collections.abc import Callable, MutableMapping
+from typing import ParamSpec, Protocol, runtime_checkable, TypeVar
 
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
 from tfdist.cluster.launch import is_child_of_rank, read_launch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import ArgumentTypeError
@@ -15,6 +20,14 @@ _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 # The job's group is process-wide, since a strategy's scope ends and other threads do not see it.
 _groups: list[ProcessGroup] = []
+
+
+@runtime_checkable
+class RankZeroWrapper(Protocol):
+    """What `fit` needs of `tfdist.callbacks.RankZeroOnly`."""
+
+    is_rank_zero_only: bool
+    callback: keras.callbacks.Callback
 
 
 def register_group(group: ProcessGroup) -> None:
@@ -31,6 +44,15 @@ def is_rank_zero() -> bool:
         return _groups[0].global_world.rank == 0
     launch = read_launch(os.environ)
     return launch is None or launch.rank == 0
+
+
+def unwrap_rank_zero_callbacks(arguments: MutableMapping[str, object]) -> None:
+    """Replaces each `RankZeroOnly` in a Keras method's arguments by its callback, on rank 0."""
+    callbacks = tf.nest.flatten(arguments.get("callbacks"))
+    for index, callback in enumerate(callbacks):
+        if isinstance(callback, RankZeroWrapper) and is_rank_zero():
+            callbacks[index] = callback.callback
+            arguments["callbacks"] = callbacks
 
 
 def rank_zero_only(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result | None]:

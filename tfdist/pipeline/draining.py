@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras
+from tfdist.integration.fit.hooks import EpochEndHook
 from tfdist.integration.optimizers.scaled_rate import applying_rate
 from tfdist.step.runner import runner_of
 
@@ -68,7 +69,7 @@ def loss_lag(model: keras.Model) -> float:
 
 def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
     """Returns a function that restores the current read-ahead batch after the data is rewound."""
-    if not hasattr(model, "tfdist_end_epoch"):
+    if not isinstance(model, EpochEndHook):
         return lambda: None
     reader = model._hidden.reader
     ahead = model._hidden.reader.ahead
@@ -76,4 +77,4 @@ def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
 
 
 def _has_run(model: keras.Model) -> bool:
-    return hasattr(model, "tfdist_end_epoch") and model._hidden.runner is not None
+    return isinstance(model, EpochEndHook) and model._hidden.runner is not None

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from tfdist._compat.calls import Call
-from tfdist._compat.older_keras import wait_for_callbacks
 from tfdist.comm.coordinator import Coordinator
+from tfdist.comm.process_group import is_ours
 from tfdist.preemption.ctrl_c import DeferredCtrlC
 from tfdist.step.runner import runner_of
 
@@ -71,15 +71,18 @@ class Stopper:
         self._is_stepping = True
         self.ctrl_c.install()
 
-    def end_train_batch(self, batch: int) -> None:
-        """Decides whether the epoch ends. Every rank calls it, after all `on_train_batch_end`."""
+    def end_train_batch(self, batch: int, before_ctrl_c: Callable[[], None]) -> None:
+        """Decides whether the epoch ends. Every rank calls it, after all `on_train_batch_end`.
+
+        If a rank has got Ctrl-C, all call `before_ctrl_c`, and then their SIGINT handler.
+        """
         coordinator = self._coordinator
         sync = self._runner.sync
         # Within a federated round, a rank may have finished its clients.
         if not sync.has_client_data:
             if sync.has_local_steps:
                 self._share_flags_of_local_step()
-            self.ctrl_c.deliver(self._synchronize)
+            self.ctrl_c.deliver(before_ctrl_c)
 
         if coordinator.is_any_stopping:
             self._stop()
@@ -140,13 +143,6 @@ class Stopper:
         if coordinator.monitor.end_local_step(wants_barrier=coordinator.has_unshared_flag):
             coordinator.barrier("stop between local steps")
 
-    def _synchronize(self) -> None:
-        """Gives all ranks the same complete model, as the end of an epoch does."""
-        wait_for_callbacks(self.call.callbacks)
-        self._runner.sync.end_epoch()
-        if hasattr(self.call.model, "tfdist_end_epoch"):
-            self.call.model.tfdist_end_epoch()
-
     @contextlib.contextmanager
     def _own_stop_flags(self) -> Iterator[None]:
         """Keeps a pending stop from reaching a later `fit`, or one that a callback runs."""
@@ -162,17 +158,21 @@ class Stopper:
             coordinator.is_any_stopping = was_any_stopping
 
 
+@contextlib.contextmanager
+def stopping_together(call: Call) -> Iterator[Stopper | None]:
+    """Encloses a Keras method, and yields its stopper; None if no other ranks take part in it."""
+    strategy = call.model.distribute_strategy
+    if not is_ours(strategy) or not runner_of(strategy).group.global_world.has_peers:
+        yield None
+        return
+    stopper = Stopper(call, strategy._coordinator)
+    with stopper.running():
+        yield stopper
+
+
 def stopper_of(model: object) -> Stopper | None:
     """Returns the stopper of a model's running method; None if no other ranks take part in it."""
     stopper = _current.get()
     if stopper is not None and stopper.call.model is model:
-        return stopper
-    return None
-
-
-def stopper_of_fit(callbacks: object) -> Stopper | None:
-    """Returns the stopper of the running `fit`, if this is its `CallbackList`."""
-    stopper = _current.get()
-    if stopper is not None and stopper.call.method == "fit" and stopper.call.callbacks is callbacks:
         return stopper
     return None

@@ -1,24 +1,20 @@
-"""Hooks before and after all callbacks: for stopping, preemption and the progress of a start."""
+"""Has Keras's callback list report the points of its loop to `Fit`."""
 
 from __future__ import annotations
 
 import functools
 
-from tfdist._compat.call_stack import (
-    calling_function,
-)
+from tfdist._compat.call_stack import calling_function
 from tfdist._compat.calls import record_callbacks
 from tfdist._compat.keras_version import keras
-from tfdist._compat.older_keras import last_step
 from tfdist._compat.patches import Patch, patch
-from tfdist.integration.fit import start_progress
-from tfdist.preemption.handler import current_handler
-from tfdist.preemption.stopping import stopper_of, stopper_of_fit
-from tfdist.state.callback_states import opening_logs_last
+from tfdist.integration.fit.lifecycle import Fit
+from tfdist.preemption.stopping import stopper_of
 
 
 @patch(
-    "`fit` reads only its own rank's `stop_training`, and has no hook after all callbacks.",
+    "`fit` reads only its own rank's `stop_training`, and has no hook before or after all "
+    "callbacks, whose order would then decide the learning rate.",
     targets={
         "keras.callbacks.CallbackList": [
             "__init__",
@@ -32,7 +28,7 @@ from tfdist.state.callback_states import opening_logs_last
     },
 )
 def patch_callback_list(patch: Patch) -> None:
-    """Follows `fit`, and has the ranks agree on `stop_training` just before Keras reads it."""
+    """Lets `Fit` call the callbacks, and gives Keras the ranks' decision on `stop_training`."""
     callback_list = keras.callbacks.CallbackList
     create = callback_list.__init__
     begin_training = callback_list.on_train_begin
@@ -50,44 +46,27 @@ def patch_callback_list(patch: Patch) -> None:
 
     @functools.wraps(begin_training)
     def on_train_begin(self: keras.callbacks.CallbackList, logs: object = None) -> None:
-        start_progress.begin_callbacks()
-        with opening_logs_last(self.callbacks, logs):
-            begin_training(self, logs)
+        Fit.of_callbacks(self).begin_training(lambda: begin_training(self, logs), logs)
 
     @functools.wraps(begin_epoch)
     def on_epoch_begin(self: keras.callbacks.CallbackList, epoch: int, logs: object = None) -> None:
-        begin_epoch(self, epoch, logs)
-        stopper = stopper_of_fit(self)
-        if stopper:
-            stopper.begin_epoch(int(epoch))
+        Fit.of_callbacks(self).begin_epoch(lambda: begin_epoch(self, epoch, logs), epoch)
 
     @functools.wraps(begin_batch)
     def on_train_batch_begin(
         self: keras.callbacks.CallbackList, batch: int, logs: object = None
     ) -> None:
-        start_progress.begin_step(getattr(self, "model", None))
-        begin_batch(self, batch, logs)
+        Fit.of_callbacks(self).begin_batch(lambda: begin_batch(self, batch, logs))
 
     @functools.wraps(end_batch)
     def on_train_batch_end(
         self: keras.callbacks.CallbackList, batch: int, logs: object = None
     ) -> None:
-        start_progress.finish()
-        end_batch(self, batch, logs)
-        stopper = stopper_of_fit(self)
-        if stopper:
-            stopper.end_train_batch(last_step(int(batch), self.model))
+        Fit.of_callbacks(self).end_batch(lambda: end_batch(self, batch, logs), batch)
 
     @functools.wraps(end_epoch)
     def on_epoch_end(self: keras.callbacks.CallbackList, epoch: int, logs: object = None) -> None:
-        start_progress.finish()  # a federated client may have had no step
-        end_epoch(self, epoch, logs)
-        stopper = stopper_of_fit(self)
-        if stopper:
-            stopper.end_epoch()
-        preemption = current_handler()
-        if preemption:
-            preemption.end_epoch(self)
+        Fit.of_callbacks(self).end_epoch(lambda: end_epoch(self, epoch, logs), epoch)
 
     patch.set(callback_list, "__init__", create_and_note)
     patch.set(callback_list, "on_train_begin", on_train_begin)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import functools
-import os
 import pathlib
-import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,21 +13,10 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.integration.fit.file_writers import hash_paths, Writer, writer_of, written_by
+from tfdist.integration.rank_zero import RankZeroWrapper
 from tfdist.integration.saving import gathered_optimizer_state, is_remote
 from tfdist.step.components import Recovery
-
-# Maps each logger class to the attribute that holds its path.
-LOGGERS = {keras.callbacks.CSVLogger: "filename", keras.callbacks.TensorBoard: "log_dir"}
-
-
-def hash_paths(paths: Sequence[str]) -> int:
-    """Hashes a list of paths, independently of the working directory; returns -1 for none."""
-    keys = [path if "://" in path else os.path.abspath(path) for path in paths]
-    return zlib.crc32("\n".join(keys).encode()) if keys else -1
-
-
-def _hash_log(logger: keras.callbacks.Callback) -> int:
-    return hash_paths([str(getattr(logger, LOGGERS[type(logger)]))])
 
 
 class ChiefCallbacks:
@@ -62,9 +49,9 @@ class ChiefCallbacks:
         if self._group.rank and self._group.global_world.may_be_chief:
             callbacks = list(callbacks)
             for index, callback in enumerate(callbacks):
-                if type(callback) is keras.callbacks.BackupAndRestore:
+                if writer_of(callback) is Writer.CHIEF:
                     callbacks[index] = self._standby(callback)
-                elif hasattr(callback, "is_rank_zero_only"):
+                elif isinstance(callback, RankZeroWrapper):
                     callbacks[index] = self._standby(callback.callback)
             if call.is_silenced:
                 callbacks.append(self._standby(keras.callbacks.ProgbarLogger(), verbose=1))
@@ -78,7 +65,7 @@ class ChiefCallbacks:
         `max_loggers` is the largest number of loggers on any rank. This is a collective: every
         rank must call it.
         """
-        self._logs = [_hash_log(callback) for callback in callbacks if type(callback) in LOGGERS]
+        self._logs = [hash_paths(logger) for logger in written_by(callbacks, Writer.LOWEST_RANK)]
         taken = self._logs_of_lower_ranks(
             self._group.all_gather_stacked, self._group.rank, max_loggers
         )
@@ -86,11 +73,11 @@ class ChiefCallbacks:
             taken = set(self._logs)  # it learns the others' paths when it joins
         assigned = []
         for callback in callbacks:
-            if type(callback) not in LOGGERS or _hash_log(callback) not in taken:
+            if writer_of(callback) is not Writer.LOWEST_RANK or hash_paths(callback) not in taken:
                 assigned.append(callback)
             elif self._group.global_world.may_be_chief:
                 assigned.append(_StandbyCallback(callback, self._num_committed))
-                self._standby_loggers.append((_hash_log(callback), assigned[-1]))
+                self._standby_loggers.append((hash_paths(callback), assigned[-1]))
         return assigned
 
     def _logs_of_lower_ranks(

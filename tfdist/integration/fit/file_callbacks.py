@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 import tensorflow as tf
@@ -12,85 +13,44 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, hash_paths, LOGGERS, StandbySaver
-from tfdist.integration.fit.shared_files import shared_path, writing_once
-from tfdist.integration.rank_zero import is_rank_zero
+from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, StandbySaver
+from tfdist.integration.fit.file_writers import hash_paths, Writer, writer_of, written_by
+from tfdist.integration.fit.shared_files import writing_once
 from tfdist.step.runner import runner_of
 
-_CHECKPOINT = keras.callbacks.ModelCheckpoint
-_BACKUP = keras.callbacks.BackupAndRestore
+
+@runtime_checkable
+class _Report(Protocol):
+    """A callback that writes on rank 0, and gathers the others' numbers if all ranks have it."""
+
+    is_on_all_ranks: bool
 
 
 @contextlib.contextmanager
-def file_callbacks_once(call: Call) -> Iterator[None]:
-    """Gives each file of a `fit` one writer, and lets background writes finish on exit.
+def assigning_writers(call: Call) -> Iterator[None]:
+    """Replaces the callbacks of a `fit`, so that each file has the writer of `file_writers.py`.
 
-    Callbacks cannot wait for these themselves, since Keras calls none after an error.
-    """
-    _unwrap_rank_zero_callbacks(call)
-    try:
-        with _assigning_writers(call):
-            yield
-    finally:
-        if call.method == "fit":
-            for callback in getattr(call.callbacks, "callbacks", ()):
-                if hasattr(callback, "on_fit_exit"):
-                    callback.on_fit_exit()
-
-
-def _unwrap_rank_zero_callbacks(call: Call) -> None:
-    """Replaces each `RankZeroOnly` by its callback on rank 0. On other ranks it does nothing."""
-    callbacks = tf.nest.flatten(call.arguments.get("callbacks"))
-    for index, callback in enumerate(callbacks):
-        if hasattr(callback, "is_rank_zero_only") and is_rank_zero():
-            callbacks[index] = callback.callback
-            call.arguments["callbacks"] = callbacks
-
-
-@contextlib.contextmanager
-def _assigning_writers(call: Call) -> Iterator[None]:
-    """Replaces the callbacks of a `fit`, so that each file has one writer.
-
-    ```
-    CSVLogger, TensorBoard    the lowest rank with that path: rank 0 if all have the same,
-                              each rank if it has its own
-    ModelCheckpoint           the first rank of each host, or of all for a URL;
-                              all wait for the file, which a script may read
-    BackupAndRestore          rank 0, which broadcasts what it has restored
-    TrainingReport            rank 0; `is_on_all_ranks` says whether it can gather
-                              the other ranks' numbers
-    ```
-
-    Subclasses run on every rank: see `shared_files.py`. So does a ModelCheckpoint whose path
-    differs by rank. Keras 2 itself saves on rank 0 only. For `fit` this is a collective: every
-    rank must enter it.
+    A rank that has a path of its own writes to it. This is a collective: every rank must enter it.
     """
     strategy = call.model.distribute_strategy
     user_callbacks = call.arguments.get("callbacks")
     group = group_of(strategy)
     has_peers = is_ours(strategy) and group.active_world.has_peers
-    if (
-        call.method != "fit"
-        or not has_peers
-        or isinstance(user_callbacks, keras.callbacks.CallbackList)
-    ):
+    if not has_peers or isinstance(user_callbacks, keras.callbacks.CallbackList):
         yield
         return
 
     user_callbacks = [
         callback for callback in tf.nest.flatten(user_callbacks) if callback is not None
     ]
-    checkpoints = [callback for callback in user_callbacks if type(callback) is _CHECKPOINT]
-    chief = ChiefCallbacks(
-        runner_of(strategy).recovery,
-        group,
-        hash_paths([str(callback.filepath) for callback in checkpoints]),
-    )
+    checkpoints = written_by(user_callbacks, Writer.SAVER_OF_HOST)
+    chief = ChiefCallbacks(runner_of(strategy).recovery, group, hash_paths(*checkpoints))
     callbacks = chief.assign(user_callbacks, call)
-    backups = [callback for callback in callbacks if type(callback) is _BACKUP]
-    reports = [callback for callback in callbacks if hasattr(callback, "is_on_all_ranks")]
-    loggers = [callback for callback in callbacks if type(callback) in LOGGERS]
-    sharing = [callback for callback in callbacks if shared_path(callback)]
+    backups = written_by(callbacks, Writer.CHIEF)
+    reports = [callback for callback in callbacks if isinstance(callback, _Report)]
+    loggers = written_by(callbacks, Writer.LOWEST_RANK)
+    sharing = written_by(callbacks, Writer.FIRST_OF_HOST, Writer.FIRST_OF_JOB)
+    # Ranks may have different callbacks, and must still agree on the collectives below.
     local_row = np.array([chief.checkpoints, *map(len, (backups, reports, loggers, sharing))])
     table = group.all_gather_stacked(local_row)
     path_hashes, num_backups, num_reports, num_loggers, num_sharing = table.T
@@ -132,7 +92,7 @@ def _with_backup(
     `counts` is each rank's number of `BackupAndRestore` callbacks.
     """
     if KERAS_3:
-        others = [callback for callback in callbacks if type(callback) is not _BACKUP]
+        others = [callback for callback in callbacks if writer_of(callback) is not Writer.CHIEF]
         if group.rank == 0:
             return [*backups, _ResumeFromChief(), *others]
         return [_ResumeFromChief(), *others]

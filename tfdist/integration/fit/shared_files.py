@@ -1,13 +1,4 @@
-"""Lets callbacks that run on every rank, such as subclasses of Keras's, share their files.
-
-A subclass may call collectives or use what it has written, so all its hooks run.
-
-```
-ModelCheckpoint, BackupAndRestore   every rank writes, atomically; any may create or delete a folder
-CSVLogger                           the first rank of each host writes
-OrbaxCheckpoint                     the first rank writes
-```
-"""
+"""Lets callbacks that run on every rank, such as subclasses of Keras's, share their files."""
 
 from __future__ import annotations
 
@@ -21,47 +12,38 @@ import numpy as np
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.integration.fit.chief_callbacks import hash_paths
+from tfdist.integration.fit.file_writers import hash_paths, path_of, Writer, writer_of
 from tfdist.integration.rank_zero import is_rank_zero
 
 _CSV = keras.callbacks.CSVLogger
 _ORBAX = getattr(keras.callbacks, "OrbaxCheckpoint", None)
 # The paths that a lower rank writes, by callback id; process-wide, like the patched classes.
-_written_elsewhere: dict[int, str | None] = {}
-
-
-def shared_path(callback: keras.callbacks.Callback) -> str | None:
-    """Returns the path of a callback that runs on all ranks but needs one writer, or None."""
-    if isinstance(callback, _CSV) and type(callback) is not _CSV:
-        return str(callback.filename)
-    if _ORBAX and isinstance(callback, _ORBAX):
-        return str(callback.directory)
-    return None
+_written_elsewhere: dict[int, str] = {}
 
 
 @contextlib.contextmanager
 def writing_once(
     callbacks: Sequence[keras.callbacks.Callback], max_count: int, group: ProcessGroup
 ) -> Iterator[None]:
-    """Chooses the writers of callbacks with a `shared_path`.
+    """Chooses the writers of callbacks that are `FIRST_OF_HOST` or `FIRST_OF_JOB`.
 
     `max_count` is the largest number of them on any rank. This is a collective.
     """
     patch_shared_files()
-    paths = [hash_paths([str(shared_path(callback))]) for callback in callbacks]
+    paths = [hash_paths(callback) for callback in callbacks]
     padded = np.array(paths + [-1] * (max_count - len(paths)))
     table = group.all_gather_stacked(padded)[: group.rank] if max_count else ()
     world = group.active_world
     hosts = world.topology.hosts
     for callback, path in zip(callbacks, paths, strict=True):
         lower = [hosts[rank] for rank, row in enumerate(table) if path in row]
-        if isinstance(callback, _CSV):
+        if writer_of(callback) is Writer.FIRST_OF_HOST:
             # No rank could take over an open log from one that is lost.
             is_written = not world.is_elastic and hosts[group.rank] in lower
         else:
             is_written = bool(lower) or group.is_joining
         if is_written:
-            _written_elsewhere[id(callback)] = shared_path(callback)
+            _written_elsewhere[id(callback)] = path_of(callback)
     try:
         yield
     finally:
@@ -70,7 +52,8 @@ def writing_once(
 
 
 def _is_writer(callback: keras.callbacks.Callback) -> bool:
-    return _written_elsewhere.get(id(callback), "") != shared_path(callback) or is_rank_zero()
+    # A callback may change its path, and a rank may become rank 0, during `fit`.
+    return _written_elsewhere.get(id(callback)) != path_of(callback) or is_rank_zero()
 
 
 @patch(
@@ -82,7 +65,7 @@ def _is_writer(callback: keras.callbacks.Callback) -> bool:
     },
 )
 def patch_shared_files(patch: Patch) -> None:
-    """Makes them follow the table above."""
+    """Makes them follow the table of `file_writers.py`."""
     open_log = _CSV.on_train_begin
 
     @functools.wraps(open_log)

@@ -30,6 +30,7 @@ class StartProgress:
         self._delay_s = delay_s
         self._start_s = time.monotonic()
         self._has_reported = False
+        self._has_finished = False
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True, name="tfdist-progress")
 
@@ -40,8 +41,18 @@ class StartProgress:
         self._stopped.set()
         self._thread.join()
 
+    def begin_callbacks(self) -> None:
+        self.phase = "running callbacks and opening the input"
+
+    def begin_step(self, model: keras.Model) -> None:
+        action = "compiling and running" if getattr(model, "jit_compile", False) else "running"
+        self.phase = f"{action} the first step"
+
     def finish(self) -> None:
-        """Stops, and logs the total time if a phase was logged."""
+        """Stops, and logs the total time if a phase was logged; a later call does nothing."""
+        if self._has_finished:
+            return
+        self._has_finished = True
         self.stop()
         if self._has_reported:
             notice(_log, "Training has started after %.0f s.", self._elapsed_s())
@@ -63,18 +74,18 @@ _current: contextvars.ContextVar[StartProgress | None] = contextvars.ContextVar(
 
 
 @contextlib.contextmanager
-def reporting_start(*, is_chief: bool) -> Iterator[None]:
+def reporting_start(*, is_chief: bool) -> Iterator[StartProgress | None]:
     """Reports the progress of the enclosed `fit` on the chief, until its first step has ended."""
     # Every rank reads it, so that all refuse an invalid value.
     delay_s = timeout_s(os.environ, PROGRESS_AFTER, _DEFAULT_DELAY_S)
     if not delay_s or not is_chief:
-        yield
+        yield None
         return
     progress = StartProgress(min(delay_s, threading.TIMEOUT_MAX))
     progress.start()
     token = _current.set(progress)
     try:
-        yield
+        yield progress
     finally:
         _current.reset(token)
         progress.stop()
@@ -93,23 +104,3 @@ def start_phase(phase: str) -> Iterator[None]:
         yield
     finally:
         progress.phase = outer
-
-
-def begin_callbacks() -> None:
-    """Records that `fit` has reached its callbacks."""
-    if progress := _current.get():
-        progress.phase = "running callbacks and opening the input"
-
-
-def begin_step(model: keras.Model | None) -> None:
-    """Records that `fit` has reached a step."""
-    if progress := _current.get():
-        action = "compiling and running" if getattr(model, "jit_compile", False) else "running"
-        progress.phase = f"{action} the first step"
-
-
-def finish() -> None:
-    """Ends the reports, unless they have ended."""
-    if progress := _current.get():
-        _current.set(None)
-        progress.finish()

@@ -1,4 +1,4 @@
-"""Hooks around the epochs and steps of `fit`, for the sync policy and preemption."""
+"""Has Keras's epoch iterator report the points of its loop to `Fit`."""
 
 from __future__ import annotations
 
@@ -6,15 +6,12 @@ import contextlib
 from collections.abc import Iterator
 from typing import TypeVar
 
-from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import keras
-from tfdist.comm.process_group import is_ours
+from tfdist._compat.calls import Call, current_call
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.split.sources import input_seeds
 from tfdist.data.torch_loaders import TorchInput
-from tfdist.integration.optimizers.first_use import build_if_any_rank_has
+from tfdist.integration.fit.lifecycle import Fit
 from tfdist.integration.optimizers.scaled_rate import release_rate
-from tfdist.preemption.handler import current_handler
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
 
@@ -45,27 +42,17 @@ class StepHooks:
         raise NotImplementedError
 
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
-        """Yields the steps of an epoch, with hooks before the first and around each.
-
-        A callback that ends the epoch skips `end_steps`.
-        """
-        model = self._fitted_model()
-        if model is None:
+        """Yields the steps of an epoch, with hooks before the first and around each."""
+        call = self._training_call()
+        if call is None:
             yield from _interruptible(steps)
             return
 
-        strategy = model.distribute_strategy
-        runner = runner_of(strategy)
-        monitor = strategy._coordinator.monitor if is_ours(strategy) else None
-        preemption = current_handler()
-        if preemption:
-            preemption.begin_epoch()
-        if is_ours(strategy) and not runner.sync.has_local_steps:
-            if not self._has_stepped:
-                build_if_any_rank_has(model)
-            runner.compare_weights(model)
+        fit = Fit.of_call(call)
+        fit.begin_steps(is_first_epoch=not self._has_stepped)
         self._steps = steps
-        num_steps = runner.sync.begin_epoch(model)  # may differ by rank
+        runner = runner_of(call.model.distribute_strategy)
+        num_steps = runner.sync.begin_epoch(call.model)  # may differ by rank
         if num_steps is not None:
             self.set_steps(num_steps)  # type: ignore[attr-defined]
         data = self.distributed_dataset
@@ -73,15 +60,11 @@ class StepHooks:
             steps = runner.inputs.wait.watching(steps, skips_first=not self._has_stepped)
         self._has_stepped = True
         for step in steps:
-            if monitor:
-                monitor.begin_step()
-            runner.sync.begin_steps(model)
+            fit.before_step()
             self._is_in_step = True
-            yield step
+            yield step  # Keras does not return here if it stops
             self._is_in_step = False
-            runner.sync.end_steps()
-            if preemption:
-                preemption.end_steps()
+            fit.after_step()
 
     @contextlib.contextmanager
     def catch_stop_iteration(self) -> Iterator[None]:
@@ -93,20 +76,12 @@ class StepHooks:
             # time, this is the same on all ranks.
             has_stopped = self._is_in_step
         self._is_in_step = False
-        model = self._fitted_model()
-        if model is not None:
-            release_rate(model)
-            stopper = stopper_of(model)
-            if stopper:
-                stopper.end_train_batches()
-            if has_stopped:
-                self._report_stop()
-            if self.continued_iterator() is None:  # type: ignore[attr-defined]
-                self.torch_input.end_pass()
-            runner_of(model.distribute_strategy).sync.end_epoch()
-            # Pipeline models define this hook.
-            if hasattr(model, "tfdist_end_epoch"):
-                model.tfdist_end_epoch()
+        if call := self._training_call():
+            Fit.of_call(call).end_steps(has_stopped=has_stopped, end_input=self._end_input)
+
+    def _end_input(self) -> None:
+        if self.continued_iterator() is None:  # type: ignore[attr-defined]
+            self.torch_input.end_pass()
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -114,7 +89,8 @@ class StepHooks:
             with input_seeds(self.distributed_dataset, current_call()):
                 yield
         except BaseException:
-            release_rate(self._fitted_model())
+            if call := self._training_call():
+                release_rate(call.model)
             if self.torch_input.own_batches is not None:
                 self.torch_input.own_batches.close()
             raise
@@ -123,18 +99,9 @@ class StepHooks:
         """Reshuffles the data as after any epoch; Keras skips that if the last step has stopped."""
         next(self._steps, None)
 
-    def _report_stop(self) -> None:
-        """Lets callbacks save before Keras ends an epoch that `stop_training` has cut short."""
-        call = current_call()
-        if call is None or call.callbacks is None:
-            return
-        for callback in call.callbacks.callbacks:
-            if hasattr(callback, "on_stop_training"):
-                callback.on_stop_training()
-
-    def _fitted_model(self) -> keras.Model | None:
-        """Returns the model that is trained; None in `evaluate` and `predict`."""
+    def _training_call(self) -> Call | None:
+        """Returns the `fit` that trains on this iterator; None in `evaluate` and `predict`."""
         call = current_call()
         if call is not None and call.method == "fit" and call.epochs is self:
-            return call.model
+            return call
         return None

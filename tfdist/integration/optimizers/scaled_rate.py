@@ -15,9 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-import weakref
 from collections.abc import Callable, Iterator
-from typing import ClassVar
 
 import tensorflow as tf
 
@@ -32,6 +30,7 @@ from tfdist._compat.optimizers.nested import innermost
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import read_number, unwrap, write_number
+from tfdist.attached import Field, NotCopied, Record
 from tfdist.comm.tensors import host_variable
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
@@ -39,18 +38,22 @@ from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 TOLERANCE = 1e-6  # the relative rounding error of a float32 variable
 
 
-class ScaledRate:
+class _RateInfo(Record):
+    """An object that leads to a scaled rate, since an optimizer does not know its model."""
+
+    scaled_rate = Field["ScaledRate | None"](None)
+    """On a model while it trains, and on the variable that is scaled."""
+    rate_multiplier = Field["_Multiplier | None"](None)
+    """On an optimizer with a schedule."""
+
+
+class ScaledRate(NotCopied):
     """The learning rate of a model's optimizer during one `fit`.
 
     Attributes:
         factor: What the next step multiplies the base by.
         is_shown: Whether `optimizer.learning_rate` includes the factor between steps.
     """
-
-    # Process-wide, since an optimizer does not know its model.
-    of_models: ClassVar[weakref.WeakKeyDictionary[keras.Model, ScaledRate]] = (
-        weakref.WeakKeyDictionary()
-    )
 
     def __init__(self, model: keras.Model) -> None:
         patch_learning_rate()
@@ -64,7 +67,14 @@ class ScaledRate:
         self._applied: tuple[float, float] | None = None  # the base, and the product
         self._view: tf.Variable | None = None
         self._in_view: float | None = None
-        self.of_models[model] = self
+        _RateInfo.scaled_rate.put(model, self)
+        _RateInfo.scaled_rate.put(self.variable, self)
+
+    def detach(self, model: keras.Model) -> None:
+        """Makes the optimizer's rate its own again; call `release` first."""
+        _RateInfo.scaled_rate.pop(model, None)
+        if _rate_with(self.variable) is self:  # models may share an optimizer
+            _RateInfo.scaled_rate.pop(self.variable, None)
 
     @property
     def is_applied(self) -> bool:
@@ -141,7 +151,7 @@ def _in_proportion(base: float, expected: float, actual: float) -> float:
 @contextlib.contextmanager
 def applying_rate(model: keras.Model, *, only_if_shown: bool = False) -> Iterator[None]:
     """Gives updates between two steps, as when a pipeline drains, the last step's rate."""
-    rate = ScaledRate.of_models.get(model)
+    rate = _RateInfo(model).scaled_rate
     with contextlib.ExitStack() as stack:
         if rate is not None and not rate.is_applied and (rate.is_shown or not only_if_shown):
             rate.apply()
@@ -149,10 +159,10 @@ def applying_rate(model: keras.Model, *, only_if_shown: bool = False) -> Iterato
         yield
 
 
-def release_rate(model: keras.Model | None) -> None:
+def release_rate(model: keras.Model) -> None:
     """Puts the base back after a step that has raised, or has found the end of the data."""
-    if model is not None and model in ScaledRate.of_models:
-        ScaledRate.of_models[model].release()
+    if rate := _RateInfo(model).scaled_rate:
+        rate.release()
 
 
 def allow_unused_rate(optimizer: keras.optimizers.Optimizer) -> None:
@@ -160,17 +170,13 @@ def allow_unused_rate(optimizer: keras.optimizers.Optimizer) -> None:
 
     Keras 2 reads the rate only when it updates a variable.
     """
-    multiplier = _Multiplier.of_optimizers.get(innermost(optimizer))
+    multiplier = _RateInfo(innermost(optimizer)).rate_multiplier
     if multiplier is not None:
         multiplier.was_read = True
 
 
-class _Multiplier:
+class _Multiplier(NotCopied):
     """The factor of a schedule. It outlives a `fit`, as traced steps do, and is 1 between steps."""
-
-    of_optimizers: ClassVar[weakref.WeakKeyDictionary[object, _Multiplier]] = (
-        weakref.WeakKeyDictionary()
-    )
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
         with strategy.scope():
@@ -181,14 +187,16 @@ class _Multiplier:
     @classmethod
     def of(cls, model: keras.Model) -> _Multiplier:
         optimizer = innermost(model.optimizer)
-        if optimizer not in cls.of_optimizers:
-            cls.of_optimizers[optimizer] = cls(model.distribute_strategy)
+        multiplier = _RateInfo(optimizer).rate_multiplier
+        if multiplier is None:
+            multiplier = cls(model.distribute_strategy)
+            _RateInfo.rate_multiplier.put(optimizer, multiplier)
             retrace_train_step(model)
-        return cls.of_optimizers[optimizer]
+        return multiplier
 
 
 def _rate_with(variable: object) -> ScaledRate | None:
-    return next((rate for rate in ScaledRate.of_models.values() if rate.variable is variable), None)
+    return _RateInfo.scaled_rate.get_own(variable, None)
 
 
 def _shown_rate(variable: object) -> ScaledRate | None:
@@ -203,7 +211,7 @@ def _viewed(value: object) -> object:
 
 
 def _multiplied(optimizer: keras.optimizers.Optimizer, value: tf.Tensor) -> tf.Tensor:
-    multiplier = _Multiplier.of_optimizers.get(optimizer)
+    multiplier = _RateInfo(optimizer).rate_multiplier
     if multiplier is None or not has_schedule(optimizer):
         return value
     rate = _rate_with(multiplier.variable)

@@ -1,0 +1,69 @@
+"""Tells the other ranks that a Keras method has failed, and explains TensorFlow's errors."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+import tensorflow as tf
+
+from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
+from tfdist.comm.process_group import is_ours
+from tfdist.data.diagnosis import reads_data
+from tfdist.errors import CompilationError
+from tfdist.preemption.stopping import stopper_of
+from tfdist.step.runner import runner_of
+from tfdist.xla.compiler import is_compiler_failure
+
+
+@contextlib.contextmanager
+def watching(call: Call) -> Iterator[Callable[[BaseException], None]]:
+    """Watches a method for stalled and failed ranks; yields a function that announces its error."""
+    strategy = call.model.distribute_strategy
+    if not is_ours(strategy):
+        yield lambda error: None
+        return
+
+    def is_in_step(error: BaseException) -> bool:
+        if isinstance(error, tf.errors.OpError):
+            return not reads_data(str(error.__cause__ or error))
+        return isinstance(error, CompilationError) or bool(call.model.run_eagerly)
+
+    monitor = strategy._coordinator.monitor
+    backend = runner_of(strategy).group._global_executor._backend
+    monitor.graphs_can_block = backend.transport is None or backend is not backend.host
+    with monitor.watching(call.method, is_in_step) as announce:
+        yield announce
+
+
+def is_raised_on_all_ranks(error: BaseException, model: keras.Model) -> bool:
+    """Returns whether the ranks have agreed to raise an error, as they do for Ctrl-C."""
+    stopper = stopper_of(model)
+    return stopper is not None and stopper.ctrl_c.has_raised_on_all_ranks(error)
+
+
+@contextlib.contextmanager
+def explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
+    """Explains TensorFlow errors caused by mismatched ranks, compilation or an unreadable batch."""
+    try:
+        yield
+    except tf.errors.OpError as error:
+        if not is_ours(strategy):
+            raise
+        runner = runner_of(strategy)
+        mismatch = runner.group.mismatch_in(error.message)
+        if mismatch:
+            raise mismatch.with_traceback(None) from None
+        if "RankMismatchError" in error.message:
+            strategy._coordinator.monitor.interrupt.check()
+        if is_compiler_failure(error):
+            message = (
+                "XLA has failed to compile the step; the error above says why. Compile the model "
+                "with jit_compile=False."
+            )
+            raise CompilationError(message, error=type(error).__name__) from error
+        if not reads_data(error.message):
+            raise
+        message = runner.inputs.explain_failure(error.message, is_split=runner.options.shard_input)
+        raise type(error)(error.node_def, error.op, message) from error

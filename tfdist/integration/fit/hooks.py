@@ -1,0 +1,74 @@
+"""The hooks that `fit` calls beyond those of Keras. `lifecycle.py` shows when.
+
+A callback or model takes part by defining the method; it need not inherit from these classes.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import Protocol, runtime_checkable
+
+from tfdist.attached import Field, Record
+
+
+@runtime_checkable
+class StopHook(Protocol):
+    """A callback that saves an epoch which `stop_training` has cut short."""
+
+    def on_stop_training(self) -> None:
+        """Runs on all ranks, before Keras ends the epoch as if it were complete."""
+
+
+@runtime_checkable
+class PreemptionHook(Protocol):
+    """A callback that saves when the job is preempted, unless its `handle_signals` is False."""
+
+    def on_preemption(self) -> None:
+        """Runs on all ranks after a step or an epoch, and must have saved when it returns."""
+
+
+@runtime_checkable
+class ExitHook(Protocol):
+    """A callback that cleans up even after an error, for which Keras calls no `on_train_end`."""
+
+    def on_fit_exit(self) -> None:
+        """Runs when `fit` returns or raises. Other ranks may be gone, so it cannot communicate."""
+
+
+@runtime_checkable
+class EpochEndHook(Protocol):
+    """A model whose weights are incomplete within an epoch, as those of a pipeline are."""
+
+    def tfdist_end_epoch(self) -> None:
+        """Gives all ranks the complete model. This is a collective: every rank must call it."""
+
+
+class LearningRate(Protocol):
+    """The product of the learning rate callbacks, which must not depend on their order.
+
+    Attributes:
+        params: Keras gives all callbacks of a `fit` the same ones, so they identify the `fit`.
+        is_in_hooks: Whether the batch hooks of the callbacks are running.
+    """
+
+    params: dict[str, object]
+    is_in_hooks: bool
+
+    def begin_epoch(self) -> None: ...
+
+    def in_batch_hooks(self) -> AbstractContextManager[None]: ...
+
+    def begin_step(self) -> None: ...
+
+    def end_step(self) -> None: ...
+
+    def end_epoch(self) -> None: ...
+
+    def look_ahead(self, epoch: int) -> None: ...
+
+
+class TrainingInfo(Record):
+    """A model while it trains."""
+
+    # It is stored on the model, since a custom loop may call the callbacks without any `fit`.
+    learning_rate = Field[LearningRate | None](None)
