@@ -1,7 +1,7 @@
 """A stage compiled into a forward and a backward function."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import tensorflow as tf
 
@@ -21,6 +21,15 @@ from tfdist.step.factor_sums import Factors, LayerCalls
 
 RunPass: TypeAlias = Callable[[Callable[[], list[tf.Tensor]]], list[tf.Tensor]]
 """Traces a pass into the current graph, as it is or compiled by XLA."""
+
+
+class _Passes(NamedTuple):
+    """The results of both passes in their common graph."""
+
+    outputs: list[tf.Tensor]
+    loss: tf.Tensor
+    gradients: list[tf.Tensor | None]  # of the inputs, then of the weights
+    num_forward_ops: int  # the graph's later operations are the backward pass
 
 
 class CompiledStage:
@@ -114,10 +123,14 @@ class CompiledStage:
         gradients = [spec for spec in self._output_specs if spec.dtype.is_floating]
         scalar = tf.TensorSpec([], tf.float32)
         specs = [scalar, *self._input_specs, *weights, *gradients, scalar]
-        notes: dict[str, Any] = {}
-        graph = tf.compat.v1.wrap_function(
-            lambda *args: self._forward_and_backward(notes, *args), specs
-        )
+        traced: list[_Passes] = []
+
+        def trace_passes(*args: tf.Tensor) -> list[tf.Tensor]:
+            traced.append(self._forward_and_backward(*args))
+            return traced[-1].outputs
+
+        graph = tf.compat.v1.wrap_function(trace_passes, specs)
+        passes = traced[-1]
         self._check_uses(graph)
         self.captured_ids = {id(external) for external, _ in graph.graph.captures}
         fraction, *tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
@@ -126,8 +139,8 @@ class CompiledStage:
         if self._has_summed_loss:
             inputs.append(fraction)
         operations = graph.graph.get_operations()
-        forward = operations[: notes["operations"]]
-        backward = operations[notes["operations"] :]
+        forward = operations[: passes.num_forward_ops]
+        backward = operations[passes.num_forward_ops :]
         input_names = {tensor.name for tensor in inputs}
         forward_names = {operation.name for operation in forward}
 
@@ -146,19 +159,16 @@ class CompiledStage:
         saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
         self._num_saved = len(saved)
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
-        self._has_gradient = [value is not None for value in notes["made"]]
-        results = [*notes["outputs"], notes["loss"], *saved, *updates]
+        self._has_gradient = [value is not None for value in passes.gradients]
+        results = [*passes.outputs, passes.loss, *saved, *updates]
         self._forward = _not_inlined(self._run, graph.prune([*inputs, *weights], results))
-        grads = [value for value in notes["made"] if value is not None] + tf.nest.flatten(
-            self.calls
-        )
+        grads = [value for value in passes.gradients if value is not None]
+        grads += tf.nest.flatten(self.calls)
         # This edits the graph, so the forward function must be pruned first.
         _disconnect_unsaved_outputs(graph.graph, saved)
         self._backward = _not_inlined(self._run, graph.prune([*gradients, *saved, *weights], grads))
 
-    def _forward_and_backward(
-        self, notes: dict[str, Any], fraction: tf.Tensor, *args: tf.Tensor
-    ) -> list[tf.Tensor]:
+    def _forward_and_backward(self, fraction: tf.Tensor, *args: tf.Tensor) -> _Passes:
         inputs, weights, gradients = _split(args, len(self._input_specs), len(self.variables))
         with tf.device(self.device):
             if self._factors is None:  # K-FAC would count the dummy
@@ -168,7 +178,7 @@ class CompiledStage:
             else:
                 outputs, losses = self._call(inputs, weights, fraction)
             loss = tf.add_n(losses or [tf.zeros([])])
-            notes["operations"] = len(tf.compat.v1.get_default_graph().get_operations())
+            num_forward_ops = len(tf.compat.v1.get_default_graph().get_operations())
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
             ends = [value for value in outputs if value.dtype.is_floating]
             grads = tf.gradients([*ends, loss], wanted, grad_ys=gradients) if wanted else []
@@ -194,8 +204,7 @@ class CompiledStage:
                 self.calls = tf.nest.map_structure(
                     lambda value: tf.identity(tf.convert_to_tensor(value)), calls
                 )
-        notes |= {"outputs": outputs, "loss": loss, "made": grads}
-        return outputs
+        return _Passes(outputs, loss, grads, num_forward_ops)
 
     def _call(
         self, inputs: list[tf.Tensor], weights: list[tf.Tensor], fraction: tf.Tensor

@@ -114,10 +114,11 @@ class StageWeightSharding(WeightSharding, StageWeights):
     ) -> list[tuple[ShardedPlacement, int, int]]:
         """Returns each variable with the arguments of its `arrange` for the traced step."""
         size = self._collectives.size
+        no_shard = size  # the index past the last shard has no rows
         arrangement = []
         for sharded in variables:
             is_held = self._pipeline is None or _stage_of(sharded) == self._stage
-            index = self._collectives.group_rank if is_held else size
+            index = self._collectives.group_rank if is_held else no_shard
             arrangement.append((sharded, size, index))
         return arrangement
 
