@@ -118,11 +118,19 @@ class CompiledStage:
         return grads[:count], grads[count:], tf.nest.pack_sequence_as(self.calls, list(results))
 
     def _trace(self) -> None:
+        """Traces both passes into one graph, and prunes each function from it.
+
+        The graph takes `fraction`, the inputs, the weights, the outputs' gradients and `share`.
+        `share` is the upstream gradient of the loss, so it is passed as the last of `gradients`.
+        The saved tensors are outputs of the forward function, and are fed to the backward one.
+        """
         weights = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.variables]
         # Integers have no gradient.
         gradients = [spec for spec in self._output_specs if spec.dtype.is_floating]
         scalar = tf.TensorSpec([], tf.float32)
         specs = [scalar, *self._input_specs, *weights, *gradients, scalar]
+        # `wrap_function` would make graph outputs of all that it gets back, so the record is kept
+        # on the side.
         traced: list[_Passes] = []
 
         def trace_passes(*args: tf.Tensor) -> list[tf.Tensor]:
@@ -133,6 +141,7 @@ class CompiledStage:
         passes = traced[-1]
         self._check_uses(graph)
         self.captured_ids = {id(external) for external, _ in graph.graph.captures}
+        # The graph's inputs also include the handles of captured variables.
         fraction, *tensors = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
         inputs, weights, gradients = _split(tensors, len(self._input_specs), len(self.variables))
         # Other stages need not wait for the all-reduce of the batch size.
@@ -158,6 +167,8 @@ class CompiledStage:
             ]
         saved = _needed(backward, {tensor.name for tensor in (*weights, *gradients)}, is_saved)
         self._num_saved = len(saved)
+        # No output depends on an assignment, such as that of a moving mean, so `prune` would drop
+        # it.
         updates = [operation for operation in forward if operation.type.startswith("Assign")]
         self._has_gradient = [value is not None for value in passes.gradients]
         results = [*passes.outputs, passes.loss, *saved, *updates]
@@ -319,6 +330,10 @@ def _disconnect_unsaved_outputs(graph: tf.Graph, saved: Sequence[tf.Tensor]) -> 
 
 
 def _is_weight(tensor: tf.Tensor, fed_names: set[str]) -> bool:
+    """Returns whether a tensor is a cast of a fed one, as a weight is under mixed precision.
+
+    Saving it would keep a copy of the weight, and ignore the one that `backward` is given.
+    """
     return tensor.op.type in CASTS and (
         tensor.op.inputs[0].name in fed_names or _is_weight(tensor.op.inputs[0], fed_names)
     )

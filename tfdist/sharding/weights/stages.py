@@ -31,8 +31,9 @@ _Result = TypeVar("_Result")
 class StageWeightSharding(WeightSharding, StageWeights):
     """Shards the weights and optimizer state of each stage over its replicas.
 
-    In `evaluate` and `predict` every rank runs all layers, so for those the weights are sharded
-    over all ranks.
+    A rank holds an empty shard of each variable of another stage. In `evaluate` and `predict` every
+    rank runs all layers, so for those the weights are sharded over all ranks. Each traced step
+    therefore has its own arrangement of shards, and restores it before it runs.
 
     Args:
         runner: The step runner of the strategy.
@@ -45,6 +46,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
         self, runner: StepRunner, store: ShardStore, stages: int, fusion_bytes: int
     ) -> None:
         super().__init__(runner, store, fusion_bytes)
+        # For each stage, the ranks that run it.
         replicas = list(zip(*pipelines_of(runner.group.size, stages), strict=True))
         self._stage = next(
             index for index, ranks in enumerate(replicas) if runner.group.rank in ranks
@@ -88,6 +90,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
             self._collectives = of_all
 
     def begin_step(self) -> bool:
+        # The base class refuses eager steps, but a pipeline runs one to trace its passes.
         if self._pipeline is not None and not tf.config.functions_run_eagerly():
             return True
         return super().begin_step()
@@ -99,6 +102,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
             return run_phases()
 
     def stash(self, variable: tf.Variable, value: tf.Tensor) -> tf.Tensor:
+        # The loop has one iteration if the variable is sharded, and otherwise none.
         for sharded, size, index in self._arrangement(sharded_among([variable])):
             sharded.arrange(size, index)
             return mark_with_shape(value, Stash(), sharded.shard_shape)
@@ -155,6 +159,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
     def _preparation(
         self, used: Sequence[ShardedPlacement], written: Collection[ShardedPlacement]
     ) -> Callable[[], None]:
+        # Each stage uses other variables, but all ranks must pass `synchronize` the same ones.
         variables = used
         if self._pipeline is not None:
             variables = sharded_among(training_variables_of(self._pipeline))
@@ -169,6 +174,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
 
 
 def _stage_of(sharded: ShardedPlacement) -> int:
+    """Returns a variable's stage. Only weights record one, so a slot takes that of its weight."""
     if not sharded.is_slot:
         return sharded.stage
     weight = VariableInfo(cast(tf.Variable, sharded.variable())).slot_of

@@ -1,4 +1,14 @@
-"""Lets users declare that a function treats each sample alone."""
+"""Lets users declare that a function treats each sample alone.
+
+The partitioner gathers the batch for operations that have no sharding rule, so it never sees those
+of such a function:
+
+1. While the step is traced on the global batch, `call_per_sample` traces the function into a graph
+   of its own, to check it and to learn the shapes of its outputs.
+2. The step's graph gets only a marker in its place, and another for its gradient: see `_deferred`.
+3. When `tfdist.spmd` rebuilds that graph for the replicas, `_Forward` replaces the first marker by
+   a call on each shard, under a tape. `_Backward` replaces the second by the tapes' gradients.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +109,7 @@ def call_per_sample(
     tensors = [value for value in flat if isinstance(value, tf.Tensor)]
     status = tf.__internal__.autograph.control_status_ctx()
 
+    # Only tensors become arguments of the trace; Python values stay as they were passed.
     def on_tensors(replacements: Sequence[tf.Tensor]) -> object:
         remaining = iter(replacements)
         values = [next(remaining) if isinstance(value, tf.Tensor) else value for value in flat]
@@ -106,10 +117,13 @@ def call_per_sample(
         with status:
             return function(*args, **kwargs)
 
+    # The trace must accept shards, so its batch axis is unknown. The results get a static batch
+    # size back as `size`, if all arguments agree on one.
     lengths = [tensor.shape[0] for tensor in tensors if tensor.shape.rank]
     # With an unknown batch size, an argument of static length is no batch.
     size = None if None in lengths or len(set(lengths)) != 1 else lengths[0]
     specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors]
+    # With a static one, any argument may be a batch.
     if None not in lengths:
         specs = list(map(with_unknown_batch_size, specs))
 
@@ -255,6 +269,8 @@ class _Forward:
         self.recordings: dict[int, _Recording] = {}
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
+        # The first argument that is sharded by rows decides. Without one, or in doubt, every
+        # replica runs the function on the whole batch.
         self.placement = REPLICATED
         length = None
         for value in reversed(inputs):
@@ -283,6 +299,7 @@ class _Forward:
         self, inputs: list[Locals], placements: list[Placement], resharder: Resharder
     ) -> list[Locals]:
         def call(replica: int, *tensors: tf.Tensor) -> list[tf.Tensor]:
+            # A tape gives only one gradient, unless it is persistent.
             self.recordings[replica], outputs = _record(
                 self.functions[replica], tensors, persistent=self.num_gradients > 1
             )
@@ -310,6 +327,7 @@ class _Backward:
         results: list[Placement] = []
         for output, (source, taken) in zip(outputs, self._forward.sources, strict=True):
             output.refine(source.shape)
+            # The gradient of a shared argument, such as a weight, is a sum over the replicas.
             if taken == REPLICATED and isinstance(placement, Sharded):
                 results.append(Partial(placement.batch))
             else:
