@@ -320,6 +320,10 @@ class Executor(Sequencer):
     is `exact_reducer` without compression; `owner_reducer` is for sharding; `small_reducer` is for
     a few kilobytes.
 
+    In an all-reduce, `_all_reduce` chooses the bucket plan and the reducer. `_in_buckets` starts
+    the reducer's generator for each bucket, and `Sequencer._run` sends the messages that these
+    yield. In a `tf.function` all of this runs while tracing, and only adds operations to the graph.
+
     Attributes:
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.

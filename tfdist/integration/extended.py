@@ -199,6 +199,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _call_for_each_replica(
         self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords
     ) -> object:
+        """Turns the call that `Strategy.run` makes into a step of the runner."""
         # Within a step, an optimizer calls the replicas again to branch on a common decision.
         if self.runner.context.step is not None:
             # Imported late because it subclasses Keras: see `_compat/keras_version.py`.
@@ -218,6 +219,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self, fn: Callable[..., object], args: tuple[object, ...], kwargs: Keywords, jit: Jit
     ) -> object:
         replicas = super()._call_for_each_replica
+        # A single replica has the global batch and nothing to exchange, so it skips the phases.
         if not self._world.has_other_replicas:
             step = functools.partial(replicas, fn, args, kwargs)
             # An optimizer may call the replica again.
@@ -286,6 +288,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object
     ) -> list[Gradient]:
         destinations = [destination for _, destination in value_destination_pairs]
+        # Keras 2's optimizers reduce their gradients here. Only the destinations tell these from
+        # other values, which must stay exact.
         if are_weights(destinations):
             totals = self.runner.exchange(value_destination_pairs)
         else:

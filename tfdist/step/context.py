@@ -172,7 +172,8 @@ class StepContext:
         """Returns each local replica's copy of a value, ready to be summed.
 
         The copy of a replica without samples is zero. If the step averages gradients, each gradient
-        is multiplied by its replica's share.
+        is multiplied by its replica's share. Keras's own step does not: its loss is weighted by the
+        share already, in `tfdist.integration.losses.scaling`.
         """
         copies = self.copies(value)
         step = self.step

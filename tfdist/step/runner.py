@@ -340,6 +340,8 @@ class StepRunner:
             # This variable identifies the optimizer whose compression residuals are used.
             step.first_reduced = pairs[0][1]
 
+        # Each gradient takes one of three routes: a reduce-scatter if its weight is sharded, a
+        # reduction to its owner if the optimizer is, or else the all-reduce of `replicated`.
         totals: dict[int, Gradient | None] = {}
         # Measuring the noise scale needs unsharded gradients.
         if self.noise_scale_meter is None:
@@ -412,7 +414,7 @@ class StepRunner:
         owners: Sequence[int] | None = None,
         extra: Sequence[Copies] = (),
     ) -> list[Gradient]:
-        """Weights gradients by their replica's share of the batch, and sums them and `extra`."""
+        """Sums gradients and `extra`, with the weights of `StepContext.weighted` on the former."""
         weighted = [self.context.weighted(gradient) for gradient in gradients]
         step = self.context.step
         meter = self.noise_scale_meter

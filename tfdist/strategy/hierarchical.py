@@ -364,6 +364,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         status = tf.__internal__.autograph.control_status_ctx()
         converted = tf.__internal__.autograph.tf_convert(fn, status, convert_by_default=False)
         runner = self.extended.runner
+        # A callback may call `run` during `fit` too, with a function that is written for replicas.
+        # Only the caller tells that from Keras's own step.
         runner.is_called_by_keras = is_keras_module(calling_module())
         try:
             return self._run(converted, args, kwargs, options)

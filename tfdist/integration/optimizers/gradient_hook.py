@@ -1,4 +1,7 @@
-"""A hook that adds noise to reduced gradients, just before an optimizer's update."""
+"""A hook that adds noise to reduced gradients, just before an optimizer's update.
+
+It serves `GradientNoise`. Gradients are reduced in `reduction.py`.
+"""
 
 from __future__ import annotations
 

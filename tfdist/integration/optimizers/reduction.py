@@ -1,4 +1,12 @@
-"""How an optimizer's replicas enter the exchange phase of the step."""
+"""How an optimizer's replicas enter the exchange phase of the step.
+
+Keras 3 calls `_all_reduce_sum_gradients` in each replica, just before the update. Its replacement
+calls `all_reduce_gradients`, whose `merge_call` pauses the replicas' threads and runs `_all_reduce`
+once for the rank, on the gradients of all its replicas. That calls `StepRunner.exchange`, and hands
+each replica a copy of the sums.
+
+The functions that reduce to owners serve sharded optimizers, where one rank updates each variable.
+"""
 
 from __future__ import annotations
 
@@ -238,7 +246,10 @@ def _clip_reduced(
     variables: list[keras.Variable],
     step: Callable[[list[Gradient]], None],
 ) -> None:
-    """Runs a step that starts by clipping; if the optimizer clips, it reduces first."""
+    """Runs a step that starts by clipping; if the optimizer clips, it reduces first.
+
+    Clipping is not linear: the sum of clipped gradients is not what one process would apply.
+    """
     clips = any(
         getattr(optimizer, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm")
     )
