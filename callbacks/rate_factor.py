@@ -73,6 +73,7 @@ class RateFactor(ControlCallback, abc.ABC):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._check_unit()
+        # The first of a `fit`'s callbacks creates the product, and the others find it on the model.
         product = RateProduct.of(self.model)
         if product is None or product.params is not self.params:
             RateProduct.close(self.model)  # of a `fit` that was interrupted
@@ -89,6 +90,7 @@ class RateFactor(ControlCallback, abc.ABC):
             return
         if logs is not None:
             logs["learning_rate"] = self._product.rate
+        # `Fit` has done this already, unless a custom loop calls the callback directly.
         self._product.end_epoch()
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:

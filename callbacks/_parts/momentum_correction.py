@@ -1,4 +1,8 @@
-"""Keeps velocities proportional to the learning rate: Goyal et al. 2017, equation 10."""
+"""Keeps velocities proportional to the learning rate: Goyal et al. 2017, equation 10.
+
+Keras's SGD computes `v = momentum * v - rate * gradient`, so its velocity holds earlier rates.
+Multiplying it by new rate / old rate makes a change apply to the whole update at once.
+"""
 
 from __future__ import annotations
 

@@ -39,6 +39,16 @@ class Factor(Protocol):
 class RateProduct(NotCopied):
     """The learning rate of a model during one `fit`; `Fit` calls it around all callbacks.
 
+    Each `RateFactor` supplies a factor. `ScaledRate` puts their product into the optimizer for the
+    length of a step, and `MomentumCorrection` rescales the velocities when the rate changes.
+
+    ```
+    move_to       in the first factor's `on_train_batch_begin`, so that later hooks see the rate
+    begin_step    after all these hooks, which may have changed the base
+    end_step      before all `on_train_batch_end` hooks
+    look_ahead    before all `on_epoch_end` hooks, which may save the velocities
+    ```
+
     Attributes:
         params: Keras gives all callbacks of a `fit` the same ones, so they identify the `fit`.
         rate: The rate of the last step.
@@ -51,7 +61,7 @@ class RateProduct(NotCopied):
         self._scaled = ScaledRate(model)
         self._momentum = MomentumCorrection(model.optimizer)
         self.rate = self._scaled.value()
-        self._position: tuple[int, int] | None = None
+        self._position: tuple[int, int] | None = None  # epoch and batch; None between epochs
         self._factors: list[float] = []
         self.is_in_hooks = False
         self._first_base: float | None = None
@@ -120,6 +130,7 @@ class RateProduct(NotCopied):
         """Applies the factors, after all callbacks have run."""
         if self._position is None:
             return
+        # A list, since `any` would stop early, and `_prepare_step` may be a collective.
         have_changed = [owner._prepare_step() for owner in self.owners]
         if any(have_changed):
             self._compute_factors(*self._position)
@@ -127,6 +138,8 @@ class RateProduct(NotCopied):
         self._rate_of_step = self._scaled.value()
 
         corrected = self._corrected(self._factors)
+        # A run that continues may have velocities from an earlier `fit` or a file, whose rate must
+        # be known before they can be rescaled.
         continues = self._position[0] > 0 or any(owner._counts_updates for owner in self.owners)
         if self._momentum.rate is None and continues:
             self._momentum.continue_at((self._first_base or self._scaled.base) * corrected)
@@ -167,6 +180,7 @@ class RateProduct(NotCopied):
     def follow_base(self) -> None:
         """Corrects momentum for a base that has changed between two epochs."""
         rate = self._scaled.base * self._next_factor
+        # `_next_factor` is 0 before `look_ahead`, and a rate of 0 would erase the velocities.
         if rate and self._momentum.rate:
             self._momentum.rescale_to(rate)
 

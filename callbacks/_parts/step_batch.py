@@ -173,6 +173,8 @@ class StepBatch:
         shards = next((shards for shards in parts if is_batched(shards[0])), ())
         local_size = np.array([sum(shard.shape[0] for shard in shards)])
         size = int(group_of(strategy).all_gather_stacked(local_size).sum())
+        # Keras's step reads its own batch, and an iterator cannot take one back. So the next call
+        # is given this batch instead of the iterator.
         step = model.train_function
 
         def step_on_batch(iterator: Iterator[object]) -> object:

@@ -129,7 +129,10 @@ class ScaledRate(NotCopied):
             self._multiplier.updates_before_step = count_updates(self._optimizer)
 
     def view(self) -> tf.Variable:
-        """Returns a variable that holds the product, for a callback to read or assign."""
+        """Returns a variable that holds the product, for a callback to read or assign.
+
+        The optimizer's own variable must keep the base, since a batch hook may save the model.
+        """
         self.release()
         if self._view is None:
             self._view = host_variable(0.0, self.variable.dtype)
@@ -142,6 +145,7 @@ class ScaledRate(NotCopied):
 
 
 def _in_proportion(base: float, expected: float, actual: float) -> float:
+    """Returns the base after someone has changed the product from `expected` to `actual`."""
     # Smaller numbers underflow in float32.
     if math.isclose(actual, expected, rel_tol=TOLERANCE, abs_tol=1e-37):
         return base
@@ -191,7 +195,7 @@ class _Multiplier(NotCopied):
         if multiplier is None:
             multiplier = cls(model.distribute_strategy)
             _RateInfo.rate_multiplier.put(optimizer, multiplier)
-            retrace_train_step(model)
+            retrace_train_step(model)  # an earlier trace does not read the new variable
         return multiplier
 
 
@@ -202,6 +206,7 @@ def _rate_with(variable: object) -> ScaledRate | None:
 def _shown_rate(variable: object) -> ScaledRate | None:
     rate = _rate_with(unwrap(variable))
     is_shown = rate is not None and rate.is_shown and not rate.is_applied
+    # A trace must capture the optimizer's own variable, since steps do not update the view.
     return rate if is_shown and tf.executing_eagerly() else None
 
 
@@ -215,6 +220,7 @@ def _multiplied(optimizer: keras.optimizers.Optimizer, value: tf.Tensor) -> tf.T
     if multiplier is None or not has_schedule(optimizer):
         return value
     rate = _rate_with(multiplier.variable)
+    # Between steps the multiplier is 1, and a read does not count for `check_was_used`.
     if tf.executing_eagerly() and not (rate and rate.is_applied):
         return value * rate.factor if rate and rate.is_shown else value
     multiplier.was_read = True
