@@ -49,6 +49,7 @@ def follow(
         preexec_fn=lambda: _preexec(launcher),
         bufsize=0,
     )
+    # For stdout and stderr. The wrappers report their events on stderr, so `outputs[1]` has them.
     outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
     streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
     pumps = [
@@ -146,7 +147,11 @@ def _has_terminal() -> bool:
 def _wait(
     process: subprocess.Popen[bytes], received: list[int], launcher: str, job: Job, ranks: Output
 ) -> int:
-    """Waits for the launcher's exit code, and handles signals as they appear in `received`."""
+    """Waits for the launcher's exit code, and handles signals as they appear in `received`.
+
+    Signals go to the ranks' wrappers first, so that scripts can save. Only at `terminate_s` is the
+    launcher terminated, and at `kill_s` it is killed with its descendants.
+    """
     handled = 0
     terminate_s = math.inf
     kill_s = math.inf

@@ -52,8 +52,9 @@ def main() -> None:
     if argv[0].startswith("--job="):
         launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
 
+    # The script writes its `Outcome` to this file: see `tfdist.cluster.outcome`.
     saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")
-    os.environ["TFDIST_GRACE_PERIOD_S"] = grace_period
+    os.environ["TFDIST_GRACE_PERIOD_S"] = grace_period  # read by `CheckpointAndResume`
     os.environ[SAVES] = saves
     os.environ.pop(RANK_CLAIM, None)  # a rank of another job may have started this one
     captures_output = rank != 0 and mode == "first"
@@ -106,7 +107,7 @@ def main() -> None:
             _report(encode_event(rank, "outcome", outcome))
 
     if code < 0:
-        code = 128 - code
+        code = 128 - code  # killed by a signal: 128 plus its number, as in a shell
     if reports_events:
         _report(encode_event(rank, "exited", code))
         if code:

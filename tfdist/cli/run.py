@@ -1,4 +1,14 @@
-"""`tfdist run`: starts a script on several processes."""
+"""`tfdist run`: starts a script on several processes.
+
+```
+tfdist run                  `follow.py`: filters the output, and passes signals on
+  the launcher              mpirun, horovodrun or `workers.py`; `start.py` builds its command
+    a wrapper per rank      `rank.py`: holds back output, and reports how the script has ended
+      the script
+```
+
+The wrapper gives all launchers the same output, failure reports and grace period.
+"""
 
 import dataclasses
 import importlib.util
@@ -175,6 +185,7 @@ def run(
             grace_period,
             exports=read_exports(exports, os.environ),
         )
+        # A platform may run this command on each of its nodes, which then form one job.
         node = None if job.hosts else read_node(os.environ, job.size)
         joined = None
         if node is not None:
@@ -186,6 +197,7 @@ def run(
     except (LaunchError, OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
 
+    # Without a launcher there is no output to merge, so this process becomes the script.
     follows = chosen != "none"
     launched = job
     if follows:

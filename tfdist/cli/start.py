@@ -245,6 +245,7 @@ def _mpirun_options(job: Job, hosts: str, environ: Mapping[str, str]) -> list[st
     options = {
         "--with-ft": "ulfm" if job.min_processes else "",
         "-np": job.size,
+        # Without this, mpirun refuses to start more processes than it has slots.
         "--map-by": ":OVERSUBSCRIBE",
         "--bind-to": "none",
         "--host": hosts,

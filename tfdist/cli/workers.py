@@ -153,6 +153,7 @@ class Workers:
 
         Returns 0 if enough succeeded, else the code of the failure.
         """
+        # Ranks reject a connection that lacks the job's key, so there is always one.
         os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
         if self._job.min_processes:
             os.environ[MIN_RANKS] = str(self._job.min_processes)
@@ -192,6 +193,7 @@ class Workers:
 
     def _supervise(self, min_ranks: int) -> None:
         """Reaps and adds workers until all have exited, too few remain, or a signal arrives."""
+        # A rank that has succeeded still counts, so that the others may finish their scripts.
         while (
             self._running
             and not self._stop_signals
