@@ -172,8 +172,8 @@ class StepContext:
         """Returns each local replica's copy of a value, ready to be summed.
 
         The copy of a replica without samples is zero. If the step averages gradients, each gradient
-        is multiplied by its replica's share. Keras's own step does not: its loss is weighted by the
-        share already, in `tfdist.integration.losses.scaling`.
+        is multiplied by its replica's share. Keras's own step does not average: in the direct mode,
+        `tfdist.integration.losses.scaling` has weighted its loss by the share already.
         """
         copies = self.copies(value)
         step = self.step

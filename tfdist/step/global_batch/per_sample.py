@@ -1,7 +1,7 @@
 """Lets users declare that a function treats each sample alone.
 
-The partitioner gathers the batch for operations that have no sharding rule, so it never sees those
-of such a function:
+The partitioner would gather the batch for an operation that has no sharding rule, so the operations
+of such a function are hidden from it:
 
 1. While the step is traced on the global batch, `call_per_sample` traces the function into a graph
    of its own, to check it and to learn the shapes of its outputs.
@@ -123,7 +123,7 @@ def call_per_sample(
     # With an unknown batch size, an argument of static length is no batch.
     size = None if None in lengths or len(set(lengths)) != 1 else lengths[0]
     specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors]
-    # With a static one, any argument may be a batch.
+    # If all lengths are static, any argument may be a batch.
     if None not in lengths:
         specs = list(map(with_unknown_batch_size, specs))
 
