@@ -1,4 +1,4 @@
-"""Generates the tables of the benchmark page from benchmarks/results: `python -m tools.figures`.
+"""Generates the tables of the benchmark pages from benchmarks/results: `python -m tools.figures`.
 
 Each table follows a `<!-- figures:NAME -->` comment, and comes from the function NAME in one of
 this package's modules.
@@ -9,12 +9,13 @@ import re
 from tools.figures import accuracy, everyday, gpu_cost, input_work, scaling, step_costs, tables
 
 PAGE = tables.ROOT / "docs" / "reference" / "benchmarks.md"
+ACCURACY_PAGE = PAGE.with_name("accuracy.md")
 README = tables.ROOT / "README.md"
 TABLE = re.compile(r"^<!-- figures:(\w+) -->\n(?:\|.*\n)*", re.MULTILINE)
 
 
 def refresh(text: str) -> str:
-    """Returns the page's text with its tables regenerated."""
+    """Returns the speed page's text with its tables regenerated."""
     rows = {
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
@@ -23,13 +24,27 @@ def refresh(text: str) -> str:
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))
-    rows["input_accuracy"] = input_work.input_accuracy(tables.stored("input_accuracy"))
     rows["gpu_hosts"] = gpu_cost.gpu_hosts(tables.stored("gpu_cost"))
-    for table in accuracy.TABLES:
-        rows[table.__name__] = table(tables.stored("accuracy"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
+    return _replace_tables(text, rows)
 
+
+def refresh_accuracy(text: str) -> str:
+    """Returns the accuracy page's text with its tables regenerated."""
+    rows = {table.__name__: table(tables.stored("accuracy")) for table in accuracy.TABLES}
+    for table in (input_work.input_accuracy, tables.pipeline_depth):
+        rows[table.__name__] = table(tables.stored(table.__name__))
+    return _replace_tables(text, rows)
+
+
+def refresh_readme(text: str) -> str:
+    """Returns the README's text with its one table regenerated."""
+    table = scaling.scaling_throughput
+    return TABLE.sub(_format_table(table.__name__, table(scaling.stored())), text)
+
+
+def _replace_tables(text: str, rows: dict[str, tables.Rows]) -> str:
     unmatched = set(TABLE.findall(text)) ^ set(rows)
     if unmatched:
         raise ValueError(
@@ -37,12 +52,6 @@ def refresh(text: str) -> str:
             f"{sorted(unmatched)}."
         )
     return TABLE.sub(lambda match: _format_table(match[1], rows[match[1]]), text)
-
-
-def refresh_readme(text: str) -> str:
-    """Returns the README's text with its one table regenerated."""
-    table = scaling.scaling_throughput
-    return TABLE.sub(_format_table(table.__name__, table(scaling.stored())), text)
 
 
 def _format_table(name: str, rows: tables.Rows) -> str:

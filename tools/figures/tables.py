@@ -240,5 +240,4 @@ TABLES = (
     memory,
     sharded_steps,
     pipeline,
-    pipeline_depth,
 )
