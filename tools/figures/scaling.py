@@ -20,10 +20,6 @@ PEERS = {
     "PyTorch DDP": ("plain-torch", "ddp"),
     "Horovod": ("plain-keras2", "horovod"),
 }
-SHARDED_BY_XLA = {
-    "`shard_optimizer`, without XLA": ("plain", "sharded"),
-    "`shard_optimizer`, with XLA": ("plain-xla", "sharded-xla"),
-}
 TWO_HOSTS = {
     "tfdist": ("plain*", "tfdist-10g*"),
     "PyTorch DDP": ("plain-torch", "ddp-10g"),
@@ -81,7 +77,7 @@ def _table(by_model: dict, title: str, models: tuple, rows: dict, cell=_ratio_ce
 
 
 def scaling(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, one host", CORE, BASIC | SHARDED_BY_XLA | PEERS)
+    return _table(results["step"], "Efficiency, one host", CORE, BASIC | PEERS)
 
 
 def scaling_two_hosts(results: dict) -> Rows:
