@@ -204,7 +204,7 @@ soak-elastic: .venv/tested
 soak-equality: .venv/tested
 	TFDIST_TEST_PROGRAMS=100 TFDIST_TEST_SEED=$$(date +%Y%m%d) $(ALLOCATOR) .venv/bin/python -m pytest -q -n 2 tests/step/test_random_programs.py
 
-# Train 200 random sets of features, and compare each with its oracle; SEED=0 repeats the documented run.
+# Train 200 random sets of features, and compare each with its oracle; SEED=0 fixes the draw.
 soak-features: .venv/tested
 	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
 

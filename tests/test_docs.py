@@ -191,11 +191,16 @@ def test_the_table_of_the_readme_is_current():
     assert figures.refresh_readme(stale) == page, "run `python -m tools.figures`"
 
 
-def test_generated_tables_are_current():
-    page = figures.PAGE.read_text()
+@pytest.mark.parametrize(
+    ("path", "refresh"),
+    [(figures.PAGE, figures.refresh), (figures.ACCURACY_PAGE, figures.refresh_accuracy)],
+    ids=["speed", "accuracy"],
+)
+def test_generated_tables_are_current(path, refresh):
+    page = path.read_text()
     stale = re.sub(r"(<!-- figures:.*\n)(\|.*\n)+", r"\1| stale |\n", page)
     assert stale != page
-    assert figures.refresh(stale) == page, "run `python -m tools.figures`"
+    assert refresh(stale) == page, "run `python -m tools.figures`"
 
 
 @pytest.mark.parametrize("marker", ["", "<!-- figures:scaling -->\n<!-- figures:unknown -->"])
