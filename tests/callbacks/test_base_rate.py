@@ -50,6 +50,20 @@ def test_a_file_has_the_base_whenever_it_is_saved(order, tmp_path):
         assert rate_of(keras.models.load_model(tmp_path / f"{hook}.keras", {"push": push})) == 1
 
 
+def test_the_factor_survives_a_fit_of_another_model_with_the_same_optimizer():
+    model = build()
+    other = keras.Sequential([keras.Input((1,)), model])
+    other.compile(model.optimizer, push)
+    seen = []
+    probe = Lambda(
+        on_epoch_end=lambda epoch, logs: fit(other, [ours.StepDecay({0: 0.25})]),
+        on_train_batch_end=lambda batch, logs: seen.append(rate_of(model)),
+    )
+    fit(model, [ours.StepDecay({0: 0.5}), probe], epochs=2)
+    assert seen == [0.5] * 4
+    assert rate_of(model) == 1
+
+
 @pytest.mark.slow
 def test_an_error_leaves_the_base():
     model = build()

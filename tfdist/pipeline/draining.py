@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.keras_version import keras
-from tfdist.integration.fit.hooks import EpochEndHook
+from tfdist.integration.fit.hooks import EpochEndHook, implements
 from tfdist.integration.optimizers.scaled_rate import applying_rate
 from tfdist.step.runner import runner_of
 
@@ -69,7 +69,7 @@ def loss_lag(model: keras.Model) -> float:
 
 def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
     """Returns a function that restores the current read-ahead batch after the data is rewound."""
-    if not isinstance(model, EpochEndHook):
+    if not implements(model, EpochEndHook):
         return lambda: None
     reader = model._hidden.reader
     ahead = model._hidden.reader.ahead
@@ -77,4 +77,4 @@ def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
 
 
 def _has_run(model: keras.Model) -> bool:
-    return isinstance(model, EpochEndHook) and model._hidden.runner is not None
+    return implements(model, EpochEndHook) and model._hidden.runner is not None

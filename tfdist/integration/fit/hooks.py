@@ -6,12 +6,21 @@ A callback or model takes part by defining the method; it need not inherit from 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeGuard, TypeVar
 
 from tfdist.attached import Field, Record
 
+_Hook = TypeVar("_Hook")
 
-@runtime_checkable
+
+def implements(target: object, hook: type[_Hook]) -> TypeGuard[_Hook]:
+    """Returns whether an object has the methods of a protocol below.
+
+    Since Python 3.12, `isinstance` would miss those of a wrapper that delegates by `__getattr__`.
+    """
+    return all(hasattr(target, name) for name in vars(hook) if not name.startswith("_"))
+
+
 class StopHook(Protocol):
     """A callback that saves an epoch which `stop_training` has cut short."""
 
@@ -19,7 +28,6 @@ class StopHook(Protocol):
         """Runs on all ranks, before Keras ends the epoch as if it were complete."""
 
 
-@runtime_checkable
 class PreemptionHook(Protocol):
     """A callback that saves when the job is preempted, unless its `handle_signals` is False."""
 
@@ -27,7 +35,6 @@ class PreemptionHook(Protocol):
         """Runs on all ranks after a step or an epoch, and must have saved when it returns."""
 
 
-@runtime_checkable
 class ExitHook(Protocol):
     """A callback that cleans up even after an error, for which Keras calls no `on_train_end`."""
 
@@ -35,7 +42,6 @@ class ExitHook(Protocol):
         """Runs when `fit` returns or raises. Other ranks may be gone, so it cannot communicate."""
 
 
-@runtime_checkable
 class EpochEndHook(Protocol):
     """A model whose weights are incomplete within an epoch, as those of a pipeline are."""
 

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
@@ -44,6 +45,7 @@ from tfdist.integration.fit.failures import explaining_errors, is_raised_on_all_
 from tfdist.integration.fit.hooks import (
     EpochEndHook,
     ExitHook,
+    implements,
     LearningRate,
     PreemptionHook,
     StopHook,
@@ -147,7 +149,7 @@ class Fit:
             self._savers = [
                 callback
                 for callback in self._callbacks
-                if isinstance(callback, PreemptionHook)
+                if implements(callback, PreemptionHook)
                 and getattr(callback, "handle_signals", True)
             ]
             self._preemption.take_signals(saves=bool(self._savers))
@@ -206,7 +208,7 @@ class Fit:
         # This is saved first, since the rest ends the epoch as if it were complete.
         if has_stopped:
             for callback in self._callbacks:
-                if isinstance(callback, StopHook):
+                if implements(callback, StopHook):
                     callback.on_stop_training()
         end_input()
         self._synchronize()
@@ -251,7 +253,7 @@ class Fit:
         self._complete_model()
 
     def _complete_model(self) -> None:
-        if isinstance(self._model, EpochEndHook):
+        if implements(self._model, EpochEndHook):
             self._model.tfdist_end_epoch()
 
     @contextlib.contextmanager
@@ -282,7 +284,7 @@ class Fit:
                 yield
         finally:
             for callback in self._callbacks:
-                if isinstance(callback, ExitHook):
+                if implements(callback, ExitHook):
                     callback.on_fit_exit()
 
     def _learning_rate(self) -> LearningRate | None:
@@ -297,6 +299,6 @@ class Fit:
     def _callbacks(self) -> list[keras.callbacks.Callback]:
         return [] if self._call.callbacks is None else self._call.callbacks.callbacks
 
-    @property
+    @functools.cached_property
     def _runner(self) -> StepRunner:
         return runner_of(self._model.distribute_strategy)

@@ -68,13 +68,15 @@ class ScaledRate(NotCopied):
         self._view: tf.Variable | None = None
         self._in_view: float | None = None
         _RateInfo.scaled_rate.put(model, self)
+        # A callback may train another model with the same optimizer.
+        self._outer = _rate_with(self.variable)
         _RateInfo.scaled_rate.put(self.variable, self)
 
     def detach(self, model: keras.Model) -> None:
         """Makes the optimizer's rate its own again; call `release` first."""
         _RateInfo.scaled_rate.pop(model, None)
-        if _rate_with(self.variable) is self:  # models may share an optimizer
-            _RateInfo.scaled_rate.pop(self.variable, None)
+        if _rate_with(self.variable) is self:
+            _RateInfo.scaled_rate.put(self.variable, self._outer)
 
     @property
     def is_applied(self) -> bool:
