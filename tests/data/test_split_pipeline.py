@@ -122,6 +122,37 @@ def test_alternating_classes_reach_every_rank(tmp_path):
         assert np.bincount(classes, minlength=RANKS).min() > 12
 
 
+def with_flips(samples):
+    """Yields each label, and 4 more for the flipped sample."""
+    views = samples.shuffle(400).flat_map(lambda _, y: Dataset.from_tensor_slices([y, y + 4]))
+    return views.shuffle(800).batch(8)
+
+
+@pytest.mark.parametrize(
+    "samples",
+    [
+        lambda labels: Dataset.from_tensor_slices((np.linspace(0, 1, 400), labels)),
+        lambda labels: Dataset.from_tensor_slices(([f"{n}/scan.npy" for n in range(400)], labels)),
+        lambda labels: Dataset.range(400).map(lambda n: (tf.cast(n, tf.float32), n % 4)),
+    ],
+    ids=["floats", "equal names", "mapped"],
+)
+def test_records_are_never_assigned_by_their_label(samples):
+    with pytest.raises(CannotSplitError) as raised:
+        share_of(with_flips(samples(np.arange(400) % 4)))
+    assert raised.value.reason.cause is Unsplit.EQUAL_NAMES
+
+
+@pytest.mark.slow
+def test_short_files_with_distinct_names_give_each_rank_all_classes():
+    names = Dataset.from_tensor_slices([f"scans/{n}.npy" for n in range(400)])
+    dataset = with_flips(Dataset.zip((names, Dataset.from_tensor_slices(np.arange(400) % 4))))
+    shares = [np.concatenate(list(share_of(dataset, rank).dataset)) for rank in range(RANKS)]
+    counts = np.array([np.bincount(share, minlength=8) for share in shares])
+    assert counts.sum(0).tolist() == [100] * 8
+    assert counts.min() > 8
+
+
 @pytest.mark.parametrize(
     ("create", "cause"),
     [

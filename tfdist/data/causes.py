@@ -77,6 +77,10 @@ class Unsplit(Cause):
         "a rank's own files would not mix as well, and ranks may not get the same records from one",
         "Write more files, or move shuffles and Python code out of the function that reads them",
     )
+    EQUAL_NAMES = (
+        "the inputs of `{}` vary in order, and no file name or number is known to tell them apart",
+        "Shuffle only after it; or give it files with distinct names, without a `map` between",
+    )
     RANDOM_FILTER = (
         "`filter` may select by random numbers that are seeded or cached",
         "Filter first",

@@ -18,14 +18,15 @@ from tfdist.data.datasets.chain import (
     operations,
 )
 from tfdist.data.datasets.rebuild import no_autograph
-from tfdist.data.datasets.table import interleave_like, reapply
-from tfdist.data.fingerprint import fingerprint_of
+from tfdist.data.datasets.table import interleave_like, reapply, Split
 from tfdist.data.sharding_plan import Node
 from tfdist.data.split import caches, nodes, safety
 from tfdist.data.split.part import Part, select
 from tfdist.data.split.selection import Selection, take_turns
 from tfdist.data.split.share import CannotSplitError
 from tfdist.plans.samples import file_groups
+
+_KEEP_VALUES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
 
 
 class FileSplitter:
@@ -51,11 +52,13 @@ class FileSplitter:
         if has_state(node.dataset) or any(map(nodes.may_reorder, ops)):
             is_generator = safety.reads_generator(node)
             raise CannotSplitError(Unsplit.GENERATOR if is_generator else Unsplit.FEW_FILES)
-        specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
-        has_names = any(spec.dtype == tf.string or spec.dtype.is_integer for spec in specs)
-        if node.kind == "unbatch" or not has_names or (groups == 1 and is_repeatable(node.dataset)):
-            return select(node, selection)._replace(readers_per_file=count)
-        return self._read_group(node, selection, groups)
+        is_fixed = is_repeatable(node.dataset)
+        if node.kind != "unbatch" and (groups > 1 or not is_fixed):
+            if all(self._of_ranks(int(_has_distinct_names(node.inputs[0])))):
+                return self._read_group(node, selection, groups)
+            if not is_fixed:
+                raise CannotSplitError(Unsplit.EQUAL_NAMES, node.kind.removeprefix("parallel_"))
+        return select(node, selection)._replace(readers_per_file=count)
 
     def _count_groups(self, node: Node, selection: Selection) -> int:
         """Returns into how many groups files can be split, so that each mixes as all of them do.
@@ -127,13 +130,41 @@ class FileSplitter:
         return interleave_like(node, files, own_records)
 
 
+def _has_distinct_names(files: Node) -> bool:
+    """Returns whether `_offset_of` is known to tell all inputs of a reader apart.
+
+    Inputs with one offset, as from a label alone, give their first records to the same rank.
+    """
+    if files.kind == "range":
+        return True
+    if files.kind == "tensor_slice":
+        if not nodes.is_indexed(files) or not any(map(_is_name, files.dataset._tensors)):
+            return False
+        offsets = _hash_names(files.dataset._tensors).numpy()
+        return len(np.unique(offsets)) == len(offsets)
+    keeps_values = files.kind == "zip" or (
+        files.kind != "map" and nodes.split_of(files) in _KEEP_VALUES
+    )
+    return keeps_values and any(map(_has_distinct_names, files.inputs))
+
+
 def _offset_of(file: object) -> tf.Tensor:
-    """Hashes what all hosts share of a reader's input: integers, and names without folders."""
-    parts = [
-        tf.strings.regex_replace(part, "(?s)^.*/", "") if part.dtype == tf.string else part
-        for part in tf.nest.flatten(file, expand_composites=True)
+    parts = tf.nest.flatten(file, expand_composites=True)
+    return _hash_names([part[None] for part in parts if _is_name(part)])[0]
+
+
+def _hash_names(arrays: list[tf.Tensor]) -> tf.Tensor:
+    """Hashes what all hosts share of each row: integers, and names without folders."""
+    names = [
+        tf.strings.regex_replace(array, "(?s)^.*/", "") if array.dtype == tf.string else array
+        for array in filter(_is_name, arrays)
     ]
-    return fingerprint_of(parts)
+    digests = tf.concat(list(map(tf.fingerprint, names)), 1)
+    return tf.bitcast(tf.fingerprint(digests), tf.int64)
+
+
+def _is_name(part: tf.Tensor) -> bool:
+    return part.dtype == tf.string or part.dtype.is_integer
 
 
 def _has_at_least(dataset: tf.data.Dataset, count: int) -> bool:
