@@ -204,3 +204,34 @@ def test_the_owner_of_a_cache_file_can_be_stated():
     strategy.barrier()
     with pytest.raises(ValueError, match="Another rank has claimed"):
         numbers.apply(tfdist.data.cache("ba"[strategy.rank], per_rank=True))
+
+
+class WarmsUp(keras.utils.Sequence):
+    """Augments from the second epoch on, by a number that tfdist cannot seed."""
+
+    def __init__(self, rank, *, has_labels):
+        super().__init__()
+        self.rank = rank
+        self.has_labels = has_labels
+        self.noise = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        samples = np.arange(6 * index, 6 * index + 6)
+        x, y = numpy_features(samples, np.full(6, self.noise))
+        return x, y * np.float32(1 + self.has_labels * samples[:, None])
+
+    def on_epoch_end(self):
+        self.noise = 1 + self.rank
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_augmentation_that_begins_later_is_not_taken_for_a_shuffle():
+    rank = start().rank
+    model = counting_model()
+    assert fit(model, WarmsUp(rank, has_labels=True), epochs=3).samples(2) == list(range(24))
+    with pytest.raises(Exception, match="shuffled its samples differently .* or augments"):
+        fit(model, WarmsUp(rank, has_labels=False), epochs=3)

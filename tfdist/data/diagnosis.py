@@ -50,8 +50,9 @@ _DIFFERENT = {
         "classes, and seed what shuffles it identically on all ranks"
     ),
     "samples": (
-        "the dataset has shuffled its samples differently on each rank. Shuffle with "
-        "np.random.shuffle, or with a generator that is an attribute of the dataset"
+        "the dataset has shuffled its samples differently on each rank, or augments them with a "
+        "generator that tfdist cannot seed. Draw from np.random, or from a generator that is an "
+        'attribute of the dataset; if only the augmentation differs, pass check_input="off"'
     ),
     "cores": (
         "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., "

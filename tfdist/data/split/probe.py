@@ -33,26 +33,41 @@ class Probe:
         self._read = read
         with seeded(owner):
             adopt_drawn_generators(owner, read)
-        first, second = self._read_parts(), self._read_parts()
+        (first, _), (second, _) = self._read_parts(), self._read_parts()
         pairs = enumerate(zip(first, second, strict=False))
         # The others are augmented by a generator that is out of reach.
         self._compared = [index for index, (one, other) in pairs if _is_same(one, other)]
         is_all = len(self._compared) == len(first)
         self.tells_apart = is_all or any(_varies(first[index]) for index in self._compared)
-        self.first_checksum = self._checksum_of(first)
+        self.first_checksum = _checksum_of(first, self._compared)
+
+    def is_unchanged(self) -> bool:
+        """Reads the batch again, and compares all that `first_checksum` covers."""
+        parts, _ = self._read_parts()
+        return _checksum_of(parts, self._compared) == self.first_checksum
 
     def checksum(self) -> int:
-        """Reads the batch again, and hashes the same parts."""
-        return self._checksum_of(self._read_parts())
+        """Reads the batch again, and hashes its targets, or all if these are alike for its samples.
 
-    def _checksum_of(self, parts: list[np.ndarray]) -> int:
-        summaries = [_summarize(parts[index]) for index in self._compared if index < len(parts)]
-        return zlib.crc32(repr(summaries).encode())
+        Inputs that were equal in a few reads may still be augmented rarely, or in later epochs.
+        """
+        parts, num_inputs = self._read_parts()
+        targets = [i for i in self._compared if num_inputs <= i < len(parts) and _varies(parts[i])]
+        return _checksum_of(parts, targets or self._compared)
 
-    def _read_parts(self) -> list[np.ndarray]:
+    def _read_parts(self) -> tuple[list[np.ndarray], int]:
+        """Returns the inputs followed by the targets, and how many are inputs."""
         with seeded(self._owner):
             batch = self._read()
-        return _to_arrays(batch[:2] if isinstance(batch, tuple | list) else batch)
+        if not isinstance(batch, tuple | list):
+            batch = (batch,)
+        inputs = _to_arrays(list(batch[:1]))
+        return inputs + _to_arrays(list(batch[1:2])), len(inputs)
+
+
+def _checksum_of(parts: list[np.ndarray], indices: list[int]) -> int:
+    summaries = [_summarize(parts[index]) for index in indices if index < len(parts)]
+    return zlib.crc32(repr(summaries).encode())
 
 
 def _to_arrays(nest: object) -> list[np.ndarray]:

@@ -45,9 +45,7 @@ class OwnBatches:
             ]
             if length is not None:
                 dataset[length - 1]  # some shuffle when their first or last batch is read
-        is_indexed = (
-            self._probe.tells_apart and self._probe.first_checksum == self._probe.checksum()
-        )
+        is_indexed = self._probe.tells_apart and self._probe.is_unchanged()
         if int(group.barrier(lambda: "split a PyDataset", int(not is_indexed))):
             raise CannotSplitError(Unsplit.NOT_INDEXED)
         self._facts = {"elements": length, "first samples": self._probe.first_checksum}
