@@ -235,3 +235,42 @@ def test_augmentation_that_begins_later_is_not_taken_for_a_shuffle():
     assert fit(model, WarmsUp(rank, has_labels=True), epochs=3).samples(2) == list(range(24))
     with pytest.raises(Exception, match="shuffled its samples differently .* or augments"):
         fit(model, WarmsUp(rank, has_labels=False), epochs=3)
+
+
+class WithoutHooks(keras.utils.Sequence):
+    def __init__(self):
+        super().__init__()
+        self.order = np.arange(24)
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return numpy_features(self.order.reshape(4, 6)[index % 4])
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_a_callback_that_shuffles_a_small_dataset_apart_is_noticed():
+    generator = np.random.default_rng(start().rank)
+    data = WithoutHooks()
+    shuffle = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: generator.shuffle(data.order))
+    with pytest.raises(Exception, match="shuffled its samples differently"):
+        fit(counting_model(), data, [shuffle], epochs=2)
+
+
+class Endless(WithoutHooks):
+    num_batches = None
+
+    def on_epoch_end(self):
+        np.random.shuffle(self.order)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(keras, "ops"), reason="a Sequence of Keras 2 has a length")
+@on_ranks(TWO)
+def test_an_endless_dataset_with_hooks_is_not_split():
+    strategy = start()
+    lines = logged_lines()
+    assert fit(counting_model(), Endless(), steps_per_epoch=4).samples(0) == list(range(24))
+    assert sum("it is endless" in line for line in lines) == strategy.is_chief

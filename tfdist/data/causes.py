@@ -107,6 +107,10 @@ class Unsplit(Cause):
         "reading a batch changes which samples its batches have",
         "Let the index decide the samples, and shuffle in `on_epoch_end`",
     )
+    ENDLESS_WITH_HOOKS = (
+        "it is endless, and its epoch hooks may shuffle it differently on each rank",
+        "Give it a length, and omit `steps_per_epoch`",
+    )
     NO_BATCH_AXIS = "its batches hold a {} without a batch axis", "Return arrays"
     CUSTOM_LOADER = "its DataLoader overrides `__iter__`", "Move that code into `collate_fn`"
     NO_SAMPLER = (

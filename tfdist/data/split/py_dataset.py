@@ -12,7 +12,7 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import slice_batch
 from tfdist.data.causes import Unsplit
 from tfdist.data.split.generators import common_seed, seeded
-from tfdist.data.split.probe import is_cheap, Probe
+from tfdist.data.split.probe import Probe
 from tfdist.data.split.share import CannotSplitError, InputLayout
 
 _NUM_INSPECTED = 2  # batches, from which Keras infers shapes
@@ -36,6 +36,8 @@ class OwnBatches:
         length = count_batches(dataset)
         if length is not None and length < _NUM_INSPECTED:
             raise CannotSplitError(Unsplit.ONE_BATCH)
+        if length is None and _has_hooks(dataset):  # its one pass is compared only at the start
+            raise CannotSplitError(Unsplit.ENDLESS_WITH_HOOKS)
         # Not the first: a dataset that shuffles when that is read would give it the same samples.
         self._probe = Probe(dataset, lambda: dataset[1])
         with seeded(dataset, self._seed):
@@ -71,7 +73,7 @@ class OwnBatches:
             return
         # A generator that is out of reach would give some samples to two ranks, and some to none.
         length = self._facts["elements"] = count_batches(self._dataset)
-        if length and (_has_hooks(self._dataset) or is_cheap(1, length // self._world.size)):
+        if length:  # also without hooks, since a callback may shuffle
             self._facts["samples"] = self._probe.checksum()
 
 
