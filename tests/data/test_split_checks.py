@@ -3,6 +3,9 @@
 import glob
 import os
 import tempfile
+import threading
+import weakref
+from unittest import mock
 
 import keras
 import numpy as np
@@ -274,3 +277,24 @@ def test_an_endless_dataset_with_hooks_is_not_split():
     lines = logged_lines()
     assert fit(counting_model(), Endless(), steps_per_epoch=4).samples(0) == list(range(24))
     assert sum("it is endless" in line for line in lines) == strategy.is_chief
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_the_training_thread_does_not_destroy_a_pipeline_that_has_ended():
+    from tfdist.data.datasets.iterator_cleanup import wait_until_destroyed
+    from tfdist.data.split.dataset import SplitInput
+
+    start()
+    threads = []
+    read = SplitInput.read
+
+    def watch(self, iterator, *arguments):
+        weakref.finalize(iterator, lambda: threads.append(threading.current_thread().name))
+        return read(self, iterator, *arguments)
+
+    of_unknown_length = Dataset.range(24).filter(lambda n: n > 0).shuffle(24)
+    with mock.patch.object(SplitInput, "read", watch):
+        fit(counting_model(), of_unknown_length.map(features).batch(8), epochs=3)
+    wait_until_destroyed(10)
+    assert set(threads) == {"tfdist-drop-iterator"}

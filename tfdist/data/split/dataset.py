@@ -158,7 +158,7 @@ class SplitDataset(RankDataset):
         source.current[0] = weakref.proxy(elements)
         in_graph = iter(source.dataset)
         IteratorInfo(in_graph).counts_before = IteratorInfo.counts_before.get(pipeline, {})
-        return _SplitIterator(in_graph, elements, self._strategy, source.padding)
+        return _SplitIterator(in_graph, pipeline, elements, self._strategy, source.padding)
 
 
 class _Elements:
@@ -220,12 +220,15 @@ class _SplitIterator(RankIterator):
     def __init__(
         self,
         in_graph: tf.data.Iterator,
+        pipeline: tf.data.Iterator,
         elements: _Elements,
         strategy: tf.distribute.Strategy,
         padding: Padding,
     ) -> None:
         super().__init__(in_graph, strategy, "fingerprinted shards", padding)
         self._source = elements
+        # For `destroy_in_background`: `elements` lets go of it in the step that finds its end.
+        self._pipeline = pipeline
 
     def read_ahead(self) -> None:
         has_gpus = are_gpus(self._strategy.extended.worker_devices)
