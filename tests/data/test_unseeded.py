@@ -11,6 +11,7 @@ import tfdist
 from tests.data.counting import Interrupt, Interrupted, logged_lines
 from tests.data.shards import samples_of, shards_by_epoch, tiny_model, with_targets
 from tests.support.harness import Layout, on_ranks
+from tfdist.data.datasets import unseeded
 
 Dataset = tf.data.Dataset
 TWO = Layout(2, 1, "tensorflow")
@@ -92,8 +93,6 @@ def test_streams_are_independent_and_seeds_are_kept():
 
     # A later iterator leaves the numbers of an open one alone.
     latched = Dataset.range(8).scan(np.int64(0), lambda state, n: (state, draw(n)))
-    from tfdist.data.datasets import unseeded
-
     expected = None
     for is_interrupted in (False, True):
         unseeded.set_input_seed(1)
@@ -113,6 +112,47 @@ def test_streams_are_independent_and_seeds_are_kept():
     tf.random.set_seed(5)  # then one process repeats its numbers too
     by_global_seed = Dataset.range(8).map(draw)
     assert values_of(by_global_seed) == values_of(by_global_seed)
+
+
+def with_draw(*columns):
+    return *columns, draw(None)
+
+
+def as_values(*datasets):
+    return Dataset.from_tensor_slices(list(datasets)).flat_map(lambda inner: inner)
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_hidden_and_shared_functions_draw_apart():
+    def pipelines(rank):
+        once = Dataset.range(4).map(draw)
+        if rank == 1:
+            Dataset.range(4).map(draw)
+        twice = once.map(with_draw)
+        parallel = Dataset.range(4).map(draw, 1)
+        return {
+            "in a row": as_values(twice),
+            "side by side": as_values(once, Dataset.range(4).map(draw)),
+            "captured": Dataset.range(1).flat_map(lambda _: twice),
+            "held twice": as_values(once, once),
+            "two views": Dataset.zip((once, once)),
+            "two parallel views": Dataset.zip((parallel, parallel)),
+            "two views in batches": Dataset.zip((once.batch(2), once.batch(2))),
+        }
+
+    def count_distinct(rank):
+        values = {name: values_of(data) for name, data in pipelines(rank).items()}
+        return values, {name: len(np.unique(numbers)) for name, numbers in values.items()}
+
+    _, plain = count_distinct(0)
+    strategy = tfdist.distribute()
+    unseeded.set_input_seed(1)  # so that no two numbers are equal by chance
+    values, counts = count_distinct(strategy.rank)
+    assert counts == plain
+    assert strategy.all_gather_object(values) == [values] * 2
+    rows = Dataset.from_tensor_slices(tf.ragged.constant([[1], [2, 3]]))  # variants too
+    assert values_of(rows) == [[1], [2, 3]]
 
 
 def undersampled():

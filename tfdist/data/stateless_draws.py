@@ -11,7 +11,7 @@ Keys are in a table that functions find by its name. Unlike a variable, it need 
 nested functions, and it is created empty wherever a dataset is sent.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.core.framework.function_pb2 import FunctionDef
@@ -29,7 +29,7 @@ def read_key(slot: int) -> tf.Tensor:
     return _find(_table(_TABLE), slot, tf.constant(0, tf.int64))
 
 
-def write_key(slot: int | range, key: int | tf.Tensor) -> None:
+def write_key(slot: int | Sequence[int], key: int | Sequence[int] | tf.Tensor) -> None:
     """Sets that key, or those of several slots. Iterators that have drawn already keep theirs."""
     _insert(_table(_TABLE), slot, tf.convert_to_tensor(key, tf.int64))
 
@@ -98,11 +98,10 @@ def _find(table: tf.Tensor, slot: int, default: tf.Tensor) -> tf.Tensor:
         return tf.reshape(found, [])
 
 
-def _insert(table: tf.Tensor, slot: int | range, value: tf.Tensor) -> None:
+def _insert(table: tf.Tensor, slot: int | Sequence[int], value: tf.Tensor) -> None:
     with tf.device("CPU:0"):
         keys = tf.constant(slot, tf.int64)
-        values = tf.fill(keys.shape, value)
-        tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=keys, values=values)
+        tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=keys, values=value)
 
 
 def _of_shape(stateless: Callable[..., tf.Tensor]) -> _Draw:

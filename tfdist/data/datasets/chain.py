@@ -178,10 +178,10 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
 
 def holds_datasets(dataset: tf.data.Dataset) -> bool:
     """Returns whether a transformation holds variants: perhaps datasets that `sources` misses."""
-    return any(tensor.dtype == tf.variant for tensor in _held_tensors(dataset))
+    return any(tensor.dtype == tf.variant for tensor in held_tensors(dataset))
 
 
-def _held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+def held_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     """Returns the arrays of a source, and what the functions of a transformation have captured."""
     captured = [tensor for graph in graphs_of(dataset) for tensor in graph.external_captures]
     return [*getattr(dataset, "_tensors", []), *captured]
@@ -296,7 +296,7 @@ def _why_impure(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
 def _held_bytes(dataset: tf.data.Dataset) -> int:
     total = 0
     for transformation in sources(dataset):
-        for tensor in _held_tensors(transformation):
+        for tensor in held_tensors(transformation):
             if tensor.dtype == tf.string and tf.executing_eagerly():
                 total += int(tf.strings.length(tensor).numpy().sum(dtype=np.int64))
             else:
@@ -330,7 +330,7 @@ def _computation(dataset: tf.data.Dataset) -> list[object]:
         names = [attribute.name for attribute in op.op_def.attr if "func" not in attribute.type]
         inputs = [(positions[tensor.op], tensor.value_index) for tensor in op.inputs]
         computation.append((op.type, inputs, [op.node_def.attr[name] for name in names]))
-    return [*computation, *(tensor.ref() for tensor in _held_tensors(dataset))]
+    return [*computation, *(tensor.ref() for tensor in held_tensors(dataset))]
 
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:

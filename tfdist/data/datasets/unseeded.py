@@ -17,9 +17,11 @@ import dataclasses
 import functools
 import hashlib
 import itertools
+import re
 from collections.abc import Iterator
 
 import tensorflow as tf
+from google.protobuf.message import DecodeError
 from tensorflow.python.data.ops.structured_function import StructuredFunctionWrapper
 from tensorflow.python.data.util import random_seed as dataset_seeds
 from tensorflow.python.data.util import structure
@@ -28,8 +30,9 @@ from tensorflow.python.framework.random_seed import DEFAULT_GRAPH_SEED
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.attached import Field, Record
-from tfdist.data.datasets.chain import holds_datasets, sources
+from tfdist.data.datasets.chain import held_tensors, holds_datasets, sources
 from tfdist.data.datasets.dataset_info import FunctionInfo
+from tfdist.data.datasets.resources import graph_of
 from tfdist.data.function_copies import call_copy
 from tfdist.data.random_maps import has_unseeded_draws, StreamInfo
 from tfdist.data.stateless_draws import read_key, stateless_form, write_key
@@ -38,6 +41,7 @@ from tfdist.state.seeds import get_input_seed, set_input_seed
 _is_tracing = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)
 _is_distributed = contextvars.ContextVar("tfdist_iterates_on_all_ranks", default=False)
 _num_slots = [0]
+_COPY_NAME = "tfdist_keys_of_slot_"
 
 
 @dataclasses.dataclass
@@ -91,6 +95,7 @@ class _DrawInfo(Record):
     """The wrapper of a function that has unseeded operations, or a dataset that holds others."""
 
     passes = Field[_Passes]()
+    hidden_slots = Field[list[int]]()
 
 
 def renew_input_seed() -> None:
@@ -117,13 +122,14 @@ def distributed_passes() -> Iterator[None]:
 
 def begin_pass(dataset: tf.data.Dataset) -> None:
     """Gives new keys to the functions of a pipeline; called before an iterator is created."""
-    # A dataset that is a value, as in `interleave(lambda dataset: dataset)`, hides its functions.
-    # So all get a new key; an iterator that has drawn keeps its own, and a later one sets it.
     for holder in filter(holds_datasets, sources(dataset)):
         if not _DrawInfo.passes.is_set(holder):
             _DrawInfo(holder).passes = _Passes()
+        key = _DrawInfo(holder).passes.next_key()
+        slots = _hidden_slots(holder)
+        # Slots differ between ranks if one has traced more functions, but their order does not.
         with tf.init_scope():
-            write_key(range(_num_slots[0]), _DrawInfo(holder).passes.next_key())
+            write_key(slots, [_hash(key, position) for position in range(len(slots))])
     for passes in _passes_of(dataset):
         with tf.init_scope():
             write_key(passes.slot, passes.next_key())
@@ -194,6 +200,7 @@ def _use_stateless_copy(wrapper: StructuredFunctionWrapper) -> None:
             lambda node: stateless_form(node, passes.slot, next(numbers)),
         )
 
+    with_pass_keys.__name__ = f"{_COPY_NAME}{passes.slot}"
     copy = tf.function(
         with_pass_keys,
         input_signature=structure.get_flat_tensor_specs(wrapper._input_structure),
@@ -211,6 +218,34 @@ def _passes_of(dataset: tf.data.Dataset) -> list[_Passes]:
     wrappers = [wrapper for source in sources(dataset) for wrapper in source._functions()]
     drawing = filter(_DrawInfo.passes.is_set, wrappers)
     return list(dict.fromkeys(_DrawInfo(wrapper).passes for wrapper in drawing))
+
+
+def _hidden_slots(holder: tf.data.Dataset) -> list[int]:
+    """Returns the slots of the functions in datasets that are values, as for `interleave`.
+
+    Only their graphs reveal them. If one cannot be serialized, any slot may be among them.
+    """
+    if not _DrawInfo.hidden_slots.is_set(holder):
+        slots = list(range(_num_slots[0]))
+        variants = [tensor for tensor in held_tensors(holder) if tensor.dtype == tf.variant]
+        if slots and not any(map(tf.is_symbolic_tensor, variants)):
+            with tf.init_scope(), contextlib.suppress(tf.errors.OpError, DecodeError):
+                slots = sorted({slot for tensor in variants for slot in _slots_in(tensor)})
+        _DrawInfo(holder).hidden_slots = slots
+    return _DrawInfo(holder).hidden_slots
+
+
+def _slots_in(variants: tf.Tensor) -> list[int]:
+    names = []
+    with tf.device("CPU:0"):
+        for variant in tf.reshape(variants, [-1]):
+            try:
+                tf.raw_ops.DatasetCardinality(input_dataset=variant)
+            except tf.errors.InvalidArgumentError:  # no datasets, but ragged rows or the like
+                return []
+            graph = graph_of(tf.data.experimental.from_variant(variant, ()))
+            names += [function.signature.name for function in graph.library.function]
+    return list(map(int, re.findall(rf"{_COPY_NAME}(\d+)", " ".join(names))))
 
 
 def _hash(*numbers: int) -> int:
