@@ -38,6 +38,13 @@ def box(_):
     )[0]
 
 
+def near(*means):
+    means = tf.constant(means)
+    return tf.raw_ops.ParameterizedTruncatedNormal(
+        shape=[len(means), 3, 4], means=means, stdevs=1.0, minvals=means - 2, maxvals=means + 2
+    )
+
+
 def unseeded_pipelines():
     numbers = Dataset.range(40)
     traced = tf.function(draw)
@@ -50,6 +57,7 @@ def unseeded_pipelines():
         "poisson": lambda _: tf.random.poisson([2], [5.0, 9.0, 7.0]),
         "shuffle": lambda _: tf.random.shuffle(tf.range(5)),
         "box": box,
+        "parameterized": lambda _: near(0.0, 100.0),
         "loop": in_loop,
         "if": with_python_if,
         "beside a seed": lambda n: draw(n) + tf.random.uniform([], 0, 9, tf.int64, seed=0),
@@ -153,6 +161,30 @@ def test_hidden_and_shared_functions_draw_apart():
     assert strategy.all_gather_object(values) == [values] * 2
     rows = Dataset.from_tensor_slices(tf.ragged.constant([[1], [2, 3]]))  # variants too
     assert values_of(rows) == [[1], [2, 3]]
+
+
+def negatives(word):
+    return tf.random.log_uniform_candidate_sampler([[word]], 1, 4, True, 1000)[0]
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_ranks_agree_on_candidates_and_are_told_that_they_repeat():
+    strategy = tfdist.distribute()
+    lines = logged_lines()
+    (drawn,) = values_of(Dataset.range(1).map(lambda _: near(0.0, 100.0)))
+    assert np.abs(np.subtract(drawn, [[[0]], [[100]]])).max() <= 2
+
+    sampled = Dataset.range(8).map(negatives)
+    strategy.experimental_distribute_dataset(sampled.batch(4))  # a rank maps only its own samples
+    assert not [line for line in lines if "same numbers" in line]
+    data = sampled.unbatch().batch(8)
+    values = values_of(data)
+    assert strategy.all_gather_object(values) == [values] * 2
+    assert len(set(map(tuple, values))) == 4
+    for _ in range(2):
+        strategy.experimental_distribute_dataset(data)
+    assert sum("CandidateSampler draws the same" in line for line in lines) == strategy.is_chief
 
 
 def undersampled():

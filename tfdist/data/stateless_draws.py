@@ -17,9 +17,11 @@ import tensorflow as tf
 from tensorflow.core.framework.function_pb2 import FunctionDef
 from tensorflow.core.framework.node_def_pb2 import NodeDef
 from tensorflow.python.framework import op_def_registry
+from tensorflow.python.framework.random_seed import DEFAULT_GRAPH_SEED
 
 _TABLE = "tfdist_pass_keys"
 _PHILOX = 1
+_SEEDS = ("seed", "seed2")
 _Draw = Callable[..., object]
 """Takes the node, a seed and the node's inputs."""
 
@@ -37,19 +39,20 @@ def write_key(slot: int | Sequence[int], key: int | Sequence[int] | tf.Tensor) -
 def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
     """Returns a function with the inputs and outputs of an unseeded operation; None for others.
 
-    An operation that has no stateless form, such as a candidate sampler, stays unseeded.
+    An operation that has no stateless form, such as a candidate sampler, gets fixed seeds instead.
     `number` tells the operations of a function apart.
     """
     if node.op == "While":  # parallel iterations would draw in any order
         node.attr["parallel_iterations"].i = 1
-    if node.op not in _STATELESS:
+    if not _is_unseeded(node):
+        return None
+    if lacks_stateless_form(node):
+        node.attr["seed"].i, node.attr["seed2"].i = DEFAULT_GRAPH_SEED, number
         return None
     signature = op_def_registry.get(node.op)
     for attribute in signature.attr:  # a function's definition may omit defaults
         if attribute.name not in node.attr:
             node.attr[attribute.name].CopyFrom(attribute.default_value)
-    if node.attr["seed"].i or node.attr["seed2"].i:
-        return None
     dtypes = [
         argument.type or node.attr[argument.type_attr].type for argument in signature.input_arg
     ]
@@ -66,6 +69,19 @@ def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
         definition.ret[original.name] = definition.ret.pop(own.name)
         own.name = original.name
     return definition
+
+
+def lacks_stateless_form(node: NodeDef) -> bool:
+    """Returns whether an unseeded operation can agree between ranks only by repeating each pass."""
+    return _is_unseeded(node) and node.op not in _STATELESS
+
+
+def _is_unseeded(node: NodeDef) -> bool:
+    signature = op_def_registry.get(node.op)  # None for the call of a function
+    if signature is None or not signature.is_stateful:
+        return False
+    has_seeds = any(attribute.name == "seed2" for attribute in signature.attr)
+    return has_seeds and not any(name in node.attr and node.attr[name].i for name in _SEEDS)
 
 
 def _next_seed(slot: int, number: int) -> tf.Tensor:
@@ -142,6 +158,22 @@ def _for_each(shape: tf.Tensor, parameter: tf.Tensor) -> tf.Tensor:
     return tf.concat([shape, tf.shape(parameter, shape.dtype)], 0)
 
 
+def _parameterized_normal(
+    node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, *parameters: tf.Tensor
+) -> tf.Tensor:
+    """The stateful form has its parameters along the first axis, and this one along the last."""
+    means, stddevs, minvals, maxvals = (tf.broadcast_to(one, shape[:1]) for one in parameters)
+    drawn = tf.raw_ops.StatelessParameterizedTruncatedNormal(
+        shape=tf.reverse(shape, [0]),
+        seed=seed,
+        means=means,
+        stddevs=stddevs,
+        minvals=minvals,
+        maxvals=maxvals,
+    )
+    return tf.transpose(drawn)
+
+
 def _bounding_box(
     node: NodeDef, seed: tf.Tensor, size: tf.Tensor, boxes: tf.Tensor, covered: tf.Tensor
 ) -> tuple[tf.Tensor, ...]:
@@ -163,6 +195,7 @@ _STATELESS: dict[str, _Draw] = {
     "RandomUniform": _of_shape(tf.raw_ops.StatelessRandomUniform),
     "RandomStandardNormal": _of_shape(tf.raw_ops.StatelessRandomNormal),
     "TruncatedNormal": _of_shape(tf.raw_ops.StatelessTruncatedNormal),
+    "ParameterizedTruncatedNormal": _parameterized_normal,
     "RandomUniformInt": _uniform_int,
     "Multinomial": _multinomial,
     "RandomShuffle": _shuffle,

@@ -26,7 +26,7 @@ class InputTracker:
         python_layout: How the Python source behind the next dataset was split, or why it was not.
         split_facts: What ranks have last compared of a split input.
         iterator_names: Numbers the iterators of split inputs.
-        notices: Why inputs were not split, as far as that was logged.
+        notices: The lines about inputs that were logged, such as why one was not split.
     """
 
     def __init__(self, group: ProcessGroup) -> None:

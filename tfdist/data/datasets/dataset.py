@@ -22,7 +22,7 @@ from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIt
 from tfdist.data.datasets.iterator_cleanup import destroy_in_background
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
-from tfdist.data.datasets.unseeded import distributed_passes, number_in_order
+from tfdist.data.datasets.unseeded import distributed_passes, number_in_order, repeating_draw
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import UsageError
 
@@ -110,6 +110,20 @@ def distribute_dataset(
     return RankDataset(source, strategy)
 
 
+def _report_repeating_draw(dataset: tf.data.Dataset, strategy: tf.distribute.Strategy) -> None:
+    operation = repeating_draw(dataset)
+    if not operation or group_of(strategy).rank != 0:
+        return
+    line = (
+        f"The input pipeline's {operation} draws the same numbers in each epoch, since ranks could "
+        "not agree on others. For new ones, draw with tf.random.categorical or tf.random.uniform."
+    )
+    notices = strategy.extended.runner.inputs.notices
+    if line not in notices:
+        notices.add(line)
+        notice(_log, "%s", line)
+
+
 class RankDataset(input_lib.DistributedDataset):
     """A distributed dataset that reads the shards of this rank's replicas from a `BatchSource`.
 
@@ -128,6 +142,7 @@ class RankDataset(input_lib.DistributedDataset):
         self._dataset = source.dataset
         self._strategy = strategy
         number_in_order(self._dataset)
+        _report_repeating_draw(self._dataset, strategy)
         self.is_per_rank = source.is_per_rank
         self.iterators_made = 0
         # `fast_forward` may run twice, since a worker may resume and then join.

@@ -22,6 +22,8 @@ from collections.abc import Iterator
 
 import tensorflow as tf
 from google.protobuf.message import DecodeError
+from tensorflow.core.framework.function_pb2 import FunctionDef
+from tensorflow.core.framework.node_def_pb2 import NodeDef
 from tensorflow.python.data.ops.structured_function import StructuredFunctionWrapper
 from tensorflow.python.data.util import random_seed as dataset_seeds
 from tensorflow.python.data.util import structure
@@ -35,12 +37,13 @@ from tfdist.data.datasets.dataset_info import FunctionInfo
 from tfdist.data.datasets.resources import graph_of
 from tfdist.data.function_copies import call_copy
 from tfdist.data.random_maps import has_unseeded_draws, StreamInfo
-from tfdist.data.stateless_draws import read_key, stateless_form, write_key
+from tfdist.data.stateless_draws import lacks_stateless_form, read_key, stateless_form, write_key
 from tfdist.state.seeds import get_input_seed, set_input_seed
 
 _is_tracing = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)
 _is_distributed = contextvars.ContextVar("tfdist_iterates_on_all_ranks", default=False)
 _num_slots = [0]
+_repeating: dict[int, str] = {}  # by slot, an operation that has fixed seeds
 _COPY_NAME = "tfdist_keys_of_slot_"
 
 
@@ -142,6 +145,16 @@ def draws_by_pass(dataset: tf.data.Dataset) -> bool:
     return any(map(_DrawInfo.passes.is_set, dataset._functions()))
 
 
+def repeating_draw(dataset: tf.data.Dataset) -> str:
+    """Names an unseeded operation that draws the same numbers in each pass; "" if there is none."""
+    if not _repeating:
+        return ""
+    slots = [passes.slot for passes in _passes_of(dataset)]
+    for holder in filter(holds_datasets, sources(dataset)):
+        slots += _hidden_slots(holder)
+    return next(filter(None, map(_repeating.get, slots)), "")
+
+
 def ignores_global_seed() -> bool:
     """Returns whether a dataset function is being traced, under a seed that only we have set."""
     return _is_tracing.get() and context.global_seed() == DEFAULT_GRAPH_SEED
@@ -193,12 +206,13 @@ def _use_stateless_copy(wrapper: StructuredFunctionWrapper) -> None:
     _num_slots[0] += 1
     numbers = itertools.count()
 
+    def edit(node: NodeDef) -> FunctionDef | None:
+        if lacks_stateless_form(node):
+            _repeating[passes.slot] = node.op
+        return stateless_form(node, passes.slot, next(numbers))
+
     def with_pass_keys(*tensors: tf.Tensor) -> list[tf.Tensor]:
-        return call_copy(
-            function,
-            [*tensors, *function.captured_inputs],
-            lambda node: stateless_form(node, passes.slot, next(numbers)),
-        )
+        return call_copy(function, [*tensors, *function.captured_inputs], edit)
 
     with_pass_keys.__name__ = f"{_COPY_NAME}{passes.slot}"
     copy = tf.function(
