@@ -86,7 +86,8 @@ def _varies(array: np.ndarray) -> bool:
 
 def _summarize(array: np.ndarray) -> str:
     """Describes an array's values and their order, with a tolerance for how hosts round."""
-    if array.dtype.kind == "f":
+    # The sums of one-hot labels would often be equal by chance.
+    if array.dtype.kind == "f" and (array.ndim > 2 or not np.isin(array, (0, 1)).all()):
         weights = np.resize(np.arange(1, 252, dtype=np.float32), array.shape)
         return f"{np.nansum(np.abs(array) * weights, dtype=np.float64):.3e}"
     return str(array.tolist() if array.dtype.hasobject else zlib.crc32(array.tobytes()))
