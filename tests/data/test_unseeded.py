@@ -130,6 +130,7 @@ def as_values(*datasets):
     return Dataset.from_tensor_slices(list(datasets)).flat_map(lambda inner: inner)
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(TWO)
 def test_hidden_and_shared_functions_draw_apart():
@@ -144,6 +145,7 @@ def test_hidden_and_shared_functions_draw_apart():
             "side by side": as_values(once, Dataset.range(4).map(draw)),
             "captured": Dataset.range(1).flat_map(lambda _: twice),
             "held twice": as_values(once, once),
+            "concatenated": once.concatenate(once).shuffle(8, seed=1),
             "two views": Dataset.zip((once, once)),
             "two parallel views": Dataset.zip((parallel, parallel)),
             "two views in batches": Dataset.zip((once.batch(2), once.batch(2))),
@@ -157,8 +159,12 @@ def test_hidden_and_shared_functions_draw_apart():
     strategy = tfdist.distribute()
     unseeded.set_input_seed(1)  # so that no two numbers are equal by chance
     values, counts = count_distinct(strategy.rank)
-    assert counts == plain
+    assert counts == plain, values
     assert strategy.all_gather_object(values) == [values] * 2
+    drawn = Dataset.range(8).map(draw)
+    pairs = Dataset.zip((drawn, drawn)).filter(lambda *_: True).batch(8)  # all ranks map all
+    (shard,) = strategy.experimental_distribute_dataset(pairs)
+    assert len(np.unique(strategy.all_gather_object(np.array(shard)))) == 16
     rows = Dataset.from_tensor_slices(tf.ragged.constant([[1], [2, 3]]))  # variants too
     assert values_of(rows) == [[1], [2, 3]]
 

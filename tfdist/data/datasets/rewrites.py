@@ -28,7 +28,7 @@ from tfdist.data.datasets.races import depends_on_timing, without_threads
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.resources import resource_of
 from tfdist.data.datasets.table import can_reapply, reapply
-from tfdist.data.datasets.unseeded import begin_pass
+from tfdist.data.datasets.unseeded import begin_pass, shared_draws
 from tfdist.data.sharding_plan import Node
 from tfdist.errors import UnsupportedError
 
@@ -53,6 +53,7 @@ def rewrite_for_ranks(
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
     order by timing         read without threads; see `races`
+    zip((views, views))     a copy of each unseeded function for each branch
     cache("file")           cache("file.rank1"), unless the file is complete
     ```
 
@@ -142,9 +143,10 @@ def _redirected(read: Callable[..., object]) -> Callable[..., object]:
 
 @no_autograph
 def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Returns a dataset that reads and fills the caches of this one as `fit` does."""
+    """Returns a dataset that draws numbers, and reads and fills caches, as `fit` does."""
     caches = list(filter(is_cache, sources(dataset)))
-    if not caches:
+    has_shared_draws = bool(shared_draws(dataset))
+    if not caches and not has_shared_draws:
         return dataset
     if tf.is_symbolic_tensor(dataset._variant_tensor):
         if any(map(is_redirected, caches)):
@@ -157,7 +159,8 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
             if should_share(cache):
                 _redirect_if_possible(dataset, cache, requested_file(cache))
         rewritten = [cache for cache in caches if any(map(_needs_rewrite, sources(cache)))]
-        if any(map(is_redirected, caches)) or not all(map(is_repeatable, rewritten)):
+        has_other_caches = any(map(is_redirected, caches)) or not all(map(is_repeatable, rewritten))
+        if has_other_caches or has_shared_draws:
             try:
                 dataset = _rewritten(dataset)
             except UnsupportedError as error:
@@ -223,13 +226,16 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
 
 
 def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    if not any(map(_needs_rewrite, sources(dataset))):
+    shared = shared_draws(dataset)
+    if not shared and not any(map(_needs_rewrite, sources(dataset))):
         return dataset
     caches = list(filter(is_redirected, sources(dataset)))
     files = tuple(map(current_file, caches))
     versions = DatasetInfo(dataset).rewritten
     if files not in versions:
-        versions[files] = _rebuild(read_chain(dataset), _needs_rewrite, _same_cache)
+        versions[files] = _rebuild(
+            read_chain(dataset), lambda part: part in shared or _needs_rewrite(part), _same_cache
+        )
     rebuilt = versions[files]
     if isinstance(rebuilt, Node):
         raise UnsupportedError(

@@ -11,6 +11,7 @@ key of a pass = hash(the seed of this `fit`, the function's number, its passes s
 Ranks need no message for this, since they count only the passes that all of them make.
 """
 
+import collections
 import contextlib
 import contextvars
 import dataclasses
@@ -143,6 +144,15 @@ def begin_pass(dataset: tf.data.Dataset) -> None:
 def draws_by_pass(dataset: tf.data.Dataset) -> bool:
     """Returns whether a dataset's last transformation depends on the number of earlier passes."""
     return any(map(_DrawInfo.passes.is_set, dataset._functions()))
+
+
+def shared_draws(dataset: tf.data.Dataset) -> set[tf.data.Dataset]:
+    """Returns the transformations with unseeded functions that are in several branches.
+
+    tf.data runs each branch with kernels of its own, which would draw alike from one key.
+    """
+    counts = collections.Counter(filter(draws_by_pass, sources(dataset)))
+    return {source for source, count in counts.items() if count > 1}
 
 
 def repeating_draw(dataset: tf.data.Dataset) -> str:
