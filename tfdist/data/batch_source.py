@@ -75,10 +75,6 @@ class BatchSource(Protocol):
     def skip(self, steps: int) -> BatchSource:
         """Returns this source without its first steps, to resume within an epoch."""
 
-    def for_next_iterator(self) -> BatchSource:
-        """Returns what the next iterator reads; all ranks call it once for each iterator."""
-        return self
-
     def batch_like(self, *, may_read: bool) -> object:
         """Returns specs or tensors to build a model from.
 

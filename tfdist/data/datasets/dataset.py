@@ -178,7 +178,7 @@ class RankDataset(input_lib.DistributedDataset):
         return iterator
 
     def _create_iterator(self) -> RankIterator:
-        source = self._source.for_next_iterator()
+        source = self._source
         dataset = source.dataset  # federated clients change from round to round
         return RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
 

@@ -28,10 +28,6 @@ class DatasetInfo(Record):
     """Reads a batch again, for other ranks than before."""
     iterated = Field[int](0)
     """How many iterators were created over this shuffle."""
-    repeated = Field[int](0)
-    """How many iterators that repeat this shuffle endlessly were created by all ranks."""
-    counted_as = Field[tf.data.Dataset]()
-    """The user's shuffle, which this one replaces with another seed for one iterator."""
     is_unordered = Field[bool]()
     """Whether it may return elements in any order."""
     races = Field[bool]()

@@ -92,8 +92,7 @@ def _replay_validation(data: RankDataset, steps: int | None) -> None:
 
 
 def _replay_pass(data: RankDataset, steps: int | None) -> None:
-    with tf.device("CPU:0"):
-        dataset = data._source.for_next_iterator().undecoded
+    dataset = data._source.undecoded
     is_first = not data.has_replayed_pass
     is_endless = tf.data.INFINITE_CARDINALITY in (int(data.cardinality), int(dataset.cardinality()))
     limit = None

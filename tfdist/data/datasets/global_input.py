@@ -19,7 +19,6 @@ from tfdist.data.datasets.chain import (
     sources,
     without_read_ahead,
 )
-from tfdist.data.datasets.endless_shuffles import with_own_generators
 from tfdist.data.datasets.facts import facts_of, lookups_of
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.iteration_count import first_unshuffled
@@ -79,15 +78,6 @@ class GlobalInput(BatchSource):
 
     def skip(self, steps: int) -> GlobalInput:
         return dataclasses.replace(self, common_dataset=self.common_dataset.skip(steps))
-
-    def for_next_iterator(self) -> GlobalInput:
-        # A worker that joins an elastic job has not counted the iterators of earlier calls.
-        if self.world.size == 1 or self.world.is_elastic or not tf.executing_eagerly():
-            return self
-        dataset = with_own_generators(self.common_dataset)
-        if dataset is self.common_dataset:
-            return self
-        return dataclasses.replace(self, common_dataset=dataset)
 
     @property
     def num_batches(self) -> tf.Tensor:

@@ -38,9 +38,7 @@ def count_iterators(patch: Patch) -> None:
 def shuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
     """Returns the user's shuffles and random sources that a pipeline draws from, the last first."""
     return [
-        DatasetInfo.counted_as.get(original, original)
-        for original in map(original_of, sources(dataset))
-        if hasattr(original, "_seed2")
+        original for original in map(original_of, sources(dataset)) if hasattr(original, "_seed2")
     ]
 
 
