@@ -28,6 +28,8 @@ FACTS = {
         ({"elements": 5}, "elements: 4 on rank 0, 5 on rank 1"),
         ({"not in order": True}, "deterministic=False"),
         ({"Python": True}, "Python code"),
+        ({"reread": True}, "anew for each `fit`"),
+        ({"reread": True, "first rows": 1}, "source arrays differ"),
         ({}, "Create the strategy before them"),
     ],
 )

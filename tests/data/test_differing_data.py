@@ -268,6 +268,17 @@ def test_unseeded_unordered_and_cached_data_is_equal_on_all_ranks():
     check_each_rank_has_its_own_cache_file(strategy, model)
 
 
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_reading_further_into_a_repeated_shuffle_is_named_as_the_cause():
+    strategy = tfdist.HierarchicalStrategy()
+    model = counting_model(strategy)
+    data = samples().shuffle(SAMPLES).repeat().batch(BATCH)
+    list(data.take(1 + 4 * strategy.rank))  # as prefetching may in an earlier `fit`
+    with pytest.raises(RankMismatchError, match="anew for each `fit`"):
+        model.fit(data, steps_per_epoch=2, shuffle=False, verbose=0)
+
+
 def check_each_rank_has_its_own_cache_file(strategy, model):
     for number, make in enumerate((cached_samples, cached_batches)):
         file = pathlib.Path(os.environ["TMPDIR"], f"samples{number}")

@@ -84,6 +84,10 @@ _LABELS = (
     "the labels or other arrays beside the file names differ. Number the classes by a sorted list: "
     "sorted(os.listdir(...)), not a set"
 )
+_REREAD = (
+    "ranks have read ahead by different amounts in an earlier pass over shuffle(...).repeat(). "
+    "Create that dataset anew for each `fit`, and do not both shuffle and repeat validation data"
+)
 _ELSE = (
     "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own "
     "shard. Create the strategy before them, so that all ranks draw the same random numbers, and "
@@ -125,6 +129,9 @@ def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
     for name, cause in _PRESENT.items():
         if any(rank_facts.get(name) for rank_facts in facts):
             return cause
+    starts = {(one.get("first rows"), one.get("first numbers")) for one in facts}
+    if len(starts) == 1 and any(rank_facts.get("reread") for rank_facts in facts):
+        return _REREAD
     return _ELSE
 
 

@@ -10,6 +10,7 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.causes import Reason
 from tfdist.data.datasets.chain import static_batch_size
 from tfdist.data.datasets.facts import facts_of
+from tfdist.data.datasets.iteration_count import rereads_repeated_shuffle
 from tfdist.data.diagnosis import NUMBER_BITS, reason_of
 from tfdist.data.input_wait import InputWait
 from tfdist.data.split.share import Facts, InputLayout
@@ -61,9 +62,11 @@ class InputTracker:
 
     def describe(self) -> str:
         """Returns what is known of the dataset, as JSON."""
-        return json.dumps(
-            {**(facts_of(self.dataset) if self.dataset is not None else {}), **self.split_facts}
-        )
+        facts: dict[str, object] = {}
+        if self.dataset is not None:
+            # The second is not among the facts that ranks compare, since it changes with each pass.
+            facts = {**facts_of(self.dataset), "reread": rereads_repeated_shuffle(self.dataset)}
+        return json.dumps({**facts, **self.split_facts})
 
     def explain_failure(self, message: str, *, is_split: bool = False) -> str:
         """Prefixes an error message with which batch could not be read, and why.

@@ -6,7 +6,7 @@ import tensorflow as tf
 from tensorflow.python.data.ops import iterator_ops
 
 from tfdist._compat.patches import Patch, patch
-from tfdist.data.datasets.chain import sources
+from tfdist.data.datasets.chain import kind_of, sources
 from tfdist.data.datasets.dataset_info import DatasetInfo, IteratorInfo
 from tfdist.data.datasets.resources import graph_of, original_of
 from tfdist.data.datasets.unseeded import begin_pass
@@ -54,6 +54,15 @@ def reshuffles_of(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
 def times_shuffled(shuffle: tf.data.Dataset) -> int:
     """Returns how many iterators were created over a user's shuffle and its rebuilt versions."""
     return DatasetInfo(shuffle).iterated
+
+
+def rereads_repeated_shuffle(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a shuffle before a `repeat` has had more than one iterator.
+
+    Each repetition takes a seed, also one that is only read ahead, which ranks do unequally.
+    """
+    repeats = [source for source in sources(dataset) if kind_of(source) == "repeat"]
+    return any(times_shuffled(shuffle) > 1 for one in repeats for shuffle in reshuffles_of(one))
 
 
 def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
