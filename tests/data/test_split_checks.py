@@ -3,6 +3,9 @@
 import glob
 import os
 import tempfile
+import threading
+import weakref
+from unittest import mock
 
 import keras
 import numpy as np
@@ -204,3 +207,94 @@ def test_the_owner_of_a_cache_file_can_be_stated():
     strategy.barrier()
     with pytest.raises(ValueError, match="Another rank has claimed"):
         numbers.apply(tfdist.data.cache("ba"[strategy.rank], per_rank=True))
+
+
+class WarmsUp(keras.utils.Sequence):
+    """Augments from the second epoch on, by a number that tfdist cannot seed."""
+
+    def __init__(self, rank, *, has_labels):
+        super().__init__()
+        self.rank = rank
+        self.has_labels = has_labels
+        self.noise = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        samples = np.arange(6 * index, 6 * index + 6)
+        x, y = numpy_features(samples, np.full(6, self.noise))
+        return x, y * np.float32(1 + self.has_labels * samples[:, None])
+
+    def on_epoch_end(self):
+        self.noise = 1 + self.rank
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_augmentation_that_begins_later_is_not_taken_for_a_shuffle():
+    rank = start().rank
+    model = counting_model()
+    assert fit(model, WarmsUp(rank, has_labels=True), epochs=3).samples(2) == list(range(24))
+    with pytest.raises(Exception, match="shuffled its samples differently .* or augments"):
+        fit(model, WarmsUp(rank, has_labels=False), epochs=3)
+
+
+class WithoutHooks(keras.utils.Sequence):
+    def __init__(self):
+        super().__init__()
+        self.order = np.arange(24)
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return numpy_features(self.order.reshape(4, 6)[index % 4])
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_a_callback_that_shuffles_a_small_dataset_apart_is_noticed():
+    generator = np.random.default_rng(start().rank)
+    data = WithoutHooks()
+    shuffle = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: generator.shuffle(data.order))
+    with pytest.raises(Exception, match="shuffled its samples differently"):
+        fit(counting_model(), data, [shuffle], epochs=2)
+
+
+class Endless(WithoutHooks):
+    num_batches = None
+
+    def on_epoch_end(self):
+        np.random.shuffle(self.order)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(keras, "ops"), reason="a Sequence of Keras 2 has a length")
+@on_ranks(TWO)
+def test_an_endless_dataset_with_hooks_is_not_split():
+    strategy = start()
+    lines = logged_lines()
+    assert fit(counting_model(), Endless(), steps_per_epoch=4).samples(0) == list(range(24))
+    assert sum("it is endless" in line for line in lines) == strategy.is_chief
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_the_training_thread_does_not_destroy_a_pipeline_that_has_ended():
+    from tfdist.data.datasets.iterator_cleanup import wait_until_destroyed
+    from tfdist.data.split.dataset import SplitInput
+
+    start()
+    threads = []
+    read = SplitInput.read
+
+    def watch(self, iterator, *arguments):
+        weakref.finalize(iterator, lambda: threads.append(threading.current_thread().name))
+        return read(self, iterator, *arguments)
+
+    of_unknown_length = Dataset.range(24).filter(lambda n: n > 0).shuffle(24)
+    with mock.patch.object(SplitInput, "read", watch):
+        fit(counting_model(), of_unknown_length.map(features).batch(8), epochs=3)
+    wait_until_destroyed(10)
+    assert set(threads) == {"tfdist-drop-iterator"}

@@ -11,6 +11,7 @@ import tfdist
 from tests.data.counting import Interrupt, Interrupted, logged_lines
 from tests.data.shards import samples_of, shards_by_epoch, tiny_model, with_targets
 from tests.support.harness import Layout, on_ranks
+from tfdist.data.datasets import unseeded
 
 Dataset = tf.data.Dataset
 TWO = Layout(2, 1, "tensorflow")
@@ -37,6 +38,13 @@ def box(_):
     )[0]
 
 
+def near(*means):
+    means = tf.constant(means)
+    return tf.raw_ops.ParameterizedTruncatedNormal(
+        shape=[len(means), 3, 4], means=means, stdevs=1.0, minvals=means - 2, maxvals=means + 2
+    )
+
+
 def unseeded_pipelines():
     numbers = Dataset.range(40)
     traced = tf.function(draw)
@@ -49,6 +57,7 @@ def unseeded_pipelines():
         "poisson": lambda _: tf.random.poisson([2], [5.0, 9.0, 7.0]),
         "shuffle": lambda _: tf.random.shuffle(tf.range(5)),
         "box": box,
+        "parameterized": lambda _: near(0.0, 100.0),
         "loop": in_loop,
         "if": with_python_if,
         "beside a seed": lambda n: draw(n) + tf.random.uniform([], 0, 9, tf.int64, seed=0),
@@ -92,8 +101,6 @@ def test_streams_are_independent_and_seeds_are_kept():
 
     # A later iterator leaves the numbers of an open one alone.
     latched = Dataset.range(8).scan(np.int64(0), lambda state, n: (state, draw(n)))
-    from tfdist.data.datasets import unseeded
-
     expected = None
     for is_interrupted in (False, True):
         unseeded.set_input_seed(1)
@@ -113,6 +120,77 @@ def test_streams_are_independent_and_seeds_are_kept():
     tf.random.set_seed(5)  # then one process repeats its numbers too
     by_global_seed = Dataset.range(8).map(draw)
     assert values_of(by_global_seed) == values_of(by_global_seed)
+
+
+def with_draw(*columns):
+    return *columns, draw(None)
+
+
+def as_values(*datasets):
+    return Dataset.from_tensor_slices(list(datasets)).flat_map(lambda inner: inner)
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_hidden_and_shared_functions_draw_apart():
+    def pipelines(rank):
+        once = Dataset.range(4).map(draw)
+        if rank == 1:
+            Dataset.range(4).map(draw)
+        twice = once.map(with_draw)
+        parallel = Dataset.range(4).map(draw, 1)
+        return {
+            "in a row": as_values(twice),
+            "side by side": as_values(once, Dataset.range(4).map(draw)),
+            "captured": Dataset.range(1).flat_map(lambda _: twice),
+            "held twice": as_values(once, once),
+            "concatenated": once.concatenate(once).shuffle(8, seed=1),
+            "two views": Dataset.zip((once, once)),
+            "two parallel views": Dataset.zip((parallel, parallel)),
+            "two views in batches": Dataset.zip((once.batch(2), once.batch(2))),
+        }
+
+    def count_distinct(rank):
+        values = {name: values_of(data) for name, data in pipelines(rank).items()}
+        return values, {name: len(np.unique(numbers)) for name, numbers in values.items()}
+
+    _, plain = count_distinct(0)
+    strategy = tfdist.distribute()
+    unseeded.set_input_seed(1)  # so that no two numbers are equal by chance
+    values, counts = count_distinct(strategy.rank)
+    assert counts == plain, values
+    assert strategy.all_gather_object(values) == [values] * 2
+    drawn = Dataset.range(8).map(draw)
+    pairs = Dataset.zip((drawn, drawn)).filter(lambda *_: True).batch(8)  # all ranks map all
+    (shard,) = strategy.experimental_distribute_dataset(pairs)
+    assert len(np.unique(strategy.all_gather_object(np.array(shard)))) == 16
+    rows = Dataset.from_tensor_slices(tf.ragged.constant([[1], [2, 3]]))  # variants too
+    assert values_of(rows) == [[1], [2, 3]]
+
+
+def negatives(word):
+    return tf.random.log_uniform_candidate_sampler([[word]], 1, 4, True, 1000)[0]
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_ranks_agree_on_candidates_and_are_told_that_they_repeat():
+    strategy = tfdist.distribute()
+    lines = logged_lines()
+    (drawn,) = values_of(Dataset.range(1).map(lambda _: near(0.0, 100.0)))
+    assert np.abs(np.subtract(drawn, [[[0]], [[100]]])).max() <= 2
+
+    sampled = Dataset.range(8).map(negatives)
+    strategy.experimental_distribute_dataset(sampled.batch(4))  # a rank maps only its own samples
+    assert not [line for line in lines if "same numbers" in line]
+    data = sampled.unbatch().batch(8)
+    values = values_of(data)
+    assert strategy.all_gather_object(values) == [values] * 2
+    assert len(set(map(tuple, values))) == 4
+    for _ in range(2):
+        strategy.experimental_distribute_dataset(data)
+    assert sum("CandidateSampler draws the same" in line for line in lines) == strategy.is_chief
 
 
 def undersampled():

@@ -77,6 +77,10 @@ class Unsplit(Cause):
         "a rank's own files would not mix as well, and ranks may not get the same records from one",
         "Write more files, or move shuffles and Python code out of the function that reads them",
     )
+    EQUAL_NAMES = (
+        "the inputs of `{}` vary in order, and no file name or number is known to tell them apart",
+        "Shuffle only after it; or give it files with distinct names, without a `map` between",
+    )
     RANDOM_FILTER = (
         "`filter` may select by random numbers that are seeded or cached",
         "Filter first",
@@ -102,6 +106,10 @@ class Unsplit(Cause):
     NOT_INDEXED = (
         "reading a batch changes which samples its batches have",
         "Let the index decide the samples, and shuffle in `on_epoch_end`",
+    )
+    ENDLESS_WITH_HOOKS = (
+        "it is endless, and its epoch hooks may shuffle it differently on each rank",
+        "Give it a length, and omit `steps_per_epoch`",
     )
     NO_BATCH_AXIS = "its batches hold a {} without a batch axis", "Return arrays"
     CUSTOM_LOADER = "its DataLoader overrides `__iter__`", "Move that code into `collate_fn`"

@@ -50,8 +50,9 @@ _DIFFERENT = {
         "classes, and seed what shuffles it identically on all ranks"
     ),
     "samples": (
-        "the dataset has shuffled its samples differently on each rank. Shuffle with "
-        "np.random.shuffle, or with a generator that is an attribute of the dataset"
+        "the dataset has shuffled its samples differently on each rank, or augments them with a "
+        "generator that tfdist cannot seed. Draw from np.random, or from a generator that is an "
+        'attribute of the dataset; if only the augmentation differs, pass check_input="off"'
     ),
     "cores": (
         "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., "
@@ -82,6 +83,10 @@ _PRESENT = {
 _LABELS = (
     "the labels or other arrays beside the file names differ. Number the classes by a sorted list: "
     "sorted(os.listdir(...)), not a set"
+)
+_REREAD = (
+    "ranks have read ahead by different amounts in an earlier pass over shuffle(...).repeat(). "
+    "Create that dataset anew for each `fit`, and do not both shuffle and repeat validation data"
 )
 _ELSE = (
     "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own "
@@ -124,6 +129,9 @@ def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
     for name, cause in _PRESENT.items():
         if any(rank_facts.get(name) for rank_facts in facts):
             return cause
+    starts = {(one.get("first rows"), one.get("first numbers")) for one in facts}
+    if len(starts) == 1 and any(rank_facts.get("reread") for rank_facts in facts):
+        return _REREAD
     return _ELSE
 
 
