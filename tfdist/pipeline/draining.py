@@ -69,7 +69,7 @@ def loss_lag(model: keras.Model) -> float:
 
 def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
     """Returns a function that restores the current read-ahead batch after the data is rewound."""
-    if not implements(model, EpochEndHook):
+    if not _is_pipeline(model):
         return lambda: None
     reader = model._hidden.reader
     ahead = model._hidden.reader.ahead
@@ -77,4 +77,9 @@ def keep_read_ahead(model: keras.Model) -> Callable[[], None]:
 
 
 def _has_run(model: keras.Model) -> bool:
-    return implements(model, EpochEndHook) and model._hidden.runner is not None
+    return _is_pipeline(model) and model._hidden.runner is not None
+
+
+def _is_pipeline(model: keras.Model) -> bool:
+    # `PipelineModel` imports this module, and is the only model with that hook.
+    return implements(model, EpochEndHook)

@@ -5,6 +5,7 @@ A callback or model takes part by defining the method; it need not inherit from 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeGuard, TypeVar
 
@@ -13,7 +14,8 @@ from tfdist.attached import Field, Record
 _Hook = TypeVar("_Hook")
 
 
-def implements(target: object, hook: type[_Hook]) -> TypeGuard[_Hook]:
+# `hook` is no `type[_Hook]`, for which mypy demands a concrete class.
+def implements(target: object, hook: Callable[..., _Hook]) -> TypeGuard[_Hook]:
     """Returns whether an object has the methods of a protocol below.
 
     Since Python 3.12, `isinstance` would miss those of a wrapper that delegates by `__getattr__`.
