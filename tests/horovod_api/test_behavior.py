@@ -206,3 +206,21 @@ def test_run_returns_the_result_of_each_rank():
         return hvd.rank(), int(hvd.allreduce(first + second, op=hvd.Sum))
 
     assert hvd.run(function, (1,), {"second": 2}, np=2, use_gloo=True) == [(0, 6), (1, 6)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jit", [False, True])
+def test_every_optimizer_sums_slices_with_equal_indices(initialized, jit):
+    class LazySign(keras.optimizers.SGD):
+        def update_step(self, gradient, variable, *learning_rate):
+            variable.scatter_sub(tf.IndexedSlices(tf.sign(gradient.values), gradient.indices))
+
+    for optimizer in (LazySign(), keras.optimizers.Adagrad(1.0, 0.0)):
+        table = tf.Variable(tf.zeros((3, 1)))
+
+        def step(indices, table=table, optimizer=optimizer):
+            slices = tf.IndexedSlices([[3.0], [-1.0], [-1.0]], indices, tf.constant([3, 1]))
+            optimizer.apply_gradients([(hvd.allreduce(slices), table)])
+
+        tf.function(step, jit_compile=jit)(tf.constant([2, 0, 2]))
+        np.testing.assert_allclose(table[:, 0], [1, 0, -1], atol=1e-5)

@@ -16,6 +16,7 @@ from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective
 from tfdist.horovod.refusals import check_process_set, global_process_set
+from tfdist.horovod.slices import patch_sparse_updates
 
 __all__ = [
     "allgather",
@@ -105,6 +106,7 @@ def _reduce_slices(
         raise UnsupportedError(
             "Slices can only be summed or averaged. Convert them to a tensor.", op=op.name
         )
+    patch_sparse_updates()
     if op == Average:
         factor /= current_job().size
     values = primitives.multiply(allgather(slices.values, name), factor)

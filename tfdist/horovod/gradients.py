@@ -18,6 +18,7 @@ from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective, Shape
 from tfdist.horovod.primitives import multiply
+from tfdist.horovod.slices import patch_sparse_updates
 
 Gradients = Sequence[Gradient | None]
 
@@ -82,6 +83,8 @@ class GradientReducer:
             for index, gradient in enumerate(gradients)
             if gradient is not None
         }
+        if any(isinstance(gradient, tf.IndexedSlices) for gradient in present.values()):
+            patch_sparse_updates()
         if current_job().size == 1:
             totals = list(present.values())
         elif self._can_use_buckets(list(present.values()), sources):

@@ -57,6 +57,11 @@ def loss_scale_classes() -> list[type]:
     return [module.LossScaleOptimizer, module.LossScaleOptimizerV3]
 
 
+def merges_slices_itself() -> bool:
+    """Returns whether an optimizer sums the slices that have equal indices before its update."""
+    return not KERAS_3
+
+
 def build_early(optimizer: keras.optimizers.Optimizer, variables: list[tf.Variable]) -> None:
     """Creates the optimizer state as the first update would, also while a step is traced."""
     if KERAS_3:
