@@ -123,6 +123,24 @@ def test_gradients_count_once_with_any_pair_of_tape_and_optimizer():
         step(True, hvd.Sum, lambda gradient: 2 * gradient)
 
 
+@on_ranks(TWO)
+def test_slices_that_the_script_has_clipped_are_gathered_once():
+    hvd.init()
+
+    def step(change):
+        table, bias = tf.Variable(tf.zeros((2, 1))), tf.Variable(0.0)
+        with hvd.DistributedGradientTape(tf.GradientTape()) as tape:
+            loss = -(6.0, 8.0)[hvd.rank()] * tf.gather(table, [hvd.rank()]) - bias
+        gradients, _ = tf.clip_by_global_norm(tape.gradient(loss, [table, bias]), 100.0)
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0, clipnorm=1.0))
+        optimizer.apply_gradients(zip(change(gradients), [table, bias]))
+        return [*table[:, 0], bias.numpy()]
+
+    np.testing.assert_allclose(step(lambda gradients: gradients), [0.6, 0.8, 1], 1e-5)
+    with refused(UnsupportedError, op="Average"):
+        step(tf.function(lambda gradients: gradients))
+
+
 @pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_fp16_rounds_gradients_between_hosts():

@@ -57,23 +57,46 @@ class GradientReducer:
         reduced = self._reduce(gradients, sources)
         for gradient, source in zip(reduced, sources, strict=True):
             if gradient is not None and current_job().size > 1:
-                _ReducedInfo(gradient).is_reduced = True
+                _ReducedInfo(_marked_part(gradient)).is_reduced = True
                 _ReducedInfo(unwrap(source)).is_reduced = True
         return reduced
 
-    def for_update(self, gradients: Gradients, variables: Sequence[tf.Variable]) -> Gradients:
-        """Reduces gradients, unless they come straight from `for_script`."""
-        if all(gradient is None or _ReducedInfo(gradient).is_reduced for gradient in gradients):
+    def for_update(
+        self, gradients: Gradients, variables: Sequence[tf.Variable], *, is_clipped: bool
+    ) -> Gradients:
+        """Reduces the gradients that are not known to come from `for_script`.
+
+        Args:
+            gradients: What an optimizer was given.
+            variables: Their variables.
+            is_clipped: Whether the optimizer will clip the results.
+        """
+        pending = [
+            None
+            if gradient is None or _ReducedInfo(_marked_part(gradient)).is_reduced
+            else gradient
+            for gradient in gradients
+        ]
+        if all(gradient is None for gradient in pending):
             return gradients
-        # The script may have clipped reduced gradients. Averaging them again changes nothing.
+        # The script may have changed reduced gradients. A second average leaves a tensor as it is,
+        # but splits each slice into one for each rank, which changes their norm.
         op = resolve_op(self.op)
-        if op != Average and any(_ReducedInfo(unwrap(one)).is_reduced for one in variables):
-            raise UnsupportedError(
-                "These gradients may have been reduced already, and would count several times. "
-                "Use a DistributedGradientTape with a plain optimizer.",
-                op=op.name,
-            )
-        return self._reduce(gradients, variables)
+        for gradient, variable in zip(pending, variables, strict=True):
+            if gradient is None or not _ReducedInfo(unwrap(variable)).is_reduced:
+                continue
+            is_gathered = isinstance(gradient, tf.IndexedSlices) and not self.sparse_as_dense
+            if op != Average or (is_gathered and is_clipped):
+                raise UnsupportedError(
+                    "These gradients may have been reduced already, and a second all-reduce would "
+                    "change the update. Use a DistributedGradientTape with a plain optimizer.",
+                    op=op.name,
+                )
+        totals = self._reduce(pending, variables)
+        return [
+            gradient if total is None else total
+            for gradient, total in zip(gradients, totals, strict=True)
+        ]
 
     def _reduce(self, gradients: Gradients, sources: Sequence[tf.Variable]) -> Gradients:
         present = {
@@ -135,6 +158,11 @@ class GradientReducer:
         purpose = f"reduce gradients ({op.name}{', fp16' * compresses})"
         factor = self.predivide_factor / job.size if op == Average else 1
         return [_scaled(total, factor) for total in run_collective(purpose, operands, send)]
+
+
+def _marked_part(gradient: Gradient) -> tf.Tensor:
+    """Returns what is marked as reduced. Clipping makes new slices with the same indices."""
+    return gradient.indices if isinstance(gradient, tf.IndexedSlices) else gradient
 
 
 def _with_shape(gradient: Gradient, shape: tf.TensorShape) -> Gradient:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.capabilities import clips
 from tfdist._compat.optimizers.interception import (
     Apply,
     build_early,
@@ -55,7 +56,7 @@ class _Distribution:
         apply: Apply,
     ) -> object:
         def update(local: Gradients) -> object:
-            reduced = self.reducer.for_update(local, variables)
+            reduced = self.reducer.for_update(local, variables, is_clipped=clips(optimizer))
             with _setting(_is_reduced):
                 return apply(reduced)
 
