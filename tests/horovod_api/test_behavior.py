@@ -141,6 +141,38 @@ def test_slices_that_the_script_has_clipped_are_gathered_once():
         step(tf.function(lambda gradients: gradients))
 
 
+@on_ranks(TWO)
+def test_a_custom_loop_calls_the_batch_hooks_by_their_short_names():
+    hvd.init()
+    model = parts.network(hvd.rank())
+    model.compile(keras.optimizers.SGD(1.0), "mse")
+    broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
+    warmup = hvd_keras.callbacks.LearningRateWarmupCallback(1.0, 1, steps_per_epoch=2)
+    schedule = hvd_keras.callbacks.LearningRateScheduleCallback(1.0, lambda epoch: 0.25)
+    for callback, rate in ((broadcast, 1), (warmup, 0.75), (schedule, 0.25)):
+        callback.set_model(model)
+        callback.on_batch_begin(0)
+        assert model.optimizer.learning_rate.numpy() == rate
+        callback.on_batch_end(0)
+    assert np.array_equal(parts.weights_of(model), parts.weights_of(parts.network(0)))
+
+
+def test_fit_calls_the_batch_hooks_of_a_subclass(initialized):
+    calls = []
+
+    class Recording(hvd_keras.callbacks.LearningRateWarmupCallback):
+        def on_batch_begin(self, batch, logs=None):
+            calls.append("begin")
+
+        def on_batch_end(self, batch, logs=None):
+            calls.append("end")
+
+    model = parts.network(0)
+    model.compile("sgd", "mse")
+    model.fit(*parts.samples(0), callbacks=[Recording(0.1)], verbose=0)
+    assert calls == ["begin", "end"]
+
+
 @pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_fp16_rounds_gradients_between_hosts():

@@ -1,4 +1,8 @@
-"""The callbacks of `horovod.keras`."""
+"""The callbacks of `horovod.keras`.
+
+Like Horovod's, they define `on_batch_begin` and `on_batch_end`, which scripts call and override.
+Keras's `on_train_batch_*` methods call these.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
         self.broadcast_done = False
         self._local_variables = list(local_variables or ())
 
-    def on_train_batch_end(self, batch: int, logs: Logs = None) -> None:
+    def on_batch_end(self, batch: int, logs: Logs = None) -> None:
         if self.broadcast_done:
             return
         variables = list(map(unwrap, self.model.weights))
@@ -125,15 +129,20 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):
         self.steps_per_epoch = steps_per_epoch
         self._epoch = 0
         self._steps = 0
+        self._is_prepared = False
         self._momentum: tf.Variable | None = None
 
     def on_train_begin(self, logs: Logs = None) -> None:
+        self._prepare()
+
+    def _prepare(self) -> None:
         if not has_rate_variable(self.model.optimizer):
             raise InvalidArgumentError(
                 "This callback sets the learning rate: give the optimizer a float, not a schedule.",
                 callback=type(self).__name__,
             )
-        self._steps = self.steps_per_epoch or self.params.get("steps") or 0
+        params = getattr(self, "params", None) or {}  # a custom loop need not set any
+        self._steps = self.steps_per_epoch or params.get("steps") or 0
         if not self.staircase and not self._steps:
             raise InvalidArgumentError(
                 "The length of an epoch is unknown: pass `steps_per_epoch` to `fit` or here.",
@@ -141,11 +150,14 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):
             )
         self._restore_momentum()  # an error may have ended the previous `fit` within a batch
         self._momentum = momentum_variable(self.model) if self.momentum_correction else None
+        self._is_prepared = True
 
     def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
         self._epoch = epoch
 
-    def on_train_batch_begin(self, batch: int, logs: Logs = None) -> None:
+    def on_batch_begin(self, batch: int, logs: Logs = None) -> None:
+        if not self._is_prepared:  # a custom loop may not call `on_train_begin`
+            self._prepare()
         has_ended = self.end_epoch is not None and self._epoch >= self.end_epoch
         if self._epoch < self.start_epoch or has_ended:
             return
@@ -154,7 +166,7 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):
         elif batch == 0:
             self._set_rate(self._epoch)
 
-    def on_train_batch_end(self, batch: int, logs: Logs = None) -> None:
+    def on_batch_end(self, batch: int, logs: Logs = None) -> None:
         self._restore_momentum()
 
     def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
