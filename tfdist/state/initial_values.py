@@ -116,9 +116,7 @@ class InitialValues:
         self._assigned_others = weakref.WeakValueDictionary[int, tf.Variable]()
 
     def add(self, variable: tf.Variable) -> None:
-        # `tf.train.Checkpoint` creates it when it saves or restores.
-        is_save_counter = variable.name.startswith("save_counter")
-        if self._group.active_world.has_peers and not is_save_counter:
+        if self._group.active_world.has_peers and not _is_save_counter(variable):
             self._new.append(weakref.ref(variable))
 
     def record_assignment(self, variable: tf.Variable) -> None:
@@ -129,7 +127,8 @@ class InitialValues:
             return
         if total_of(variable) is not None:
             self._assigned_metrics[id(variable)] = variable
-        elif current_call() is None:  # Keras's methods compare the weights themselves
+        # Keras's methods compare the weights themselves.
+        elif current_call() is None and not _is_save_counter(variable):
             self._assigned_others[id(variable)] = variable
 
     def take_assigned_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
@@ -316,6 +315,11 @@ class InitialValues:
             total = total_of(variable)
             if total is not None:
                 assign(variable, self._group.broadcast_array(total.numpy()))
+
+
+def _is_save_counter(variable: tf.Variable) -> bool:
+    """Returns whether it counts the saves of a `tf.train.Checkpoint`, which one rank may make."""
+    return variable.name.rpartition("/")[2].startswith("save_counter")
 
 
 def _portable_name(variable: tf.Variable) -> str:
