@@ -1,6 +1,7 @@
 """What Horovod cannot be the oracle for: errors in place of hangs, and tfdist's own features."""
 
 import argparse
+import copy
 import tempfile
 from unittest import mock
 
@@ -171,6 +172,37 @@ def test_fit_calls_the_batch_hooks_of_a_subclass(initialized):
     model.compile("sgd", "mse")
     model.fit(*parts.samples(0), callbacks=[Recording(0.1)], verbose=0)
     assert calls == ["begin", "end"]
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_copies_of_an_optimizer_keep_reducing():
+    hvd.init()
+    original = hvd.DistributedOptimizer(parts.optimizers.SGD(1.0), op=hvd.Sum)
+
+    def step(optimizer):
+        weight = tf.Variable(0.0)
+        optimizer.apply_gradients([(tf.constant(-1.0 - hvd.rank()), weight)])
+        return float(weight)
+
+    assert step(original.from_config(original.get_config())) == 3
+    assert step(original.__class__.from_config(original.get_config())) == 3
+    assert step(type(original)(learning_rate=2.0)) == 6
+    assert step(copy.deepcopy(original)) == 3
+    assert step(hvd.DistributedOptimizer(original)) == 1.5
+    assert step(parts.optimizers.SGD(1.0)) == 1 + hvd.rank()
+
+
+@pytest.mark.every_stack
+def test_an_optimizer_is_serialized_as_the_one_that_was_wrapped(initialized):
+    class Custom(keras.optimizers.SGD):
+        pass
+
+    for cls in (keras.optimizers.Adam, parts.optimizers.SGD, tfdist.optimizers.LARS, Custom):
+        plain = cls(0.5)
+        distributed = hvd.DistributedOptimizer(plain)
+        for serialize in (keras.optimizers.serialize, keras.saving.serialize_keras_object):
+            assert serialize(distributed) == serialize(plain)
 
 
 @pytest.mark.slow

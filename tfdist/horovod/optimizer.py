@@ -1,6 +1,8 @@
 """Makes a Keras optimizer reduce its gradients over all ranks.
 
-The method is replaced on the instance, whose class stays, so a saved model loads without tfdist.
+The optimizer gets a subclass, so that a copy from its class or config reduces too. Keras saves that
+under the original's name, so a saved model loads without tfdist.
+
 The all-reduce runs in the outermost optimizer, even if `compile` adds that one: loss scaling must
 see the same gradients on all ranks, or only some would skip a step.
 """
@@ -9,7 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import types
+import dataclasses
+import functools
 from collections.abc import Callable, Iterator, Sequence
 
 import tensorflow as tf
@@ -24,12 +27,14 @@ from tfdist._compat.optimizers.interception import (
     interceptor_within,
     is_optimizer,
     loss_scale_classes,
+    subclass_saved_as,
     unconverted,
 )
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist._compat.patches import Patch, patch
 from tfdist.arguments import check_number
+from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UnsupportedError
 from tfdist.horovod.accumulation import Accumulator
 from tfdist.horovod.gradients import GradientReducer, Gradients
@@ -37,15 +42,29 @@ from tfdist.horovod.gradients import GradientReducer, Gradients
 _is_reduced = contextvars.ContextVar("tfdist_outer_optimizer_has_reduced", default=False)
 _is_minimizing = contextvars.ContextVar("tfdist_update_follows", default=False)
 _NEED_A_STRATEGY = ("DGC", "KFAC")
+_Pairs = Sequence[tuple[tf.Tensor, tf.Variable]]
+
+
+class _ClassInfo(Record):
+    """The class of an optimizer."""
+
+    is_distributed = Field[bool](False)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Settings:
+    """The arguments of `DistributedOptimizer`, which the copies of an optimizer share."""
+
+    reducer: GradientReducer
+    passes: int
+    averages_passes: bool
 
 
 class _Distribution:
     """What a distributed optimizer does before its update."""
 
-    def __init__(self, reducer: GradientReducer, passes: int, *, averages_passes: bool) -> None:
-        self.reducer = reducer
-        self.passes = passes
-        self._averages_passes = averages_passes
+    def __init__(self, settings: _Settings) -> None:
+        self.settings = settings
         self._accumulators: dict[tuple[int, ...], Accumulator] = {}
 
     def __call__(
@@ -55,17 +74,19 @@ class _Distribution:
         variables: list[tf.Variable],
         apply: Apply,
     ) -> object:
+        settings = self.settings
+
         def update(local: Gradients) -> object:
-            reduced = self.reducer.for_update(local, variables, is_clipped=clips(optimizer))
+            reduced = settings.reducer.for_update(local, variables, is_clipped=clips(optimizer))
             with _setting(_is_reduced):
                 return apply(reduced)
 
-        if self.passes == 1:
+        if settings.passes == 1:
             return update(gradients)
         key = tuple(map(id, variables))
         if key not in self._accumulators:
             self._accumulators[key] = Accumulator(
-                gradients, variables, self.passes, averages=self._averages_passes
+                gradients, variables, settings.passes, averages=settings.averages_passes
             )
             # A branch cannot create variables, and the broadcast after the first batch needs them.
             build_early(optimizer, variables)
@@ -106,7 +127,18 @@ def distribute(
     *,
     averages_passes: bool = False,
 ) -> None:
-    """Makes an optimizer reduce its gradients from now on."""
+    """Makes an optimizer, and those that are created from its class, reduce their gradients."""
+    _distribute(optimizer, _Settings(reducer, passes, averages_passes))
+
+
+def _distribute(optimizer: keras.optimizers.Optimizer, settings: _Settings) -> None:
+    _attach(optimizer, settings)
+    _patch_loss_scaling()
+    object.__setattr__(optimizer, "__class__", _distributed_class(type(optimizer), settings))
+
+
+def _attach(optimizer: keras.optimizers.Optimizer, settings: _Settings) -> None:
+    passes = settings.passes
     for part in nested(optimizer):
         if type(part).__name__ in _NEED_A_STRATEGY:
             raise UnsupportedError(
@@ -121,16 +153,36 @@ def distribute(
                     "`gradient_accumulation_steps`. Accumulate with the latter alone.",
                     backward_passes_per_step=passes,
                 )
-    _patch_loss_scaling()
-    InterceptionInfo(optimizer).interceptor = _Distribution(
-        reducer, passes, averages_passes=averages_passes
-    )
-    for name, method in _replacements(type(optimizer)).items():
-        object.__setattr__(optimizer, name, types.MethodType(method, optimizer))
-    if hasattr(optimizer, "compute_gradients"):
-        object.__setattr__(
-            optimizer, "compute_gradients", types.MethodType(_compute_gradients, optimizer)
-        )
+    InterceptionInfo(optimizer).interceptor = _Distribution(settings)
+
+
+def _distributed_class(base: type[keras.optimizers.Optimizer], settings: _Settings) -> type:
+    @functools.wraps(base.__init__)
+    def initialize(self: keras.optimizers.Optimizer, *args: object, **kwargs: object) -> None:
+        base.__init__(self, *args, **kwargs)
+        _attach(self, settings)
+
+    def reduce(self: keras.optimizers.Optimizer) -> tuple[object, ...]:
+        return _restore, (*base.__reduce__(self), settings)
+
+    methods: dict[str, Callable[..., object]] = {"__init__": initialize}
+    if base.__reduce__ is not object.__reduce__:  # Keras 3's `deepcopy` saves and loads
+        methods["__reduce__"] = reduce
+    if not _ClassInfo(base).is_distributed:
+        methods |= _replacements(base)
+        if hasattr(base, "compute_gradients"):
+            methods["compute_gradients"] = _with_reduced_results(base.compute_gradients)
+    cls = subclass_saved_as(base, methods)
+    _ClassInfo(cls).is_distributed = True
+    return cls
+
+
+def _restore(
+    load: Callable[..., keras.optimizers.Optimizer], args: Sequence[object], settings: _Settings
+) -> keras.optimizers.Optimizer:
+    optimizer = load(*args)
+    _distribute(optimizer, settings)
+    return optimizer
 
 
 @patch(
@@ -174,23 +226,27 @@ def _reduce_and_apply(
     return interceptor(optimizer, gradients, variables, apply)
 
 
-@unconverted
-def _compute_gradients(
-    self: keras.optimizers.Optimizer, *args: object, **kwargs: object
-) -> Sequence[tuple[tf.Tensor, tf.Variable]]:
-    """On Keras 2, a script may clip these gradients itself, and expects them reduced."""
-    pairs = type(self).compute_gradients(self, *args, **kwargs)
-    distribution = InterceptionInfo(self).interceptor
-    if not isinstance(distribution, _Distribution) or _is_minimizing.get():
-        return pairs
-    if distribution.passes > 1:
-        raise InvalidArgumentError(
-            "`compute_gradients` has no reduced gradients to return while they accumulate. Use "
-            "`minimize`, and clip with the optimizer's arguments.",
-            backward_passes_per_step=distribution.passes,
-        )
-    gradients, variables = zip(*pairs, strict=True)
-    return list(zip(distribution.reducer.for_script(gradients, variables), variables, strict=True))
+def _with_reduced_results(original: Callable[..., _Pairs]) -> Callable[..., object]:
+    """On Keras 2, a script may clip what `compute_gradients` returns, and expects it reduced."""
+
+    def compute_gradients(
+        self: keras.optimizers.Optimizer, *args: object, **kwargs: object
+    ) -> _Pairs:
+        pairs = original(self, *args, **kwargs)
+        distribution = InterceptionInfo(self).interceptor
+        if not isinstance(distribution, _Distribution) or _is_minimizing.get():
+            return pairs
+        settings = distribution.settings
+        if settings.passes > 1:
+            raise InvalidArgumentError(
+                "`compute_gradients` has no reduced gradients to return while they accumulate. Use "
+                "`minimize`, and clip with the optimizer's arguments.",
+                backward_passes_per_step=settings.passes,
+            )
+        gradients, variables = zip(*pairs, strict=True)
+        return list(zip(settings.reducer.for_script(gradients, variables), variables, strict=True))
+
+    return unconverted(compute_gradients)
 
 
 @contextlib.contextmanager

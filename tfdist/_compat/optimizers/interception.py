@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
+import types
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 import tensorflow as tf
@@ -105,6 +106,25 @@ def intercept(cls: type, interceptor: Interceptor) -> tuple[str, Callable[..., o
         )
 
     return name, unconverted(functools.wraps(original)(apply if KERAS_3 else apply_gradients))
+
+
+def subclass_saved_as(base: type, methods: Mapping[str, object]) -> type:
+    """Returns a subclass that Keras writes to configs and files under the name of its base."""
+    namespace = {**methods, "__module__": base.__module__, "__doc__": base.__doc__}
+    cls = types.new_class(base.__name__, (base,), exec_body=lambda body: body.update(namespace))
+    # Keras looks names up by the exact class.
+    registration = keras_module("src.saving.object_registration")
+    if KERAS_3:
+        exported = keras_module("src.api_export").REGISTERED_OBJS_TO_NAMES
+        registries = [registration.GLOBAL_CUSTOM_NAMES, exported]
+    else:
+        registries = [registration._GLOBAL_CUSTOM_NAMES]
+        for name in vars(base).keys() & {"_keras_api_names", "_keras_api_names_v1"}:
+            setattr(cls, name, getattr(base, name))
+    for names in registries:
+        if base in names:
+            names[cls] = names[base]
+    return cls
 
 
 def unconverted(method: Callable[..., object]) -> Callable[..., object]:
