@@ -15,6 +15,8 @@ from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting
+from tfdist.comm.process_group import group_of
+from tfdist.data.first_batch import compare_first_batch
 from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
 
 TWO = Layout(2, 1, "tensorflow")
@@ -193,6 +195,19 @@ def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augme
     for method in (model.evaluate, model.fit):
         with refused(RankMismatchError, ranks=[1]):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
+
+
+@on_ranks(TWO)
+def test_a_random_array_does_not_hide_one_that_is_split_by_rank():
+    strategy = tfdist.distribute()
+    lines = logged_lines()
+
+    def read():
+        masks = np.eye(8, dtype="uint8")[strategy.rank :: 2]
+        return {"images": np.random.default_rng().random((4, 8)), "masks": masks}
+
+    compare_first_batch(read(), read, group_of(strategy))
+    assert sum("this PyDataset" in line for line in lines) == strategy.is_chief
 
 
 @pytest.mark.slow

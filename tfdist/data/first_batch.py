@@ -16,6 +16,7 @@ _log = logging.getLogger(__name__)
 # A coin that each rank tosses for a whole batch gives a false alarm about once in 100,000 jobs.
 _NUM_REREADS = 8
 _MAX_VALUES = 2**20  # of each array
+_NUM_GROUPS = 16  # a fixed number, since ranks may have different numbers of arrays
 _TOLERANCE = 1e-4  # hosts may round differently
 _PROBLEM = (
     "All ranks must read the same samples in the same order, since each takes its shard of each "
@@ -48,15 +49,19 @@ def compare_first_batch(batch: object, reread: Callable[[], object], group: Proc
 
 
 def _summarize(batch: object) -> np.ndarray:
-    """Returns a row each for one-hot labels, all targets, and the inputs."""
+    """Returns a row for one-hot labels, and one for each array.
+
+    So an array that is augmented at random does not hide another, as in a dictionary.
+    """
     parts = batch if isinstance(batch, tuple | list) else [batch]
-    inputs, targets = _arrays_in(parts[:1]), _arrays_in(parts[1:2])
+    arrays, targets = _arrays_in(parts[:2]), _arrays_in(parts[1:2])
     one_hot = [
         array
         for array in targets
         if array.ndim == 2 and np.isin(array, (0, 1)).all() and (array.sum(1) == 1).all()
     ]
-    return np.array([_project(arrays) for arrays in (one_hot, targets, inputs)])
+    groups = [arrays[first::_NUM_GROUPS] for first in range(_NUM_GROUPS)]
+    return np.array([_project(group) for group in (one_hot, *groups)])
 
 
 def _arrays_in(nest: object) -> list[np.ndarray]:
