@@ -51,6 +51,10 @@ def texts(seed, count=16):
     return words, np.cos(words[:, :2], dtype="float32")
 
 
+def joined(files):
+    return tuple(map(np.concatenate, zip(*files)))
+
+
 def batches(arrays, size=4):
     return tf.data.Dataset.from_tensor_slices(arrays).batch(size)
 

@@ -12,8 +12,8 @@ from tests.support.harness import Layout, on_ranks
 on_layouts = on_ranks(Layout(2, 1, "tensorflow"), Layout(3, 1, "tensorflow"))
 
 
-def assert_close(actual, expected, tolerance=2e-5):
-    np.testing.assert_allclose(actual, expected, tolerance, tolerance)
+def assert_close(actual, expected, tolerance=2e-5, name=""):
+    np.testing.assert_allclose(actual, expected, tolerance, tolerance, err_msg=name)
 
 
 @pytest.mark.slow
@@ -24,7 +24,7 @@ def test_the_rows_for_fit():
     data = parts.batches(parts.samples(0, 48), 4 * size)
     rate = 0.01 * size
 
-    def fit(*callbacks, loss="mse", factor=1.0, passes=1):
+    def fit(*callbacks, loss="mse", factor=1.0, passes=1, data=data):
         model = parts.network(0)
         optimizer = keras.optimizers.SGD(rate, 0.5)
         if passes > 1:
@@ -44,15 +44,19 @@ def test_the_rows_for_fit():
     assert_close(plain.history.history["loss"], expected["plain"]["loss"])
     assert_close(plain.evaluate(data, verbose=0), expected["evaluated"])
     assert_close(parts.weights_of(plain), expected["fp16"]["weights"], 2e-3)
+    files = [parts.samples(seed, 4) for seed in range(12)]
     models = {
         "plain": plain,
         "summed loss": fit(loss=keras.losses.MeanSquaredError(reduction="sum"), factor=1 / size),
         "summed gradients": fit(factor=float(size)),
         "accumulation": fit(passes=2, factor=2.0),
+        "averaged accumulation": fit(passes=2),
         "schedule": fit(tfdist.callbacks.StepDecay({1: 0.1})),
+        "two factors": fit(tfdist.callbacks.StepDecay({1: 0.1, 2: 0.5})),
+        "files": fit(data=parts.batches(parts.joined(files), 4 * size)),
     }
     for name, model in models.items():
-        assert_close(parts.weights_of(model), expected[name]["weights"])
+        assert_close(parts.weights_of(model), expected[name]["weights"], name=name)
 
     start = parts.weights_of(parts.network(0))
     for name, passes in (("warmup", 1), ("both", 2)):
@@ -87,3 +91,16 @@ def test_the_rows_for_a_custom_loop():
     assert_close(losses, expected["loop"]["loss"])
     assert_close(parts.weights_of(model), expected["loop"]["weights"])
     assert strategy.reduce("MEAN", float(strategy.rank)) == expected["own value"]
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_the_everyday_calls_that_horovod_has():
+    strategy = tfdist.distribute()
+    rank = strategy.rank
+    assert {
+        "local": [strategy.local_rank, strategy.local_size],
+        "is chief": strategy.is_chief,
+        "broadcast": strategy.broadcast_object({"rank": rank}, root_rank=1),
+        "gathered": strategy.all_gather_object({"rank": rank}),
+        "reduced": [float(strategy.reduce(op, rank + 1.0)) for op in ("MEAN", "SUM", "MIN", "MAX")],
+    } == oracle.stored("migration", 2)[rank]["everyday"]
