@@ -1,6 +1,7 @@
 """What Horovod cannot be the oracle for: errors in place of hangs, and tfdist's own features."""
 
 import argparse
+import copy
 import tempfile
 from unittest import mock
 
@@ -123,6 +124,87 @@ def test_gradients_count_once_with_any_pair_of_tape_and_optimizer():
         step(True, hvd.Sum, lambda gradient: 2 * gradient)
 
 
+@on_ranks(TWO)
+def test_slices_that_the_script_has_clipped_are_gathered_once():
+    hvd.init()
+
+    def step(change):
+        table, bias = tf.Variable(tf.zeros((2, 1))), tf.Variable(0.0)
+        with hvd.DistributedGradientTape(tf.GradientTape()) as tape:
+            loss = -(6.0, 8.0)[hvd.rank()] * tf.gather(table, [hvd.rank()]) - bias
+        gradients, _ = tf.clip_by_global_norm(tape.gradient(loss, [table, bias]), 100.0)
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0, clipnorm=1.0))
+        optimizer.apply_gradients(zip(change(gradients), [table, bias]))
+        return [*table[:, 0], bias.numpy()]
+
+    np.testing.assert_allclose(step(lambda gradients: gradients), [0.6, 0.8, 1], 1e-5)
+    with refused(UnsupportedError, op="Average"):
+        step(tf.function(lambda gradients: gradients))
+
+
+@on_ranks(TWO)
+def test_a_custom_loop_calls_the_batch_hooks_by_their_short_names():
+    hvd.init()
+    model = parts.network(hvd.rank())
+    model.compile(keras.optimizers.SGD(1.0), "mse")
+    broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
+    warmup = hvd_keras.callbacks.LearningRateWarmupCallback(1.0, 1, steps_per_epoch=2)
+    schedule = hvd_keras.callbacks.LearningRateScheduleCallback(1.0, lambda epoch: 0.25)
+    for callback, rate in ((broadcast, 1), (warmup, 0.75), (schedule, 0.25)):
+        callback.set_model(model)
+        callback.on_batch_begin(0)
+        assert model.optimizer.learning_rate.numpy() == rate
+        callback.on_batch_end(0)
+    assert np.array_equal(parts.weights_of(model), parts.weights_of(parts.network(0)))
+
+
+def test_fit_calls_the_batch_hooks_of_a_subclass(initialized):
+    calls = []
+
+    class Recording(hvd_keras.callbacks.LearningRateWarmupCallback):
+        def on_batch_begin(self, batch, logs=None):
+            calls.append("begin")
+
+        def on_batch_end(self, batch, logs=None):
+            calls.append("end")
+
+    model = parts.network(0)
+    model.compile("sgd", "mse")
+    model.fit(*parts.samples(0), callbacks=[Recording(0.1)], verbose=0)
+    assert calls == ["begin", "end"]
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_copies_of_an_optimizer_keep_reducing():
+    hvd.init()
+    original = hvd.DistributedOptimizer(parts.optimizers.SGD(1.0), op=hvd.Sum)
+
+    def step(optimizer):
+        weight = tf.Variable(0.0)
+        optimizer.apply_gradients([(tf.constant(-1.0 - hvd.rank()), weight)])
+        return float(weight)
+
+    assert step(original.from_config(original.get_config())) == 3
+    assert step(original.__class__.from_config(original.get_config())) == 3
+    assert step(type(original)(learning_rate=2.0)) == 6
+    assert step(copy.deepcopy(original)) == 3
+    assert step(hvd.DistributedOptimizer(original)) == 1.5
+    assert step(parts.optimizers.SGD(1.0)) == 1 + hvd.rank()
+
+
+@pytest.mark.every_stack
+def test_an_optimizer_is_serialized_as_the_one_that_was_wrapped(initialized):
+    class Custom(keras.optimizers.SGD):
+        pass
+
+    for cls in (keras.optimizers.Adam, parts.optimizers.SGD, tfdist.optimizers.LARS, Custom):
+        plain = cls(0.5)
+        distributed = hvd.DistributedOptimizer(plain)
+        for serialize in (keras.optimizers.serialize, keras.saving.serialize_keras_object):
+            assert serialize(distributed) == serialize(plain)
+
+
 @pytest.mark.slow
 @on_ranks(Layout(4, 1, "tensorflow"))
 def test_fp16_rounds_gradients_between_hosts():
@@ -206,3 +288,21 @@ def test_run_returns_the_result_of_each_rank():
         return hvd.rank(), int(hvd.allreduce(first + second, op=hvd.Sum))
 
     assert hvd.run(function, (1,), {"second": 2}, np=2, use_gloo=True) == [(0, 6), (1, 6)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jit", [False, True])
+def test_every_optimizer_sums_slices_with_equal_indices(initialized, jit):
+    class LazySign(keras.optimizers.SGD):
+        def update_step(self, gradient, variable, *learning_rate):
+            variable.scatter_sub(tf.IndexedSlices(tf.sign(gradient.values), gradient.indices))
+
+    for optimizer in (LazySign(), keras.optimizers.Adagrad(1.0, 0.0)):
+        table = tf.Variable(tf.zeros((3, 1)))
+
+        def step(indices, table=table, optimizer=optimizer):
+            slices = tf.IndexedSlices([[3.0], [-1.0], [-1.0]], indices, tf.constant([3, 1]))
+            optimizer.apply_gradients([(hvd.allreduce(slices), table)])
+
+        tf.function(step, jit_compile=jit)(tf.constant([2, 0, 2]))
+        np.testing.assert_allclose(table[:, 0], [1, 0, -1], atol=1e-5)
