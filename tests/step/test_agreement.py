@@ -124,7 +124,7 @@ def test_floats_beside_integer_labels_are_compared_up_to_rounding():
         evaluate(sliced(np.where(LABELS == 13, FEATURES + rank, FEATURES)))
     with warns("2 on rank 0, 3 on rank 1"):
         evaluate(sliced(FEATURES).map(lambda x, y: (x * (2 + rank), y)))
-    with warns("different floating-point values"):
+    with warns("different values"):
         evaluate(generated(FEATURES + rank))
         evaluate(generated(FEATURES + rank))
 

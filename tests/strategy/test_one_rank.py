@@ -211,6 +211,40 @@ def test_a_random_array_does_not_hide_one_that_is_split_by_rank():
 
 
 @pytest.mark.slow
+@on_ranks(TWO)
+def test_python_data_that_is_split_by_rank_is_reported():
+    lines = logged_lines()
+    signature = (tf.TensorSpec([None, 1], tf.uint8), tf.TensorSpec([None, 8]))
+
+    def generator():
+        for _ in range(4):
+            yield np.ones((2, 1), "uint8"), np.eye(8, dtype="float32")[own]
+
+    def from_generator():
+        return tf.data.Dataset.from_generator(generator, output_signature=signature)
+
+    def augmented():
+        return from_generator().map(lambda x, y: (tf.cast(x, "float32") + tf.random.normal([]), y))
+
+    def masks():
+        return ((x, y.astype("uint8")) for x, y in generator())
+
+    cases = [("fit", generator), ("evaluate", from_generator), ("fit", augmented)]
+    counts = []
+    for is_split in (False, True):
+        for method, make in [*cases, ("evaluate", masks)]:
+            strategy = tfdist.HierarchicalStrategy()  # each warns once
+            own = [strategy.rank * is_split, 7]
+            with strategy.scope():
+                model = tiny_model()
+            lines.clear()
+            options = {"steps_per_epoch": 2, "shuffle": False} if method == "fit" else {"steps": 2}
+            getattr(model, method)(make(), verbose=0, **options)
+            counts.append(sum("have read different" in line for line in lines))
+    assert counts == [0] * 4 + [strategy.is_chief] * 4
+
+
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow", most=4))
 def test_a_joining_worker_sees_the_size_that_the_script_had():
     strategy = tfdist.distribute()

@@ -5,7 +5,7 @@ All are int64 scalars. Those that reach a barrier have these bits:
 ```
 0-19           the number of the batch
 20-39, 56-61   a hash, which must be equal on all ranks
-40-55          the norm of floats that the hash leaves out, which must only be close
+40-55          the norm of numbers that the hash leaves out, which must only be close
 62             `EVEN`
 ```
 """
@@ -51,18 +51,37 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
 
 
 def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start") -> tf.Tensor:
-    """Stores the norm of the first sample's floats in a fingerprint whose hash leaves them out."""
+    """Stores in a fingerprint the norm of the first sample's numbers that its hash leaves out."""
     tensors = _components(batch)
-    floats = [tensor for tensor in tensors if tensor.dtype.is_floating and tensor.shape.rank]
-    are_hashed = covers != "labels" and not any(map(_is_exact, tensors))
-    if are_hashed or not floats:
+    if covers == "labels":
+        samples = [
+            _weighted_by_position(tensor[:1])
+            for tensor in tensors
+            if tensor.shape.rank and tensor.dtype != tf.string and not tensor.dtype.is_complex
+        ]
+    elif any(map(_is_exact, tensors)):
+        samples = [
+            tf.cast(tensor[:1], tf.float64)
+            for tensor in tensors
+            if tensor.shape.rank and tensor.dtype.is_floating
+        ]
+    else:
+        samples = []
+    if not samples:
         return _without_norm(fingerprint)
 
-    norms = [tf.math.reduce_euclidean_norm(tf.cast(tensor[:1], tf.float64)) for tensor in floats]
+    norms = list(map(tf.math.reduce_euclidean_norm, samples))
     # The mask selects 4 bits of the exponent, and the 12 most significant bits of the fraction.
     bits = _norm(tf.bitcast(tf.add_n(norms), tf.int64))
     # They are all zero for a norm of 0 or 2, but zero stands for no norm.
     return _without_norm(fingerprint) + tf.maximum(bits, 1 << NORM_SHIFT)
+
+
+def _weighted_by_position(tensor: tf.Tensor) -> tf.Tensor:
+    """Flattens and scales a tensor, since all one-hot labels would have the same norm."""
+    flat = tf.cast(tf.reshape(tensor, [-1]), tf.float64)
+    size = tf.cast(tf.size(flat), tf.float64)
+    return flat * (1 + tf.range(size) / size)
 
 
 def zipped(fingerprints: list[tf.Tensor]) -> tf.Tensor:

@@ -43,10 +43,10 @@ _ADVICE = (
     'check_input="off".'
 )
 _OTHER_SAMPLES = (
-    "Rank 0 and rank %d have read different floating-point values in the same batch. That is "
+    "Rank 0 and rank %d have read different values in the same batch. That is "
     "harmless if your code augments samples at random. Otherwise some samples are skipped and "
-    "others repeated: sort the files that you list, and seed your generators identically on all "
-    "ranks."
+    "others repeated: give every rank all files, sorted, and seed your generators identically on "
+    "all ranks. To split the data yourself, use tfdist.horovod."
 )
 
 
@@ -145,7 +145,9 @@ class AgreementChecker:
             distance = (norm - norms[0]) % NORM_RANGE
             if not norm or min(distance, NORM_RANGE - distance) <= _NORM_TOLERANCE:
                 continue
-            if self._inputs.dataset is None or not has_random_ops(self._inputs.dataset):
+            dataset = self._inputs.dataset
+            # A generator's samples may be split by rank, whatever augments them afterwards.
+            if dataset is None or _has_generator(dataset) or not has_random_ops(dataset):
                 self._reported.add(_OTHER_SAMPLES)
                 _log.warning(_OTHER_SAMPLES, rank)
             return
@@ -272,6 +274,11 @@ class StepComparison:
                 differences=_describe(differing),
             )
         self._checker.warn(self._name, differing)
+
+
+def _has_generator(dataset: tf.data.Dataset) -> bool:
+    ops = (op for source in sources(dataset) for op in operations(source))
+    return any(op.type == "GeneratorDataset" for op in ops)
 
 
 def _are_given_ranks(details: dict[int, _Details]) -> bool:
