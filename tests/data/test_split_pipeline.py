@@ -11,6 +11,7 @@ from tfdist.data.causes import Unsplit
 from tfdist.data.split.pipeline import split_pipeline
 from tfdist.data.split.rows import deserialize, RowQueue, serialize
 from tfdist.data.split.share import CannotSplitError
+from tfdist.data.split.sources import explain_split
 from tools import input_rules
 
 Dataset = tf.data.Dataset
@@ -40,6 +41,15 @@ def test_a_bad_record_shifts_no_other(file):
     ):
         batches = batches_of_ranks(rows.ignore_errors().shuffle(4).batch(4))
         assert sorted(sum(batches, [])) == [row for row in range(16) if row != 4]
+
+
+def test_the_explanation_tells_keeping_a_share_from_reading_one(file):
+    world = World(0, Topology(("a",) * RANKS, (1,) * RANKS))
+    records = explain_split(tf.data.TextLineDataset([file]).shuffle(16).batch(4), world, "")
+    assert "each rank keeps 1/4" in records
+    assert "read by 4 ranks" in records
+    assert "tensor_slice" not in records
+    assert "each rank reads 1/4" in explain_split(Dataset.range(16).shuffle(16).batch(4), world, "")
 
 
 def test_groups_stay_complete():

@@ -173,13 +173,16 @@ def explain_split(dataset: tf.data.Dataset, world: World, default: str) -> str:
         return f"Despite `shard_input`, each rank reads all of the data, since {why}.\n{default}"
     originals = set(sources(dataset))
     repeated = [kind_of(source) for source in sources(share.dataset) if source in originals]
+    # It costs nothing, and readers of files create one that the user has not written.
+    repeated = [kind for kind in repeated if kind != "tensor_slice"]
+    verb = "reads" if share.readers_per_file == 1 else "keeps"
     unit = "whole batches" if share.layout.batch_size is None else "its shard of each batch"
-    line = f"With `shard_input`, each rank reads 1/{world.size} of the data, and makes {unit}."
+    line = f"With `shard_input`, each rank {verb} 1/{world.size} of the data, and makes {unit}."
     if share.readers_per_file > 1:
         line += (
             f" Each file is read by {share.readers_per_file} ranks, which split its records, since "
             "a rank's own files would not mix as well."
         )
     if repeated:
-        line += f" All ranks run {', '.join(dict.fromkeys(reversed(repeated)))} on all of it."
+        line += f" All ranks run {', '.join(dict.fromkeys(reversed(repeated)))} in full."
     return line
