@@ -61,6 +61,28 @@ def test_a_reset_on_rank_0_is_refused_where_replicas_keep_their_own_state():
         model.fit(x, x, 4, callbacks=[tfdist.callbacks.RankZeroOnly(reset)], verbose=0)
 
 
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_a_reset_on_rank_0_is_refused_in_a_fit_with_a_custom_step():
+    tfdist.distribute()
+
+    class Counting(keras.Sequential):
+        def train_step(self, data):
+            self.total.update_state(self(data[0]))
+            return {"total": self.total.result()}
+
+    model = Counting([keras.Input((1,)), keras.layers.Dense(1)])
+    model.total = keras.metrics.Sum()
+    model.compile("sgd")
+    reset = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: model.total.reset_state()
+    )
+    x = np.ones((16, 1), "float32")
+    model.fit(x, x, 4, callbacks=[reset], verbose=0)
+    with refused(RankMismatchError, ranks=[0]):
+        model.fit(x, x, 4, callbacks=[tfdist.callbacks.RankZeroOnly(reset)], verbose=0)
+
+
 @on_ranks(TWO)
 def test_a_reset_on_rank_0_is_refused_after_a_step_for_replicas():
     strategy = tfdist.distribute()

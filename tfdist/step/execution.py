@@ -130,9 +130,9 @@ class StepExecution:
             step.comparison.record(planned.trace.graph.get_operations())
         step.averages = False  # the replicas' gradients are terms of a sum
         runner.has_global_outputs = True
-        # Such a step never sees a replica's own part. Keras resets its metrics on all ranks, so its
-        # own step is spared the writes, and in an elastic job another rank may become rank 0.
-        step.moves_metrics_to_chief = (step.is_custom or not step.is_keras_step) and not (
+        # Such a step never sees a replica's own part. Keras's methods reset metrics on all ranks,
+        # so their steps are spared the writes; in an elastic job another rank may become rank 0.
+        step.moves_metrics_to_chief = not step.is_keras_step and not (
             runner.group.in_local_step or runner.inputs.shards_may_change
         )
         arguments = (self._shards, self._kwargs)
