@@ -13,7 +13,7 @@ import contextlib
 import contextvars
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import tensorflow as tf
 
@@ -162,11 +162,13 @@ def _distributed_class(base: type[keras.optimizers.Optimizer], settings: _Settin
         base.__init__(self, *args, **kwargs)
         _attach(self, settings)
 
+    reduce_base: Callable[..., Iterable[object]] = base.__reduce__
+
     def reduce(self: keras.optimizers.Optimizer) -> tuple[object, ...]:
-        return _restore, (*base.__reduce__(self), settings)
+        return _restore, (*reduce_base(self), settings)
 
     methods: dict[str, Callable[..., object]] = {"__init__": initialize}
-    if base.__reduce__ is not object.__reduce__:  # Keras 3's `deepcopy` saves and loads
+    if reduce_base is not object.__reduce__:  # Keras 3's `deepcopy` saves and loads
         methods["__reduce__"] = reduce
     if not _ClassInfo(base).is_distributed:
         methods |= _replacements(base)
