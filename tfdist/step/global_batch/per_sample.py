@@ -269,8 +269,8 @@ class _Forward:
         self.recordings: dict[int, _Recording] = {}
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
-        # The first argument that is sharded by rows decides. Without one, or in doubt, every
-        # replica runs the function on the whole batch.
+        # The first argument that is sharded by rows decides. Without one, or if a check below
+        # fails, every replica runs the function on the whole batch.
         self.placement = REPLICATED
         length = None
         for value in reversed(inputs):
