@@ -175,6 +175,7 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
     if not is_on_every_host and current_file(cache) == file and _is_complete(rank_file):
         redirect(cache, rank_file)
 
+    # A cache stores an order, so either all ranks read a complete one or all fill a new one.
     if on_all_ranks(_is_complete(current_file(cache))):
         return current_file(cache)
     if is_on_every_host:
@@ -254,6 +255,16 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
 
 
 def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -> bool:
+    """Returns whether this rank may write to the very path that the script has named.
+
+    Without a statement from the script, and on two ranks:
+
+    ```
+    "cache"               on both    rank 0 writes it, and rank 1 writes "cache.rank1"
+    "cache0" and "cache1"            each writes its own, as the script intends
+    "cache-v1"            on both    as in the first row, once rank 0 is seen to use the path too
+    ```
+    """
     # A later run without tfdist would take a shard under a common name for the whole dataset.
     has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
     if _has_own_path.get() is not None:

@@ -72,6 +72,14 @@ def split_pipeline(
 
 
 class _Splitter:
+    """Walks a chain from its end, and tells each transformation which elements this rank needs.
+
+    In `files.interleave(read).shuffle(n).batch(8).map(f)` on two ranks, `map` and `batch` ask for 4
+    of every 8 samples. `shuffle` marks that selection as free, so the reader may answer it with
+    half of the files. Where a transformation cannot pass a selection on, `select` applies it to
+    that transformation's output, and every rank computes all that precedes it.
+    """
+
     def __init__(self, chain: Node, world: World, gather: caches.Gather | None) -> None:
         self._world = world
         self._gather = gather
@@ -83,6 +91,7 @@ class _Splitter:
         self._filters_batches = any(node.kind == "filter" for node in self._of_batches)
         self._is_regrouped = self._batching is not None or nodes.makes_buckets(self._batch)
         self._shuffles_samples = self._is_regrouped and nodes.is_shuffled(self._batch.inputs[0])
+        # Otherwise each rank makes whole batches, and `BatchStream` divides them.
         self._makes_shards = self._can_make_shards()
 
     def share(self) -> Share:
@@ -90,12 +99,14 @@ class _Splitter:
         part = self._split(chain, Selection(self._world.rank, (1,) * self._world.size))
         constants = _constant_facts(chain, part)
         checksum_of_files = sample_files(list(part.shared))
+        # A cache outlives the job, so it records which data filled it.
         records = checksum_of_files() if part.cache_files else 0
         source = zlib.crc32(json.dumps([constants, records]).encode())
         if self._gather is not None:
             caches.reconcile(part.cache_files, source, self._gather)
 
         def facts() -> Facts:
+            # Each is 0 while the cache holds this job's data.
             cached = [caches.source_of(file, source) - source for file in part.cache_files]
             return {**constants, "records": checksum_of_files(), "caches": cached}
 
@@ -158,6 +169,7 @@ class _Splitter:
             return self._split(implementation, selection)
         safety.check_functions(node, is_batched=node in self._of_batches[:-1])
         split = nodes.split_of(node)
+        # These keep track of positions, so any selection passes through them.
         if node.kind == "take":
             return self._split(node.inputs[0], selection.within(int(node.dataset._count)))
         if node.kind == "skip" and int(node.dataset._count) >= 0:
@@ -170,11 +182,12 @@ class _Splitter:
             return self._batches(self._batching, selection)
         if split is Split.ONE_TO_ONE or nodes.undoes_batch(node):
             return self._reapply(node, selection)
+
+        # The others move or drop elements, so a later `take` or `skip` stops the selection here.
         if selection.is_positional:
             return select(node, selection)
-        if (
-            nodes.is_endless(node) and node in self._of_batches
-        ):  # each pass begins with a whole batch
+        if nodes.is_endless(node) and node in self._of_batches:
+            # Each pass begins with a whole batch.
             return self._reapply(node, selection)
         if node is self._batch and nodes.makes_buckets(node):
             return self._buckets(node, selection)
@@ -183,6 +196,7 @@ class _Splitter:
             node in self._of_batches and self._shuffles_samples
         )
         if not selection.is_free and not is_shuffled:
+            # The user's order decides which samples share a batch.
             return select(node, selection)
         if split is Split.ANY_SHARE:
             return self._reapply(node, selection)
@@ -234,6 +248,7 @@ class _Splitter:
         """Caches a share apart from the user's cache, which must hold all elements."""
         file = requested_file(node.dataset)
         if file:
+            # Another layout or selection gives a rank other elements, and so another file.
             name = zlib.crc32(self._key(node, selection).encode(), upstream.readers_per_file)
             file += f".shard{self._world.rank}of{self._world.size}-{name:08x}"
         return upstream._replace(
@@ -262,6 +277,7 @@ class _Splitter:
         if self._makes_shards:
             return samples._replace(dataset=self._shards(batching, samples.dataset))
 
+        # Each rank would drop or wrap a last batch of its own, where one process has only one.
         may_drop = batching.drops_remainder or self._filters_batches
         if samples.repeats or (may_drop and not samples.is_exact):
             raise CannotSplitError(Unsplit.SHORT_BATCHES)

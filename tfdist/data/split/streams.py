@@ -103,6 +103,7 @@ class Stream:
 
     def _announce(self, signature: int) -> None:
         """Has the next barrier compare what ranks have read ahead; 0 means too little."""
+        # With the name in the hash, an agreement on another iterator's batch does not count.
         self._announced = signature and _hash((self._name, signature))
         self._peers.next_batch = self._announced
         self._peers.common_next_batch = 0
@@ -173,10 +174,11 @@ class SampleStream(Stream):
             if total == size or (total and is_kept):
                 return self._split_locally(self._redistribute(queue, available, total), total)
 
+            # The pass has ended. Only with `repeat` before `batch` does its rest join the next one.
             if layout.repeats != "samples":
                 queue.clear()
                 total = 0
-            if not layout.repeats or total == total_before:
+            if not layout.repeats or total == total_before:  # a pass that adds nothing is empty
                 return None
             if total:  # so that all of them precede the samples of the next pass
                 queue.push(self._redistribute(queue, available, total))
@@ -205,6 +207,7 @@ class SampleStream(Stream):
         donor = next(other for other, count in enumerate(available) if count)
         empty = [other for other, count in enumerate(wanted) if count == available[other] == 0]
         transfers = [Transfer(donor, other, 0) for other in empty]
+        # In a short last batch the shards' bounds move, so keeping the order shifts samples.
         if self._layout.keeps_order and sum(available) == total:
             transfers += plan_ordered_transfers(available, wanted)
         else:
@@ -264,6 +267,7 @@ class BatchStream(Stream):
             for shards, upcoming in itertools.pairwise(steps):
                 self.upcoming = upcoming
                 yield shards
+            # The last step's barrier carries the shapes of the next batches, so read them first.
             self.upcoming = None
             batch = self._passes.read()
             self._announce(_signature(batch))
