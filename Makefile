@@ -24,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic equality features gpu input rates
+SOAKS = checkpoint elastic equality features gpu input rates stacks sweeps
 SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -51,7 +51,7 @@ train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, or pair with TF=2.19 KERAS=3.10
 	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
-test-all: ## Run every test, resuming after those that passed; PARTS="current gpu hub oldest addons" selects
+test-all: ## Run all tests but the sweeps, resuming after those that passed; PARTS="current gpu hub oldest addons" selects
 	@$(MAKE) --keep-going $(addprefix all-,$(call choice,PARTS,$(ALL_PARTS))) RUN=$(RUN)
 
 test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects; STACK=pair TF=2.19 KERAS=3.10 runs the smoke cases on those versions
@@ -60,7 +60,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, or gpu with STACK and CASES as for test-gpu
+soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -125,7 +125,7 @@ gpu-pair: $(PAIR)-gpu/ready
 # ---- make test-all PARTS=...
 
 all-current: .venv/tested
-	TFDIST_TEST_ALL_RULES=1 $(ALLOCATOR) .venv/bin/$(PYTEST) $(RECORD)
+	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "not sweep" $(RECORD)
 
 all-gpu: .venv-gpu/tested .venv-hub/ready
 	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "not keras_hub and not tensorflow_defaults" $(RECORD)
@@ -136,7 +136,7 @@ all-hub: .venv-hub/ready
 	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(RECORD)
 
 all-oldest all-addons: all-%: .venv-%/tested
-	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) $(RECORD)
+	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) -m "versioned or every_stack or ($(FAST))" $(RECORD)
 
 # ---- make test-system NAME=...; see tests/system/README.md
 
@@ -228,6 +228,15 @@ soak-input: .venv/dev
 # Interrupt and resume 200 random lists of callbacks, and compare their rates with NumPy's.
 soak-rates: .venv/dev
 	TFDIST_TEST_LISTS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/callbacks/test_random_rates.py
+
+# Delete each partitioning rule in turn, in every operation and layer that uses it; about 85 minutes.
+soak-sweeps: .venv/dev
+	TFDIST_TEST_ALL_RULES=1 $(ALLOCATOR) .venv/bin/$(PYTEST) -m sweep
+
+# Run on Keras 2 and on the oldest versions what `test-all` runs only on the current ones; several hours.
+soak-stacks: .venv-oldest/tested .venv-addons/tested
+	$(ALLOCATOR) .venv-oldest/bin/$(PYTEST) -m "not (sweep or versioned or every_stack or ($(FAST)))"
+	$(ALLOCATOR) .venv-addons/bin/$(PYTEST) -m "not (sweep or versioned or every_stack or ($(FAST)))"
 
 # ---- Maintenance
 

@@ -17,7 +17,11 @@ MARKERS = {
     "system": "needs root",
     "smoke": "in CI's short run of Horovod, GPUs or KerasHub",
     "every_stack": "in CI's short runs on Keras 2 and on the oldest versions",
+    "versioned": "in `make test-all` on Keras 2 and on the oldest versions; set by the folder",
+    "sweep": "tries all combinations; left out of `make test-all`, and run by `make soak`",
 }
+VERSIONED_FOLDERS = ("compat", "horovod_api", "integration", "optimizers")
+"""The tests of the code that patches, subclasses or stores the internals of Keras."""
 
 
 def resolve_markers(items, *, has_all_cases):
@@ -39,6 +43,8 @@ def resolve_markers(items, *, has_all_cases):
                 item.own_markers.remove(marker)
         if "horovod" in item.name:
             item.add_marker("horovod")
+        if item.nodeid.startswith(tuple(f"tests/{folder}/" for folder in VERSIONED_FOLDERS)):
+            item.add_marker("versioned")
 
 
 def split_id(test):

@@ -18,6 +18,7 @@ def test_equal_on_shards(case, variant):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("case", list(OPS.cases))
 def test_equal_with_one_rule_deleted(case):
     OPS.check_without_each_rule(case)

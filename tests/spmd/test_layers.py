@@ -33,12 +33,14 @@ def test_equal_on_shards(case, variant):
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("case", [case for case in LAYERS.cases if case not in LONG_CASES])
 def test_equal_with_one_rule_deleted(case):
     LAYERS.check_without_each_rule(case)
 
 
 @pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("part", range(NUM_PARTS))
 @pytest.mark.parametrize("case", LONG_CASES)
 def test_long_case_equal_with_one_rule_deleted(case, part):
