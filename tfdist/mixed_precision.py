@@ -11,6 +11,7 @@ from tensorflow.python.distribute import distribute_utils
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
+from tfdist._compat.optimizers.bases import KerasLossScaleOptimizer
 from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wants_local
 from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.slots import with_added_slots
@@ -22,7 +23,7 @@ from tfdist.comm.tensors import Gradient, size_bytes
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.accumulation import checking_updates
-from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer, KerasLossScaleOptimizer
+from tfdist.integration.optimizers.loss_scale import BaseLossScaleOptimizer
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.step.features import pipeline_features
 from tfdist.step.mirrored_cond import mirrored_cond

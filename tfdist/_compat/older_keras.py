@@ -117,6 +117,13 @@ def _syncing_on_read() -> contextlib.AbstractContextManager[None]:
     return tf.variable_creator_scope(create)
 
 
+def step_wrapper() -> Callable[..., Callable[[object], object]] | None:
+    """Returns `Model._autoconvert_optionals`, or before Keras 3.12 a method that does nothing."""
+    if keras_3_before("3.12"):
+        return lambda _, step: step
+    return getattr(keras.Model, "_autoconvert_optionals", None)
+
+
 def _wrap_step(model: keras.Model, run_steps: FunctionType) -> None:
     """Passes the function of one step through `_autoconvert_optionals`, as Keras 3.12 does."""
     # Keras's loops over steps all share this variable.
@@ -128,7 +135,7 @@ def _wrap_step(model: keras.Model, run_steps: FunctionType) -> None:
 @patch(
     "Before Keras 3.16 a step reads its batch inside the graph, so it can neither be traced for "
     "the size of a batch nor be repeated without XLA. Before 3.12 no method can wrap it.",
-    targets={"keras.Model": ["_make_function", "_autoconvert_optionals"]},
+    targets={"keras.Model": ["_make_function"]},
 )
 def _patch_batch_reads(patch: Patch) -> None:
     """Reads the batch of a single step before calling its graph, as Keras 3.16 does."""
@@ -153,8 +160,6 @@ def _patch_batch_reads(patch: Patch) -> None:
 
         return function
 
-    if keras_3_before("3.12"):
-        patch.set(keras.Model, "_autoconvert_optionals", lambda _, step: step)
     patch.set(keras.Model, "_make_function", make_function)
 
 

@@ -20,15 +20,16 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import clips
 from tfdist._compat.optimizers.interception import (
-    Apply,
     build_early,
-    intercept,
+    intercepted,
     InterceptionInfo,
     interceptor_within,
     is_optimizer,
     loss_scale_classes,
+    name_of_apply,
     subclass_saved_as,
     unconverted,
+    Update,
 )
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.optimizers.nested import innermost, nested
@@ -67,19 +68,14 @@ class _Distribution:
         self.settings = settings
         self._accumulators: dict[tuple[int, ...], Accumulator] = {}
 
-    def __call__(
-        self,
-        optimizer: keras.optimizers.Optimizer,
-        gradients: Gradients,
-        variables: list[tf.Variable],
-        apply: Apply,
-    ) -> object:
+    def __call__(self, call: Update) -> object:
+        optimizer, gradients, variables = call.optimizer, call.gradients, call.variables
         settings = self.settings
 
         def update(local: Gradients) -> object:
             reduced = settings.reducer.for_update(local, variables, is_clipped=clips(optimizer))
             with _setting(_is_reduced):
-                return apply(reduced)
+                return call.apply(reduced)
 
         if settings.passes == 1:
             return update(gradients)
@@ -209,23 +205,20 @@ def _patch_loss_scaling(patch: Patch) -> None:
 
 
 def _replacements(cls: type) -> dict[str, Callable[..., object]]:
-    methods = dict([intercept(cls, _reduce_and_apply)])
+    name = name_of_apply()
+    methods = {name: unconverted(intercepted(getattr(cls, name), _reduce_and_apply))}
     if hasattr(cls, "minimize"):
         minimize = _setting(_is_minimizing)(cls.minimize)
         methods["minimize"] = unconverted(minimize)
     return methods
 
 
-def _reduce_and_apply(
-    optimizer: keras.optimizers.Optimizer,
-    gradients: list[tf.Tensor],
-    variables: list[tf.Variable],
-    apply: Apply,
-) -> object:
-    interceptor = interceptor_within(optimizer)
-    if interceptor is None or _is_reduced.get():
-        return apply(gradients)
-    return interceptor(optimizer, gradients, variables, apply)
+def _reduce_and_apply(update: Update) -> object:
+    interceptor = interceptor_within(update.optimizer)
+    # Without variables there is nothing to reduce, and Keras explains any mistake.
+    if interceptor is None or _is_reduced.get() or not update.variables:
+        return update.apply(update.gradients)
+    return interceptor(update)
 
 
 def _with_reduced_results(original: Callable[..., _Pairs]) -> Callable[..., object]:

@@ -32,7 +32,7 @@ from tfdist.integration.fit.earlier_models import foreign_variable_error
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
 from tfdist.integration.late_settings import patch_late_settings
-from tfdist.integration.losses.gradients import patch_optimizers
+from tfdist.integration.optimizers.apply import patch_overrides
 from tfdist.integration.outside.other_strategies import patch_mixed_strategies
 from tfdist.integration.outside.primary import (
     is_on_primary,
@@ -233,7 +233,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
         if not self.runner.runs_directly(current_call()):
-            patch_optimizers()
+            patch_overrides()
         outputs, self.means = self.runner.run(fn, args, kwargs, replicas, jit)
         return outputs
 
@@ -258,7 +258,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
             return fn(*args, **kwargs)
 
         step.__name__ = name
-        patch_optimizers()
+        patch_overrides()
         replicas = super()._call_for_each_replica
         return self.runner.run(step, (args, kwargs), None, replicas, jit, is_global=True)[0]
 

@@ -4,11 +4,10 @@ from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.older_keras import patch_older_keras
 from tfdist._compat.registration import after_import
 from tfdist.integration.archives import patch_archives
-from tfdist.integration.fit.direct_calls import patch_direct_calls
 from tfdist.integration.fit.jit_compile import patch_jit_compile
+from tfdist.integration.fit.make_functions import patch_step_functions
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.fit.predictions import patch_predictions
-from tfdist.integration.fit.single_batches import patch_single_batches
 from tfdist.integration.keras_hub import patch_keras_hub
 from tfdist.integration.layers.batch_normalization import patch_batch_normalization
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
@@ -22,9 +21,9 @@ from tfdist.integration.losses.scaling import (
     patch_loss_reductions,
 )
 from tfdist.integration.optimizers.adoption import patch_nadam
+from tfdist.integration.optimizers.apply import patch_apply
 from tfdist.integration.optimizers.deferred_update import patch_update_order
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
-from tfdist.integration.outside.optimizers import patch_undistributed_updates
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
 from tfdist.integration.saving import patch_downloads, patch_model_saving
 
@@ -49,15 +48,14 @@ def patch_keras() -> None:
     patch_batch_normalization()
     patch_layer_build()
 
-    patch_undistributed_updates()
+    patch_apply()
 
     if KERAS_3:
         patch_seeds()
         patch_keras_3_optimizers()
         patch_update_order()
         patch_jit_compile()
-        patch_direct_calls()
-        patch_single_batches()
+        patch_step_functions()
         patch_archives()
     else:
         patch_nadam()

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_reduced, deserialize
+from tfdist._compat.optimizers.bases import KerasLossScaleOptimizer
 from tfdist._compat.optimizers.capabilities import (
     accumulates,
     check_optimizer,
@@ -25,7 +26,7 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient, merge_duplicates
 from tfdist.errors import InvalidArgumentError, UnsupportedError
-from tfdist.integration.optimizers.loss_scale import KerasLossScaleOptimizer, scale_around
+from tfdist.integration.optimizers.loss_scale import scale_around
 from tfdist.integration.optimizers.reduction import reduce_to_owners
 from tfdist.integration.optimizers.wrapper import Wrapper
 from tfdist.optimizers.kronecker.blocks import block_of

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
+from tfdist._compat.optimizers.lazy_slots import allocate_slots
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import accumulators_of, variable_keys
@@ -338,6 +339,7 @@ def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Var
 
     Keras 2 does not list those two; on Keras 3 they come twice.
     """
+    allocate_slots(optimizer)  # Checkpoints and snapshots find variables by position.
     variables = optimizer_variables(optimizer)
     if has_rate_variable(optimizer):
         variables.append(rate_variable(optimizer))

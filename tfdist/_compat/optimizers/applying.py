@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.lazy_slots import allocate_slots
 
 Gradients = list[tf.Tensor]
 Variables = list[tf.Variable]
@@ -30,6 +31,44 @@ def build(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
         optimizer._create_all_weights(variables)  # a legacy optimizer of Keras 2
     elif not (KERAS_3 and optimizer.built):
         optimizer.build(variables)
+    else:
+        allocate_slots(optimizer, variables)
+
+
+def build_as_in_update(optimizer: keras.optimizers.Optimizer, variables: Variables) -> None:
+    """Creates an optimizer's state with the names that its first update would give it."""
+    if not hasattr(optimizer, "build"):  # A legacy optimizer of Keras 2 adds slots at any time.
+        build(getattr(optimizer, "inner_optimizer", optimizer), variables)
+    elif not KERAS_3:
+        with tf.name_scope(getattr(optimizer, "name", None) or "optimizer"):
+            optimizer.build(variables)
+    elif not optimizer.built:
+        with keras.name_scope(optimizer.name, caller=optimizer):
+            optimizer.build(variables)
+        optimizer.built = True
+
+
+def builds_once() -> bool:
+    """Returns whether optimizers have a `built` flag; Keras 2 builds them before every update."""
+    return bool(KERAS_3)
+
+
+def is_built(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Returns whether an optimizer has created its state."""
+    return bool(optimizer.built if KERAS_3 else getattr(optimizer, "_built", False))
+
+
+def recreate_variables(
+    optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy
+) -> None:
+    """Creates the counter and the rate of an unbuilt optimizer again, under a strategy.
+
+    Keras 2 can update them as they are.
+    """
+    if KERAS_3:
+        with strategy.scope():
+            for variable in optimizer._variables:
+                variable._initialize(variable.numpy())
 
 
 def apply_local(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,10 +17,28 @@ from tfdist.attached import Field, Record
 from tfdist.errors import UnsupportedError
 
 Apply: TypeAlias = Callable[[Sequence[tf.Tensor]], object]
-Interceptor: TypeAlias = Callable[
-    ["keras.optimizers.Optimizer", list[tf.Tensor], list[tf.Variable], Apply], object
-]
-"""Takes an optimizer, gradients, their variables, and a function that applies gradients to them."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Update:
+    """One call that applies gradients.
+
+    Attributes:
+        optimizer: The optimizer that is called.
+        gradients: The gradients that it is given.
+        variables: Their variables.
+        is_reduced: Whether the caller has asked it to skip the all-reduce.
+        apply: Makes the original call, with any gradients.
+    """
+
+    optimizer: keras.optimizers.Optimizer
+    gradients: list[tf.Tensor]
+    variables: list[tf.Variable]
+    is_reduced: bool
+    apply: Apply
+
+
+Interceptor: TypeAlias = Callable[[Update], object]
 
 
 class InterceptionInfo(Record):
@@ -74,21 +93,45 @@ def build_early(optimizer: keras.optimizers.Optimizer, variables: list[tf.Variab
         build(innermost(optimizer), variables)
 
 
-def intercept(cls: type, interceptor: Interceptor) -> tuple[str, Callable[..., object]]:
-    """Returns the name of the method that all updates pass through, and its replacement."""
-    name = "apply" if KERAS_3 else "apply_gradients"
-    original = getattr(cls, name)
+def name_of_apply() -> str:
+    """Returns the name of the method that all updates pass through."""
+    return "apply" if KERAS_3 else "apply_gradients"
+
+
+def applying_classes() -> list[type]:
+    """Returns the classes of Keras that implement that method."""
+    legacy = [] if KERAS_3 else [keras.optimizers.legacy.Optimizer]
+    return [keras.optimizers.Optimizer, *legacy, *loss_scale_classes()]
+
+
+def result_of_apply(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
+    """Returns what that method returns, for a call that is made later."""
+    return None if KERAS_3 else optimizer.iterations
+
+
+def intercepted(method: Callable[..., object], handle: Interceptor) -> Callable[..., object]:
+    """Returns a replacement for `apply` or `apply_gradients` that hands each call to a function."""
 
     def apply(
         self: keras.optimizers.Optimizer,
         grads: Iterable[tf.Tensor],
         trainable_variables: Iterable[tf.Variable] | None = None,
+        *args: object,
+        **kwargs: object,
     ) -> object:
-        if trainable_variables is None and not self.built:
-            return original(self, grads)  # which explains the mistake
-        known = self._trainable_variables if trainable_variables is None else trainable_variables
-        variables = list(known)
-        return interceptor(self, list(grads), variables, lambda new: original(self, new, variables))
+        if trainable_variables is None:
+            variables = list(getattr(self, "_trainable_variables", ()))
+            rest = (None, *args) if args else ()
+        else:
+            variables = list(trainable_variables)
+            rest = (variables, *args)
+
+        def apply_new(new: Sequence[tf.Tensor]) -> object:
+            return method(self, new, *rest, **kwargs)
+
+        # The class of a list may say that the gradients are clipped.
+        gradients = grads if isinstance(grads, list) else list(grads)
+        return handle(Update(self, gradients, variables, False, apply_new))
 
     def apply_gradients(
         self: keras.optimizers.Optimizer,
@@ -97,15 +140,22 @@ def intercept(cls: type, interceptor: Interceptor) -> tuple[str, Callable[..., o
         **kwargs: object,
     ) -> object:
         pairs = list(grads_and_vars)
+        gradients = [gradient for gradient, _ in pairs]
         variables = [variable for _, variable in pairs]
-        return interceptor(
-            self,
-            [gradient for gradient, _ in pairs],
-            variables,
-            lambda new: original(self, list(zip(new, variables, strict=True)), *args, **kwargs),
-        )
 
-    return name, unconverted(functools.wraps(original)(apply if KERAS_3 else apply_gradients))
+        def apply_new(new: Sequence[tf.Tensor]) -> object:
+            return method(self, list(zip(new, variables, strict=True)), *args, **kwargs)
+
+        return handle(Update(self, gradients, variables, skips_reduction(kwargs), apply_new))
+
+    takes_pairs = not KERAS_3 and method.__name__ != "apply"
+    return functools.wraps(method)(apply_gradients if takes_pairs else apply)
+
+
+def skips_reduction(arguments: Mapping[str, object]) -> bool:
+    """Returns whether the keywords of Keras 2's `apply_gradients` say that it is given sums."""
+    aggregates = arguments.get("experimental_aggregate_gradients", True)
+    return bool(arguments.get("skip_gradients_aggregation")) or not aggregates
 
 
 def subclass_saved_as(base: type, methods: Mapping[str, object]) -> type:

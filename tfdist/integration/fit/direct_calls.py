@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 from tfdist.data.local_shards import AnyBatchSize
 from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
@@ -80,16 +79,8 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
     return None if None in inner else (type(batch).__qualname__, keys, inner)
 
 
-@patch(
-    "`fit` calls its step through the dispatch of `tf.function`, and has no hook for how it is "
-    "called.",
-    targets={"keras.Model": ["_autoconvert_optionals"]},
-)
-def patch_direct_calls(patch: Patch) -> None:
-    """Wraps the function of one step where Keras wraps it itself."""
-    wrap = getattr(keras.Model, "_autoconvert_optionals", None)
-    if wrap is None:  # steps are right without it
-        return
+def calling_directly(wrap: Callable[..., StepFunction]) -> Callable[..., StepFunction]:
+    """Extends the method by which Keras wraps the function of one step."""
 
     def wrap_directly(
         self: keras.Model, step: tf.types.experimental.PolymorphicFunction
@@ -109,4 +100,4 @@ def patch_direct_calls(patch: Patch) -> None:
         first = by_size(DirectCalls(step, wrap(self, step)))
         return with_fallback(first, lambda: by_size(retraced()), context)
 
-    patch.set(keras.Model, "_autoconvert_optionals", wrap_directly)
+    return wrap_directly

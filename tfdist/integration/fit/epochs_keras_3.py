@@ -14,6 +14,7 @@ from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 from tfdist import per_replica
 from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.lazy_slots import saving_all_slots
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of
 from tfdist.data.batch_order import BatchOrder
@@ -229,7 +230,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     targets={
         "keras.src.backend.tensorflow.trainer": ["TFEpochIterator"],
         "keras.Model": ["_maybe_symbolic_build"],
-        "keras.optimizers.Optimizer": ["load_own_variables", "set_weights", "variables"],
+        "keras.optimizers.Optimizer": [
+            "load_own_variables",
+            "save_own_variables",
+            "set_weights",
+            "variables",
+        ],
     },
 )
 def patch_epoch_iterator(patch: Patch) -> None:
@@ -276,6 +282,7 @@ def patch_epoch_iterator(patch: Patch) -> None:
     optimizer = keras.optimizers.Optimizer
     patch.set(optimizer, "variables", noting_reads(optimizer.variables))
     patch.set(optimizer, "load_own_variables", building_to_load(optimizer.load_own_variables))
+    patch.set(optimizer, "save_own_variables", saving_all_slots(optimizer.save_own_variables))
     patch.set(optimizer, "set_weights", building_to_set(optimizer.set_weights))
     patch.set(keras.Model, "_maybe_symbolic_build", build_model)
 

@@ -31,21 +31,11 @@ def requested_jit() -> Jit:
 
 
 @patch(
-    "Under a strategy Keras 3 turns XLA off, or compiles the whole of `Strategy.run`, "
-    "collectives included.",
-    targets={
-        "keras.Model": [
-            "compile",
-            "_resolve_auto_jit_compile",
-            "jit_compile",
-            "make_train_function",
-            "make_test_function",
-            "make_predict_function",
-        ]
-    },
+    "Under a strategy Keras 3 turns XLA off, and forgets whether the user has asked for it.",
+    targets={"keras.Model": ["compile", "_resolve_auto_jit_compile", "jit_compile"]},
 )
 def patch_jit_compile(patch: Patch) -> None:
-    """Resolves `jit_compile` as in one process, and keeps Keras from compiling."""
+    """Resolves `jit_compile` as in one process."""
     compile_model = keras.Model.compile
     resolve = keras.Model._resolve_auto_jit_compile
     setting = keras.Model.jit_compile
@@ -92,8 +82,6 @@ def patch_jit_compile(patch: Patch) -> None:
     patch.set(owner, "compile", compile_and_note)
     patch.set(keras.Model, "_resolve_auto_jit_compile", resolve_auto)
     patch.set(keras.Model, "jit_compile", setting.setter(set_jit_compile))
-    for kind in ("train", "test", "predict"):
-        patch.set(keras.Model, f"make_{kind}_function", _leaving_xla_to_strategy(kind))
 
 
 def supports_jit(model: keras.Model) -> bool:
@@ -127,9 +115,8 @@ def has_accelerator() -> bool:
     return any(device.device_type != "CPU" for device in tf.config.list_physical_devices())
 
 
-def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
-    make = getattr(keras.Model, f"make_{kind}_function")
-    name = f"{kind}_function"
+def leaving_xla_to_strategy(make: Callable[..., object], name: str) -> Callable[..., object]:
+    """Wraps the method that creates the step function `name`, so that Keras does not compile it."""
 
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
@@ -149,7 +136,7 @@ def _leaving_xla_to_strategy(kind: str) -> Callable[..., object]:
         is_auto = JitInfo(self).jit_is_auto
         jit: Jit = "auto" if is_auto else True
         function = getattr(self, name)
-        if kind == "predict" and is_auto and hasattr(function, "python_function"):
+        if name == "predict_function" and is_auto and hasattr(function, "python_function"):
             retraced = functools.partial(
                 tf.function, function.python_function, reduce_retracing=True
             )

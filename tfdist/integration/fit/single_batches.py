@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from tfdist._compat.calls import current_call, passes_whole_batch
 from tfdist._compat.keras_version import keras
-from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.step.global_batch.batch_sizes import BySize
 
@@ -28,19 +27,12 @@ class _StepFunctions:
         return getattr(object.__getattribute__(self, "_of_shards"), name)
 
 
-@patch(
-    "Keras 3 uses one trace for a whole batch, which the step has to shard, and for a dataset's "
-    "shard of the same shape.",
-    targets={"keras.Model": ["make_train_function", "make_test_function", "make_predict_function"]},
-)
-def patch_single_batches(patch: Patch) -> None:
-    """Has Keras create each step function twice; only what is called is traced."""
-    for name in ("train_function", "test_function", "predict_function"):
-        patch.set(keras.Model, f"make_{name}", _making_two(name))
+def making_two(make: Callable[..., object], name: str) -> Callable[..., object]:
+    """Wraps the method that creates the step function `name`, so that it creates two.
 
-
-def _making_two(name: str) -> Callable[..., object]:
-    make = getattr(keras.Model, f"make_{name}")
+    Keras would use one trace for a whole batch, which the step has to shard, and for a dataset's
+    shard of the same shape. Only what is called is traced.
+    """
 
     @functools.wraps(make)
     def make_function(self: keras.Model, force: bool = False) -> object:
@@ -61,7 +53,7 @@ def _making_two(name: str) -> Callable[..., object]:
             return function
 
         of_shards = created()
-        # The other steps are wrapped within Keras's function, by `patch_direct_calls`.
+        # The other steps are wrapped within Keras's function, by `calling_directly`.
         if name == "predict_function" and self.steps_per_execution == 1:
             of_shards = BySize(of_shards, created, group_of(strategy))
         setattr(self, name, _StepFunctions(of_shards, created()))

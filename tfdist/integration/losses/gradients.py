@@ -1,24 +1,18 @@
-"""Patches of tapes and optimizers that make the gradient of any loss equal that of one process."""
+"""Patches of tapes that make the gradient of any loss equal that of one process."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TypeAlias
 
 import tensorflow as tf
 
 from tfdist import per_replica
-from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.model_code import has_user_code
-from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.patches import Patch, patch, WrapperInfo
+from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
-from tfdist.graph.user_code import is_library_module
-from tfdist.step.global_batch.optimizer_call import defer_update
-from tfdist.step.global_batch.tracing import is_tracing_globally, record_replica_use
-from tfdist.step.mode import Reason
 from tfdist.step.replicas import corrector, current_step, in_replica, step_context
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
@@ -37,15 +31,8 @@ _UNKNOWN_LOOKUPS = (
 
 
 @patch(
-    "A custom step calls tapes and optimizers itself, and neither has a hook for correcting its "
-    "gradients.",
-    targets={
-        "tf.GradientTape": ["gradient"],
-        "tf": ["gradients"],
-        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
-        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
-        "keras.mixed_precision.LossScaleOptimizer": ["apply_gradients"],
-    },
+    "A custom step calls tapes itself, which have no hook for correcting its gradients.",
+    targets={"tf.GradientTape": ["gradient"], "tf": ["gradients"]},
 )
 def patch_gradients(patch: Patch) -> None:
     """Makes `GradientTape.gradient` and `tf.gradients` scale their targets inside Keras's steps."""
@@ -172,104 +159,3 @@ def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
         return inverse
     is_per_sample = tf.equal(tf.cast(step_context().sample_count(), tf.int64), loss.shape[0])
     return tf.where(is_per_sample, inverse, 1.0)
-
-
-def patch_optimizers() -> None:
-    """Extends `patch_gradients` to the optimizer classes defined so far.
-
-    They then correct gradients that a step has changed.
-    """
-    if KERAS_3:
-        bases = [keras.optimizers.Optimizer]
-        classes = set(bases)
-        name = "apply"
-        wrap = _correcting_apply
-    else:
-        bases = [keras.optimizers.Optimizer, keras.optimizers.legacy.Optimizer]
-        classes = {*bases, keras.mixed_precision.LossScaleOptimizer}
-        name = "apply_gradients"
-        wrap = _correcting_apply_gradients
-
-    pending = list(classes)
-    while pending:
-        for subclass in type.__subclasses__(pending.pop(0)):
-            if subclass not in classes:
-                classes.add(subclass)
-                pending.append(subclass)
-
-    for cls in classes:
-        method = getattr(cls, name, None)
-        if (
-            method is not None
-            and (name in vars(cls) or cls in bases)
-            and not WrapperInfo(method).is_patched
-        ):
-            wrapped = functools.wraps(method)(wrap(method))
-            WrapperInfo(wrapped).is_patched = True
-            patch_gradients.set(cls, name, wrapped)
-
-
-def _is_built_in(method: Callable[..., object]) -> bool:
-    """Returns False for a user's override, which is written for the global gradients."""
-    return is_library_module(method.__module__) or method.__module__.startswith("tensorflow_addons")
-
-
-@tf.autograph.experimental.do_not_convert
-def _defer(
-    optimizer: keras.optimizers.Optimizer,
-    apply: Callable[[list[Gradient]], object],
-    gradients: list[Gradient],
-) -> None:
-    if any(getattr(inner, "sees_layers", False) for inner in nested(optimizer)):
-        # K-FAC reads the tensors of layers, which only a per-replica trace has.
-        record_replica_use(Reason.KFAC)
-    defer_update(apply, gradients)
-
-
-def _correcting_apply(original: Callable[..., object]) -> Callable[..., object]:
-    def apply(
-        self: keras.optimizers.Optimizer, grads: Iterable[Gradient], *args: object, **kwargs: object
-    ) -> object:
-        if is_tracing_globally() and _is_built_in(original):
-            _defer(self, lambda local: original(self, local, *args, **kwargs), list(grads))
-            return None
-        current = corrector()
-        if current is None:
-            return original(self, grads, *args, **kwargs)
-        grads = [current.for_optimizer(gradient, is_reduced=False) for gradient in grads]
-        with per_replica.paused():
-            return original(self, grads, *args, **kwargs)
-
-    return apply
-
-
-def _correcting_apply_gradients(original: Callable[..., object]) -> Callable[..., object]:
-    def apply_gradients(
-        self: keras.optimizers.Optimizer,
-        grads_and_vars: Iterable[tuple[Gradient, tf.Variable]],
-        *args: object,
-        **kwargs: object,
-    ) -> object:
-        aggregates = kwargs.get("experimental_aggregate_gradients", True)
-        is_reduced = bool(kwargs.get("skip_gradients_aggregation")) or not aggregates
-        if is_tracing_globally() and _is_built_in(original):
-            if is_reduced:
-                record_replica_use(Reason.COLLECTIVES)
-            gradients, variables = zip(*grads_and_vars, strict=True)
-
-            def apply(local: list[Gradient]) -> object:
-                return original(self, list(zip(local, variables, strict=True)), *args, **kwargs)
-
-            _defer(self, apply, list(gradients))
-            return self.iterations
-        current = corrector()
-        if current is None:
-            return original(self, grads_and_vars, *args, **kwargs)
-        pairs = [
-            (current.for_optimizer(gradient, is_reduced=is_reduced), variable)
-            for gradient, variable in grads_and_vars
-        ]
-        with per_replica.paused():
-            return original(self, pairs, *args, **kwargs)
-
-    return apply_gradients

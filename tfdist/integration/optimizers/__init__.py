@@ -1,6 +1,6 @@
 """Adapters to Keras's optimizers, and the base classes of ours.
 
-Start with `reduction`, which passes an optimizer's gradients to the step runner. `update_hook` does
-that for the update itself. The base classes in `optimizer`, `wrapper` and `loss_scale` hide the
-differences between Keras 2 and Keras 3.
+Start with `apply`, which every update passes through. `reduction` then hands the gradients to the
+step runner, and `update_hook` does that for a sharded update. The base classes are in `optimizer`,
+`wrapper` and `loss_scale`.
 """

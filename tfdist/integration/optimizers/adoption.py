@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import is_built, recreate_variables
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
@@ -36,17 +37,13 @@ def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strateg
 
 
 def _move(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
-    is_built = optimizer.built if KERAS_3 else getattr(optimizer, "_built", False)
-    if is_built:
+    if is_built(optimizer):
         raise UnsupportedError(
             "This optimizer was built before `distribute()` or outside of the strategy's scope, so "
             "its state is not distributed. Create a new one, and pass it to `compile`.",
             optimizer=type(optimizer).__name__,
         )
-    if KERAS_3:
-        with strategy.scope():
-            for variable in optimizer._variables:
-                variable._initialize(variable.numpy())
+    recreate_variables(optimizer, strategy)
     optimizer._distribution_strategy = strategy
 
 

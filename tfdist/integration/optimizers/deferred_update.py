@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import functools
-import threading
-from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist._compat.call_stack import calling_module
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
 from tfdist._compat.optimizers.nested import leaves
@@ -20,59 +17,65 @@ from tfdist.step.components import Pairs
 _METRIC_METHODS = {"compute_metrics", "get_metrics_result"}
 
 
-class _ReplicaState(threading.local):
-    """The state of one replica, which is a thread."""
+class _RecordingOptimizer:
+    """Stands for an optimizer, and only records the gradients that it is given."""
 
-    optimizer: keras.optimizers.Optimizer | None = None
-    updates: list[Pairs]
+    def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
+        self._optimizer = optimizer
+        self.updates: list[Pairs] = []
+
+    def apply_gradients(self, grads_and_vars: Pairs) -> None:
+        self.updates.append(list(grads_and_vars))
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._optimizer, name)
 
 
-_thread = _ReplicaState()
+class _RecordingModel:
+    """Stands for a model in Keras's `train_step`, and only there.
+
+    The methods that the step calls are bound to the model itself, so a user's `call` or
+    `compute_loss` sees the real optimizer, and may take a step of its own.
+    """
+
+    def __init__(self, model: keras.Model) -> None:
+        self._model = model
+        self.optimizer = _RecordingOptimizer(model.optimizer)
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        return self._model(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._model, name)
 
 
 @patch(
     "Keras 3 updates metrics after the weights, which would take a second all-reduce.",
-    targets={"keras.Model": ["train_step"], "keras.optimizers.Optimizer": ["apply_gradients"]},
+    targets={"keras.Model": ["train_step"]},
 )
 def patch_update_order(patch: Patch) -> None:
     """Defers the optimizer's call in Keras's own `train_step` until that has returned."""
     plain_step = keras.Model.train_step
-    plain_apply = keras.optimizers.Optimizer.apply_gradients
     if not is_keras_module(getattr(plain_step, "__globals__", {}).get("__name__", "")):
         return  # the user has replaced it, and may return other logs
 
-    @functools.wraps(plain_apply)
-    def apply_gradients(self: keras.optimizers.Optimizer, grads_and_vars: Pairs) -> object:
-        # The user's `call` or `compute_loss` may take a step too, and read its result.
-        if _thread.optimizer is not self or not is_keras_module(calling_module()):
-            return plain_apply(self, grads_and_vars)
-        _thread.updates.append(list(grads_and_vars))
-        return None
-
     @functools.wraps(plain_step)
     def train_step(self: keras.Model, data: object) -> object:
-        if not _may_defer(self, apply_gradients):
+        if not _may_defer(self):
             return plain_step(self, data)
-        updates: list[Pairs] = []
-        _thread.optimizer = self.optimizer
-        _thread.updates = updates
-        try:
-            plain_step(self, data)
-        finally:
-            vars(_thread).clear()
-        for pairs in updates:
-            plain_apply(self.optimizer, pairs)
+        recording = _RecordingModel(self)
+        plain_step(recording, data)
+        for pairs in recording.optimizer.updates:
+            self.optimizer.apply_gradients(pairs)
         # The earlier results would need the metrics' totals before the gradients are sent.
         return self.get_metrics_result()
 
-    # AutoGraph leaves Keras's own methods alone too.
+    # AutoGraph leaves Keras's own method alone too.
     train_step.autograph_info__ = None  # type: ignore[attr-defined]
-    apply_gradients.autograph_info__ = None  # type: ignore[attr-defined]
     patch.set(keras.Model, "train_step", train_step)
-    patch.set(keras.optimizers.Optimizer, "apply_gradients", apply_gradients)
 
 
-def _may_defer(model: keras.Model, deferring: Callable[..., object]) -> bool:
+def _may_defer(model: keras.Model) -> bool:
     """Returns whether deferring saves a collective, and no code of the user's could notice it."""
     strategy = model.distribute_strategy
     compiled = getattr(model, "_compile_metrics", None)
@@ -81,7 +84,8 @@ def _may_defer(model: keras.Model, deferring: Callable[..., object]) -> bool:
     group = group_of(strategy)
     if group.compresses or not group.active_world.has_peers or tf.executing_eagerly():
         return False
-    if getattr(model.optimizer.apply_gradients, "__func__", None) is not deferring:
+    apply = getattr(model.optimizer.apply_gradients, "__func__", None)
+    if not is_keras_module(getattr(apply, "__globals__", {}).get("__name__", "")):
         return False
     if any(_METRIC_METHODS & vars(owner).keys() for owner in (model, *user_classes(model))):
         return False

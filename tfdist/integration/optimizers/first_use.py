@@ -16,9 +16,13 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.optimizers.applying import build_as_in_update, builds_once
+from tfdist._compat.optimizers.capabilities import wants_local
+from tfdist._compat.optimizers.lazy_slots import allocate_slots, allocating_only
+from tfdist._compat.optimizers.nested import inside, nested
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import is_ours
+from tfdist.graph.user_code import is_library_module
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.step.runner import runner_of
 
@@ -28,7 +32,25 @@ _postponed: weakref.WeakKeyDictionary[object, list[keras.Variable]] = weakref.We
 _read_early: weakref.WeakSet[object] = weakref.WeakSet()
 
 
-def builds_on_first_use(
+def build_on_first_use(
+    optimizer: keras.optimizers.Optimizer,
+    variables: Sequence[keras.Variable],
+    strategy: tf.distribute.Strategy,
+) -> None:
+    """Creates the state that an optimizer lacks, when a step is about to apply it to variables."""
+    if not builds_once():
+        return
+    if _may_wait_for_step(optimizer, strategy):
+        _build_in_step(optimizer, variables, strategy)
+    elif variables and not optimizer.built and optimizer in _read_early:
+        # Creating variables here makes TensorFlow trace the step again. Without `init_scope`, the
+        # first step would run the first trace if an initializer cannot be lifted out of the graph.
+        with tf.init_scope():
+            build_as_in_update(optimizer, list(variables))
+    allocate_slots(optimizer, variables)
+
+
+def _may_wait_for_step(
     optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy
 ) -> bool:
     """Returns whether an optimizer is unbuilt, and nothing needs its state before its update."""
@@ -51,7 +73,7 @@ def postponing_optimizer(model: keras.Model) -> Iterator[None]:
     """Hides from Keras that the compiled optimizer of a custom step is not built."""
     optimizer = getattr(model, "optimizer", None)
     is_custom = type(model).train_step is not keras.Model.train_step
-    if not (is_custom and builds_on_first_use(optimizer, model.distribute_strategy)):
+    if not (is_custom and _may_wait_for_step(optimizer, model.distribute_strategy)):
         yield
         return
     model.optimizer.built = True
@@ -69,24 +91,12 @@ def noting_reads(variables: property) -> property:
         if not tf.executing_eagerly() and not optimizer.built:
             strategy = tf.distribute.get_strategy()
             if optimizer in _postponed and is_ours(strategy):
-                build_in_step(optimizer, [], strategy)
+                _build_in_step(optimizer, [], strategy)
             else:
                 _read_early.add(optimizer)
         return variables.__get__(optimizer)
 
     return variables.getter(read)
-
-
-def build_if_read_early(
-    optimizer: keras.optimizers.Optimizer, variables: Sequence[keras.Variable]
-) -> None:
-    """Builds an optimizer whose state a step has already read, so that the step is traced again."""
-    if optimizer.built or optimizer not in _read_early or not variables:
-        return
-    # If TensorFlow cannot lift an initializer out of a graph, the first step runs the first trace.
-    with tf.init_scope(), keras.name_scope(optimizer.name, caller=optimizer):
-        optimizer.build(variables)
-    optimizer.built = True
 
 
 def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
@@ -96,6 +106,7 @@ def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
     def run(optimizer: keras.optimizers.Optimizer, store: Mapping[str, object]) -> None:
         if len(store.keys()) > len(optimizer.variables):
             _build_postponed(optimizer)
+            allocate_slots(optimizer)
         load(optimizer, store)
 
     return run
@@ -107,6 +118,8 @@ def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(set_weights)
     def run(optimizer: keras.optimizers.Optimizer, weights: Sequence[object]) -> None:
         _build_postponed(optimizer)
+        if len(weights) > len(optimizer.variables):
+            allocate_slots(optimizer)
         set_weights(optimizer, weights)
 
     return run
@@ -122,37 +135,47 @@ def build_if_any_rank_has(model: keras.Model) -> None:
     if not (is_custom and strategy.topology.size > 1 and _may_postpone(strategy)):
         return
     optimizer = getattr(model, "optimizer", None)
-    is_built = np.array([getattr(optimizer, "built", False)], np.int64)
-    if runner_of(strategy).group.all_gather_stacked(is_built, "compare optimizers").any():
+    count = len(optimizer.variables) if getattr(optimizer, "built", False) else 0
+    group = runner_of(strategy).group
+    counts = group.all_gather_stacked(np.array([count], np.int64), "compare optimizers")
+    if counts.max() > count:
         _build_postponed(optimizer)
+        allocate_slots(optimizer)
 
 
 def _build_postponed(optimizer: keras.optimizers.Optimizer) -> None:
     if optimizer in _postponed and not optimizer.built:
         strategy = optimizer._distribution_strategy
         if is_ours(strategy):
-            build_in_step(optimizer, [], strategy)
+            _build_in_step(optimizer, [], strategy)
 
 
-def build_in_step(
+def _build_in_step(
     optimizer: keras.optimizers.Optimizer,
     variables: Sequence[keras.Variable],
     strategy: tf.distribute.Strategy,
 ) -> None:
     """Builds an optimizer that a step is about to apply to some variables.
 
-    The compiled one also gets all of the model's, for which Keras builds it when it loads a file.
+    The compiled one also learns all of the model's, for which Keras builds it when it loads a file.
+    Their slots are allocated only when they are needed.
     """
     expected = [*_postponed.pop(optimizer, []), *variables]
     distinct = list({id(unwrap(variable)): variable for variable in expected}.values())
 
     def build() -> None:
         adopt(optimizer, strategy)
-        with strategy.scope(), keras.name_scope(optimizer.name, caller=optimizer):
-            optimizer.build(distinct)
-        optimizer.built = True
+        trained = variables if variables and _uses_only_given_slots(optimizer) else distinct
+        with strategy.scope(), allocating_only(optimizer, trained):
+            build_as_in_update(optimizer, distinct)
 
     # A `tf.function` that creates variables is traced twice, but it does not see another thread's.
     if distinct:
         with ThreadPoolExecutor(1, "tfdist-build") as thread:
             thread.submit(build).result()
+
+
+def _uses_only_given_slots(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Returns whether an update is known to leave the slots of all other variables alone."""
+    is_plain = is_library_module(type(optimizer).__module__) and not inside(optimizer)
+    return is_plain and not optimizer.use_ema and not wants_local(optimizer)

@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.older_keras import complete_loss_scale
+from tfdist._compat.optimizers.bases import good_steps_of, KerasLossScaleOptimizer, loss_scale_of
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UnsupportedStepError
-from tfdist.integration.outside.optimizers import allow_outside_steps
+from tfdist.integration.optimizers.apply import distributed_apply
 from tfdist.step.components import Pairs
-
-KerasLossScaleOptimizer: Any
-if KERAS_3:
-    KerasLossScaleOptimizer = keras.optimizers.LossScaleOptimizer
-else:
-    KerasLossScaleOptimizer = keras_module(
-        "src.mixed_precision.loss_scale_optimizer"
-    ).LossScaleOptimizerV3
 
 
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
@@ -51,12 +42,12 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
 
     @property
     def scale_variable(self) -> tf.Variable:
-        return _variable_of(self)
+        return loss_scale_of(self)
 
     @property
     def good_steps(self) -> tf.Variable:
         """The variable that counts the steps since the scale last changed."""
-        return unwrap(self.step_counter) if KERAS_3 else self._loss_scale._counter
+        return good_steps_of(self)
 
     def unscale(self, gradient: Gradient) -> Gradient:
         """Divides a gradient by the loss scale, which Keras 2 has already done."""
@@ -78,7 +69,7 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
 
     if not KERAS_3:
 
-        @allow_outside_steps
+        @distributed_apply
         def apply_gradients(
             self, grads_and_vars: Pairs, skip_gradients_aggregation: bool = False, **kwargs: object
         ) -> None:
@@ -111,7 +102,7 @@ def scale_around(
         if not isinstance(outer, KerasLossScaleOptimizer):
             continue
         if any(inner is optimizer for inner in nested(outer)):
-            return _variable_of(outer)
+            return loss_scale_of(outer)
     return None
 
 
@@ -119,14 +110,8 @@ def scale_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
     """Returns the loss scale of an optimizer or of one inside it; None without loss scaling."""
     for inner in nested(optimizer):
         if isinstance(inner, KerasLossScaleOptimizer):
-            return _variable_of(inner)
+            return loss_scale_of(inner)
     return None
-
-
-def _variable_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    if KERAS_3:
-        return unwrap(optimizer.dynamic_scale)
-    return optimizer._loss_scale._current_loss_scale
 
 
 def is_keras_loss_scale(optimizer: keras.optimizers.Optimizer) -> bool:

@@ -7,17 +7,16 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.bases import OptimizerBase
 from tfdist._compat.optimizers.slots import Slots
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.comm.tensors import Gradient
-from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UnsupportedError
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.step.components import Pairs
 
-_ONLY_KERAS_3 = ("loss_scale_factor", "gradient_accumulation_steps")
 
-
-class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
+class Optimizer(Slots, OptimizerBase, abc.ABC):
     """A Keras optimizer, written once for Keras 2 and Keras 3.
 
     ```
@@ -43,19 +42,7 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         **kwargs: object,
     ) -> None:
         _check_rate(learning_rate)
-        if KERAS_3:
-            super().__init__(learning_rate=learning_rate, name=name, **kwargs)
-            return
-        for argument in _ONLY_KERAS_3:
-            if kwargs.pop(argument, None) is not None:
-                raise ArgumentTypeError(
-                    f"Keras 2 has no `{argument}`; use "
-                    f"tfdist.optimizers.GradientAccumulation({name}(...), steps) or "
-                    f"tfdist.mixed_precision.LossScaleOptimizer({name}(...)).",
-                    argument=argument,
-                )
-        super().__init__(name=name, **kwargs)
-        self._learning_rate = self._build_learning_rate(learning_rate)
+        super().__init__(learning_rate=learning_rate, name=name, **kwargs)
 
     @abc.abstractmethod
     def create_slots(self, variables: Sequence[tf.Variable]) -> None:
@@ -66,12 +53,7 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         raise NotImplementedError
 
     def build(self, variables: Sequence[tf.Variable]) -> None:
-        flag = "built" if KERAS_3 else "_built"
-        is_new = not getattr(self, flag, False)
-        if is_new or not KERAS_3:
-            super().build(variables)
-        if is_new:
-            setattr(self, flag, True)
+        if self._build_base(variables):
             self.create_slots(list(variables))
 
     def update_step(
@@ -81,13 +63,6 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         dtype = variable.dtype
         gradient = gradient if gradient.dtype == dtype else tf.cast(gradient, dtype)
         self.update(gradient, unwrap(variable), tf.cast(unwrap(rate), dtype))
-
-    def get_config(self) -> dict[str, object]:
-        config: dict[str, object] = super().get_config()
-        if not KERAS_3:
-            rate = self._serialize_hyperparameter(self._learning_rate)
-            config["learning_rate"] = rate if isinstance(rate, dict) else float(rate)
-        return config
 
     @property
     def has_decoupled_decay(self) -> bool:
@@ -105,49 +80,6 @@ class Optimizer(Slots, keras.optimizers.Optimizer, abc.ABC):
         if isinstance(value, keras.optimizers.schedules.LearningRateSchedule):
             return value
         return tf.cast(value() if callable(value) else value, dtype)
-
-    if not KERAS_3:
-
-        def _serialize_hyperparameter(self, hyperparameter: object) -> float | dict[str, object]:
-            if isinstance(hyperparameter, str):
-                hyperparameter = getattr(self, f"_hyper_{hyperparameter}")
-            return super()._serialize_hyperparameter(hyperparameter)
-
-        def minimize(
-            self,
-            loss: tf.Tensor,
-            var_list: Sequence[tf.Variable],
-            grad_loss: tf.Tensor = None,
-            name: str | None = None,
-            tape: tf.GradientTape = None,
-        ) -> object:
-            if grad_loss is not None:
-                raise ArgumentTypeError(
-                    "Keras 2.15 has no `grad_loss`; multiply the loss by it instead.",
-                    grad_loss=grad_loss,
-                )
-            return super().minimize(loss, var_list, tape=tape)
-
-        def _apply_weight_decay(self, variables: Sequence[tf.Variable]) -> None:
-            super()._apply_weight_decay(variables)
-            if self.has_decoupled_decay:
-                # The extension would decay each device's copy, which is not in its list of
-                # variables.
-                decayed = [
-                    variable for variable in variables if self._do_use_weight_decay(variable)
-                ]
-                tf.distribute.get_replica_context().merge_call(
-                    self._apply_decoupled_decay, args=(decayed,)
-                )
-
-        def _apply_decoupled_decay(
-            self, distribution: tf.distribute.Strategy, variables: Sequence[tf.Variable]
-        ) -> None:
-            def decay(variable: tf.Variable) -> None:
-                variable.assign_sub(self._decayed_wd(variable.dtype) * variable)
-
-            for variable in variables:
-                distribution.extended.update(variable, decay, group=False)
 
 
 class LocalOptimizer(Optimizer):
@@ -181,7 +113,7 @@ class LocalOptimizer(Optimizer):
         variables = list(trainable_variables)
 
         def step(distribution: tf.distribute.Strategy, gradients: list[Gradient]) -> None:
-            rate = learning_rate if KERAS_3 else self.learning_rate
+            rate = self._rate_of_step(learning_rate)
             rate = distribution.experimental_local_results(unwrap(rate))[0]
             self.step(distribution, gradients, variables, tf.convert_to_tensor(rate))
 

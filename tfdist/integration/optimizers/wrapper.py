@@ -10,12 +10,13 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.optimizers.applying import build, deserialize, Gradients, Variables
-from tfdist._compat.optimizers.interception import check_wrappable
+from tfdist._compat.optimizers.bases import WrapperBase
+from tfdist._compat.optimizers.interception import check_wrappable, skips_reduction
 from tfdist._compat.optimizers.slots import Slots
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError
+from tfdist.integration.optimizers.apply import distributed_apply
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
-from tfdist.integration.outside.optimizers import allow_outside_steps
 from tfdist.step.components import Pairs
 
 
@@ -27,17 +28,14 @@ def _of_inner(name: str) -> property:
     )
 
 
-class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
+class Wrapper(Slots, WrapperBase, abc.ABC):
     """An optimizer that transforms gradients, and leaves the update to an inner optimizer."""
 
     wants_local = False
 
     def __init__(self, optimizer: keras.optimizers.Optimizer, name: str) -> None:
         check_wrappable(optimizer)
-        if KERAS_3:
-            super().__init__(learning_rate=0.0, name=name)
-        else:
-            super().__init__(name=name, jit_compile=False)
+        super().__init__(name)
         self.inner_optimizer = optimizer
 
     def apply_local(self, gradients: Gradients, variables: Variables) -> None:
@@ -54,15 +52,12 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     def build(self, variables: Sequence[tf.Variable]) -> None:
         if not getattr(self, "_wrapper_is_built", False):
             self._wrapper_is_built = True
-            if KERAS_3:
-                super().build(variables)
-            else:
-                self._build_index_dict(variables)
+            self._build_base(variables)
             self.create_variables(list(variables))
         build(self.inner_optimizer, list(variables))
 
     @tf.autograph.experimental.do_not_convert
-    @allow_outside_steps
+    @distributed_apply
     def apply(self, grads: Gradients, trainable_variables: Variables | None = None) -> None:
         if trainable_variables is None:
             variables = list(self._trainable_variables)
@@ -75,24 +70,18 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     if not KERAS_3:
 
         @tf.autograph.experimental.do_not_convert
-        @allow_outside_steps
+        @distributed_apply
         def apply_gradients(
             self, grads_and_vars: Pairs, name: str | None = None, **kwargs: object
         ) -> tf.Variable:
             grads, variables = zip(*grads_and_vars, strict=True)
             with tf.init_scope():
                 self.build(variables)
-            aggregates = kwargs.get("experimental_aggregate_gradients", True)
-            if kwargs.get("skip_gradients_aggregation") or not aggregates:
+            if skips_reduction(kwargs):
                 self.apply_reduced(*_with_gradients(grads, list(variables)))
             else:
                 self.apply_local(*_with_gradients(grads, list(variables)))
             return self.iterations
-
-    else:
-
-        def scale_loss(self, loss: tf.Tensor) -> tf.Tensor:
-            return self.inner_optimizer.scale_loss(loss)
 
     def exclude_from_weight_decay(self, *args: object, **kwargs: object) -> None:
         self.inner_optimizer.exclude_from_weight_decay(*args, **kwargs)
@@ -100,12 +89,6 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
     def finalize_variable_values(self, var_list: Variables) -> None:
         if hasattr(self.inner_optimizer, "finalize_variable_values"):
             self.inner_optimizer.finalize_variable_values(var_list)
-
-    @property
-    def variables(self) -> list[tf.Variable]:
-        inner = self.inner_optimizer.variables
-        variables = [*self._variables, *(inner() if callable(inner) else inner)]
-        return variables if KERAS_3 else _CallableList(variables)
 
     learning_rate = lr = _of_inner("learning_rate")
     iterations = _of_inner("iterations")
@@ -120,11 +103,6 @@ class Wrapper(Slots, keras.optimizers.Optimizer, abc.ABC):
         inner = deserialize(config["optimizer"], custom_objects)
         arguments = {name: value for name, value in config.items() if name != "optimizer"}
         return cls(inner, **arguments)
-
-
-class _CallableList(list[tf.Variable]):
-    def __call__(self) -> _CallableList:
-        return self
 
 
 def _with_gradients(

@@ -2,27 +2,23 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.saved_model.save_context import in_save_context
 
-from tfdist._compat.keras_version import keras, KERAS_3, keras_module
-from tfdist._compat.optimizers.applying import build
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.applying import build_as_in_update, builds_once
+from tfdist._compat.optimizers.interception import Update
+from tfdist._compat.optimizers.lazy_slots import allocate_slots
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import optimizer_variables, unwrap
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import adopt
-from tfdist.integration.optimizers.first_use import (
-    build_if_read_early,
-    build_in_step,
-    builds_on_first_use,
-)
+from tfdist.integration.optimizers.first_use import build_on_first_use
 from tfdist.integration.outside.primary import (
     before_each_call,
     default_strategy,
@@ -42,83 +38,18 @@ class _OptimizerInfo(Record):
     is_in_step = Field[bool | None](None)
 
 
-@patch(
-    "In a strategy's scope, Keras's optimizers work only inside of replicas.",
-    targets={
-        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
-        "keras.optimizers.LossScaleOptimizer": ["apply"],
-        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
-        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizer": ["apply_gradients"],
-        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizerV3": ["apply_gradients"],
-    },
-)
-def patch_undistributed_updates(patch: Patch) -> None:
-    """Lets Keras's optimizers apply gradients outside of steps."""
-    if KERAS_3:
-        name = "apply"
-        classes = [keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer]
-    else:
-        name = "apply_gradients"
-        scaling = keras_module("src.mixed_precision.loss_scale_optimizer")
-        classes = [
-            keras.optimizers.Optimizer,
-            keras.optimizers.legacy.Optimizer,
-            scaling.LossScaleOptimizer,
-            scaling.LossScaleOptimizerV3,
-        ]
-    for cls in classes:
-        patch.set(cls, name, allow_outside_steps(getattr(cls, name)))
-
-
-def allow_outside_steps(method: Callable[..., object]) -> Callable[..., object]:
-    """Decorates an optimizer's `apply` or `apply_gradients`, so that it works outside of steps."""
-
-    def apply(
-        self: keras.optimizers.Optimizer,
-        grads: Sequence[Gradient],
-        trainable_variables: Iterable[tf.Variable] | None = None,
-    ) -> object:
-        if trainable_variables is None:
-            return _update(self, self._trainable_variables, lambda: method(self, grads))
-        variables = list(trainable_variables)
-        return _update(self, variables, lambda: method(self, grads, variables))
-
-    def apply_gradients(
-        self: keras.optimizers.Optimizer,
-        grads_and_vars: Iterable[tuple[Gradient, tf.Variable]],
-        *args: object,
-        **kwargs: object,
-    ) -> object:
-        pairs = list(grads_and_vars)
-        variables = [variable for _, variable in pairs]
-        return _update(self, variables, lambda: method(self, pairs, *args, **kwargs))
-
-    wrapper: Callable[..., object] = apply_gradients
-    if method.__name__ == "apply":
-        wrapper = apply
-    # This attribute makes AutoGraph skip the wrapper, yet still convert a custom `update_step`.
-    vars(wrapper)["autograph_info__"] = None
-    return functools.wraps(method)(wrapper)
-
-
-def _update(
-    optimizer: keras.optimizers.Optimizer,
-    variables: list[tf.Variable],
-    apply: Callable[[], object],
-) -> object:
-    """Calls `apply`; outside of a step, on primary copies and with the strategy hidden."""
+def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
+    """Applies gradients; outside of a step, to primary copies and with the strategy hidden."""
+    optimizer, variables = update.optimizer, update.variables
     strategy = tf.distribute.get_strategy()
     if not tf.distribute.has_strategy():
         strategy = getattr(optimizer, "_distribution_strategy", None)
     if not is_ours(strategy) or is_on_primary():
-        return apply()
+        return update.apply(gradients)
     if not is_outside_step(strategy):
         _check_replica_state(optimizer, strategy, is_in_step=True)
-        if KERAS_3 and builds_on_first_use(optimizer, strategy):
-            build_in_step(optimizer, variables, strategy)
-        elif KERAS_3:
-            build_if_read_early(optimizer, variables)
-        return apply()
+        build_on_first_use(optimizer, variables, strategy)
+        return update.apply(gradients)
 
     _check_supported(optimizer)
     _check_replica_state(optimizer, strategy, is_in_step=False)
@@ -137,7 +68,7 @@ def _update(
         if not in_save_context():
             before_each_call(begin)
         with default_strategy():
-            result = apply()
+            result = update.apply(gradients)
         # Fused kernels write to handles, which `on_primary` does not see.
         mirror([*weights, *state])
     return result
@@ -149,16 +80,10 @@ def _build(
     strategy: tf.distribute.Strategy,
 ) -> None:
     """Creates an optimizer's state under the strategy, so that `fit` can continue with it."""
-    if not hasattr(optimizer, "build"):  # A legacy optimizer of Keras 2 adds slots at any time.
-        build(getattr(optimizer, "inner_optimizer", optimizer), variables)
-    elif KERAS_3 and not optimizer.built:
+    if builds_once() and not optimizer.built:
         adopt(optimizer, strategy)
-        with keras.name_scope(optimizer.name, caller=optimizer):
-            optimizer.build(variables)
-        optimizer.built = True
-    elif not KERAS_3:
-        with tf.name_scope(getattr(optimizer, "name", None) or "optimizer"):
-            optimizer.build(variables)
+    build_as_in_update(optimizer, variables)
+    allocate_slots(optimizer, variables)
 
 
 def _distributed(variables: Iterable[tf.Variable]) -> list[tf.Variable]:

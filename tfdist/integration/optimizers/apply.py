@@ -1,0 +1,116 @@
+"""The one wrapper of the method by which optimizers apply gradients.
+
+What it does depends on where the optimizer is called:
+
+```
+in the trace of the global batch     the call is recorded, and each replica makes it later
+in a replica                         the state is built on first use, and gradients that the step
+                                     has changed are corrected
+outside of a step                    this rank updates its weights alone
+```
+
+Keras's own method then asks for the all-reduce, which is in `reduction.py`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tfdist import per_replica
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.interception import (
+    applying_classes,
+    intercepted,
+    name_of_apply,
+    result_of_apply,
+    unconverted,
+    Update,
+)
+from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.patches import Patch, patch, WrapperInfo
+from tfdist.graph.user_code import is_library_module
+from tfdist.integration.outside.optimizers import apply_anywhere
+from tfdist.step.global_batch.optimizer_call import defer_update
+from tfdist.step.global_batch.tracing import is_tracing_globally, record_replica_use
+from tfdist.step.mode import Reason
+from tfdist.step.replicas import corrector
+
+
+@patch(
+    "In a strategy's scope, Keras's optimizers work only inside of replicas, and they have no hook "
+    "for correcting the gradients of a custom step.",
+    targets={
+        "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
+        "keras.optimizers.LossScaleOptimizer": ["apply"],
+        "keras.optimizers.legacy.Optimizer": ["apply_gradients"],
+        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizer": ["apply_gradients"],
+        "keras.src.mixed_precision.loss_scale_optimizer.LossScaleOptimizerV3": ["apply_gradients"],
+    },
+)
+def patch_apply(patch: Patch) -> None:
+    """Wraps the method in Keras's own classes."""
+    name = name_of_apply()
+    for cls in applying_classes():
+        patch.set(cls, name, distributed_apply(getattr(cls, name)))
+
+
+def distributed_apply(method: Callable[..., object]) -> Callable[..., object]:
+    """Decorates an `apply` or `apply_gradients` that updates the variables itself."""
+    return unconverted(_wrapped(method, is_override=False))
+
+
+def patch_overrides() -> None:
+    """Extends `patch_apply` to the subclasses defined so far that override the method.
+
+    An override ends in the method of Keras or of another optimizer, which builds the state and
+    works outside of steps. But it must already receive the corrected gradients.
+    """
+    name = name_of_apply()
+    pending = applying_classes()
+    while pending:
+        cls = pending.pop()
+        pending += type.__subclasses__(cls)
+        if name in vars(cls) and not WrapperInfo(getattr(cls, name)).is_patched:
+            patch_apply.set(cls, name, _wrapped(getattr(cls, name), is_override=True))
+
+
+def _wrapped(method: Callable[..., object], *, is_override: bool) -> Callable[..., object]:
+    # A user's override is written for the gradients of the global batch, so it is traced with them.
+    module = method.__module__
+    is_built_in = is_library_module(module) or module.startswith("tensorflow_addons")
+
+    def apply(update: Update) -> object:
+        finish = update.apply if is_override else functools.partial(apply_anywhere, update)
+        if is_tracing_globally() and is_built_in:
+            _record_for_replicas(update, finish)
+            return result_of_apply(update.optimizer)
+        current = corrector()
+        if current is None:
+            return finish(update.gradients)
+        corrected = [
+            current.for_optimizer(gradient, is_reduced=update.is_reduced)
+            for gradient in update.gradients
+        ]
+        with per_replica.paused():
+            return finish(corrected)
+
+    wrapper = intercepted(method, apply)
+    WrapperInfo(wrapper).is_patched = True
+    return wrapper
+
+
+@tf.autograph.experimental.do_not_convert
+def _record_for_replicas(update: Update, apply: Callable[[list[tf.Tensor]], object]) -> None:
+    if update.is_reduced:
+        record_replica_use(Reason.COLLECTIVES)
+    if _sees_layers(update.optimizer):
+        record_replica_use(Reason.KFAC)
+    defer_update(apply, update.gradients)
+
+
+def _sees_layers(optimizer: keras.optimizers.Optimizer) -> bool:
+    """K-FAC reads the tensors of layers, which only a per-replica trace has."""
+    return any(getattr(inner, "sees_layers", False) for inner in nested(optimizer))
