@@ -73,7 +73,8 @@ def allocating_only(
     for slot, variable in unused:
         slot._allocate = functools.partial(_allocate, optimizer._distribution_strategy, variable)
         del slot._value
-        slot.__class__ = _allocated_on_access(type(slot))
+        variable_class: type = type(slot)
+        slot.__class__ = _allocated_on_access(variable_class)
 
 
 @functools.cache

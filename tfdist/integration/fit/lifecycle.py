@@ -22,9 +22,11 @@ run                         ranks share their seeds; each file gets one writer
 run                         on_fit_exit; ranks compare their weights
 ```
 
-An error, Ctrl-C or a preemption skips to the end of `run`. Collectives must run in the same order
-on all ranks, and checkpoints depend on this order too, so tests/integration/test_hook_order.py
-compares it with a stored record.
+An error, Ctrl-C or a preemption skips to `on_fit_exit`, without `on_train_end`. Of these, only
+Ctrl-C has ranks compare their weights, just before that hook.
+
+Collectives must run in the same order on all ranks, and checkpoints depend on this order too, so
+tests/integration/test_hook_order.py compares it with a stored record.
 """
 
 from __future__ import annotations

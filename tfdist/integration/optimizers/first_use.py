@@ -135,7 +135,7 @@ def build_if_any_rank_has(model: keras.Model) -> None:
     if not (is_custom and strategy.topology.size > 1 and _may_postpone(strategy)):
         return
     optimizer = getattr(model, "optimizer", None)
-    count = len(optimizer.variables) if getattr(optimizer, "built", False) else 0
+    count = len(model.optimizer.variables) if getattr(optimizer, "built", False) else 0
     group = runner_of(strategy).group
     counts = group.all_gather_stacked(np.array([count], np.int64), "compare optimizers")
     if counts.max() > count:
