@@ -44,7 +44,7 @@ def assert_close(actual, expected):
 
 
 def head_only():
-    return fit(build(), 2) + fit(build("adagrad"), 2)
+    return fit(build(), 2) + fit(build("adamax"), 2)
 
 
 @pytest.mark.slow(except_for=["mpi-2x1"])
@@ -77,7 +77,7 @@ def test_every_kind_of_file_restores_the_slots():
     strategy = tfdist.distribute()
     expected = fit(build(), 2)[:4]
     model = build()
-    fit(model)
+    saved = fit(model)
     if strategy.is_chief:
         model.save("model.keras")
         model.save_weights("model.weights.h5")
@@ -87,10 +87,39 @@ def test_every_kind_of_file_restores_the_slots():
     assert len(model.optimizer.variables) == 6
 
     assert_close(fit(keras.saving.load_model("model.keras"))[:4], expected)
-    restore = keras.callbacks.LambdaCallback(
-        on_train_begin=lambda _: strategy.is_chief and model.load_weights("model.weights.h5")
-    )
-    assert_close(fit(model, callbacks=[restore])[:4], expected)
+    for hook in ("on_train_begin", "on_train_end"):
+        load = {hook: lambda _: strategy.is_chief and model.load_weights("model.weights.h5")}
+        loaded = fit(model, callbacks=[keras.callbacks.LambdaCallback(**load)])
+    assert_close(loaded, saved)
+    assert_close(fit(model)[:4], expected)
+
+    restored = build()
+    restored.set_weights(saved[:4])
+    tf.train.Checkpoint(optimizer=restored.optimizer).read("optimizer").expect_partial()
+    assert_close(fit(restored)[:4], expected)
+
+    def set_weights(_):
+        if strategy.is_chief:
+            restored.set_weights(saved[:4])
+            restored.optimizer.set_weights(saved[4:])
+
+    restored = build()
+    callback = keras.callbacks.LambdaCallback(on_train_begin=set_weights)
+    assert_close(fit(restored, callbacks=[callback])[:4], expected)
     for epochs in (1, 2):
         resumed = fit(build(), epochs, callbacks=[tfdist.callbacks.CheckpointAndResume("run")])
     assert_close(resumed[:4], expected)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_custom_loop_may_follow_a_checkpoint_of_one_rank():
+    strategy = tfdist.distribute()
+    model = build()
+    fit(model)
+    if strategy.is_chief:
+        tf.train.Checkpoint(optimizer=model.optimizer).write("optimizer")
+    step = tfdist.data_parallel(lambda x, y: model.train_step((x, y))["loss"])
+    step(X[:8], Y[:8])
+    assert_close([model.get_weights()[2]], [strategy.all_gather_object(model.get_weights()[2])[0]])
+    assert int(model.optimizer.iterations.numpy()) == 3

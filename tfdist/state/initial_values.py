@@ -119,6 +119,9 @@ class InitialValues:
         if self._group.active_world.has_peers and not _is_save_counter(variable):
             self._new.append(weakref.ref(variable))
 
+    def discard(self, variable: tf.Variable) -> None:
+        self._new = [reference for reference in self._new if reference() is not variable]
+
     def record_assignment(self, variable: tf.Variable) -> None:
         """Notes that this rank assigns a variable between steps, which others may not do."""
         world = self._group.global_world

@@ -115,19 +115,21 @@ def intercepted(method: Callable[..., object], handle: Interceptor) -> Callable[
     def apply(
         self: keras.optimizers.Optimizer,
         grads: Iterable[tf.Tensor],
-        trainable_variables: Iterable[tf.Variable] | None = None,
         *args: object,
         **kwargs: object,
     ) -> object:
-        if trainable_variables is None:
+        # An override may have any signature, so the variables are passed on as they were given.
+        given = args[0] if args else kwargs.get("trainable_variables")
+        if not isinstance(given, Iterable):
             variables = list(getattr(self, "_trainable_variables", ()))
-            rest = (None, *args) if args else ()
+        elif args:
+            variables = list(given)
+            args = (variables, *args[1:])
         else:
-            variables = list(trainable_variables)
-            rest = (variables, *args)
+            variables = kwargs["trainable_variables"] = list(given)
 
         def apply_new(new: Sequence[tf.Tensor]) -> object:
-            return method(self, new, *rest, **kwargs)
+            return method(self, new, *args, **kwargs)
 
         # The class of a list may say that the gradients are clipped.
         gradients = grads if isinstance(grads, list) else list(grads)

@@ -12,6 +12,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
 
 import tensorflow as tf
 
@@ -20,29 +21,51 @@ from tfdist._compat.variables import unwrap
 from tfdist.attached import Field, Record
 
 
+class NewVariables(Protocol):
+    """The variables that rank 0 will broadcast; all ranks must agree on them."""
+
+    def add(self, variable: tf.Variable) -> None: ...
+
+    def discard(self, variable: tf.Variable) -> None: ...
+
+
 @dataclasses.dataclass(frozen=True)
 class _Layout:
-    """An optimizer's variables in Keras's order, and the keys of the weights that it trains."""
+    """The two lists of an optimizer's variables, both in Keras's order.
+
+    Attributes:
+        variables: All of them.
+        used: Those that the first update has needed.
+        trained: The keys of the weights of that update.
+        new: Learns of the other slots when they are listed.
+    """
 
     variables: list[keras.Variable]
+    used: list[keras.Variable]
     trained: frozenset[object]
+    new: NewVariables
 
 
 class _OptimizerInfo(Record):
-    """An optimizer, which has a layout while it lists only some of its slots."""
+    """An optimizer, which has a layout if it was built with unused slots."""
 
     layout = Field[_Layout | None](None)
 
 
 @contextlib.contextmanager
 def allocating_only(
-    optimizer: keras.optimizers.Optimizer, trained: Sequence[keras.Variable]
+    optimizer: keras.optimizers.Optimizer, trained: Sequence[keras.Variable], new: NewVariables
 ) -> Iterator[None]:
     """Returns a context in which `build` allocates only the slots of some variables.
 
     Enter it in a thread of its own: Keras allocates a thread's deferred variables at its next
     symbolic call.
     """
+    # A `tf.train.Checkpoint` that was read earlier assigns each slot as soon as it is created.
+    if optimizer._deferred_dependencies:
+        yield
+        return
+
     keys = frozenset(map(optimizer._var_key, trained))
     add = optimizer.add_variable_from_reference
     unused: list[tuple[keras.Variable, keras.Variable]] = []
@@ -65,13 +88,14 @@ def allocating_only(
     if not unused:
         return
 
-    layout = _Layout(optimizer._variables, keys)
-    _OptimizerInfo.layout.put(optimizer, layout)
     hidden = {id(slot) for slot, _ in unused}
+    used = [variable for variable in optimizer._variables if id(variable) not in hidden]
+    _OptimizerInfo.layout.put(optimizer, _Layout(optimizer._variables, used, keys, new))
     # TensorFlow tracks the original list for its checkpoints, so that must stay as it is.
-    vars(optimizer)["_variables"] = [one for one in layout.variables if id(one) not in hidden]
+    vars(optimizer)["_variables"] = used
+    strategy = optimizer._distribution_strategy
     for slot, variable in unused:
-        slot._allocate = functools.partial(_allocate, optimizer._distribution_strategy, variable)
+        slot._allocate = functools.partial(_allocate, strategy, new, variable)
         del slot._value
         variable_class: type = type(slot)
         slot.__class__ = _allocated_on_access(variable_class)
@@ -97,10 +121,14 @@ def _allocated_on_access(variable_class: type) -> type:
 
 
 def _allocate(
-    strategy: tf.distribute.Strategy, variable: keras.Variable, slot: keras.Variable
+    strategy: tf.distribute.Strategy,
+    new: NewVariables,
+    variable: keras.Variable,
+    slot: keras.Variable,
 ) -> None:
     with strategy.scope(), strategy.extended.colocate_vars_with(unwrap(variable)):
         slot._deferred_initialize()
+    new.discard(unwrap(slot))  # one rank alone may have saved or loaded it
 
 
 def allocate_slots(
@@ -108,14 +136,48 @@ def allocate_slots(
 ) -> None:
     """Allocates and lists all slots; given variables, only if one of them has none."""
     layout = _OptimizerInfo.layout.get_own(optimizer, None)
-    if layout is None:
+    if layout is None or optimizer._variables is layout.variables:
         return
     if needed_for is not None and layout.trained.issuperset(map(optimizer._var_key, needed_for)):
         return
-    for variable in layout.variables:
-        unwrap(variable)  # the access allocates it
+    used = set(map(id, layout.used))
+    for slot in layout.variables:
+        if id(slot) not in used:
+            layout.new.add(unwrap(slot))  # the access allocates it
     vars(optimizer)["_variables"] = layout.variables
-    _OptimizerInfo.layout.put(optimizer, None)
+
+
+@contextlib.contextmanager
+def listing(optimizer: keras.optimizers.Optimizer, count: int) -> Iterator[None]:
+    """Returns a context in which an optimizer lists that many variables, if either list has them.
+
+    Stored values may be those of either. Loading them leaves the choice as it was, since the other
+    ranks may not load anything.
+    """
+    layout = _OptimizerInfo(optimizer).layout
+    if layout is None:
+        yield
+        return
+    before = optimizer._variables
+    vars(optimizer)["_variables"] = layout.used if count == len(layout.used) else layout.variables
+    try:
+        yield
+    finally:
+        vars(optimizer)["_variables"] = before
+
+
+def count_slots(optimizer: keras.optimizers.Optimizer, trained: Sequence[keras.Variable]) -> int:
+    """Returns how many variables `build` would add to an optimizer, without allocating them."""
+
+    def count() -> int:
+        copy = type(optimizer).from_config(optimizer.get_config() | {"learning_rate": 0.0})
+        before = len(copy.variables)
+        with keras.StatelessScope(initialize_variables=False):
+            copy.build(list(trained))
+        return len(copy.variables) - before
+
+    with ThreadPoolExecutor(1, "tfdist-build") as thread:
+        return thread.submit(count).result()
 
 
 def saving_all_slots(save: Callable[..., None]) -> Callable[..., None]:

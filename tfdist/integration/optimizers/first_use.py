@@ -18,10 +18,16 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build_as_in_update, builds_once
 from tfdist._compat.optimizers.capabilities import wants_local
-from tfdist._compat.optimizers.lazy_slots import allocate_slots, allocating_only
+from tfdist._compat.optimizers.lazy_slots import (
+    allocate_slots,
+    allocating_only,
+    count_slots,
+    listing,
+)
 from tfdist._compat.optimizers.nested import inside, nested
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import is_ours
+from tfdist.errors import InvalidArgumentError
 from tfdist.graph.user_code import is_library_module
 from tfdist.integration.optimizers.adoption import adopt
 from tfdist.step.runner import runner_of
@@ -30,6 +36,8 @@ from tfdist.step.runner import runner_of
 _postponed: weakref.WeakKeyDictionary[object, list[keras.Variable]] = weakref.WeakKeyDictionary()
 # A step has read their state before it existed, which only TensorFlow's second trace repairs.
 _read_early: weakref.WeakSet[object] = weakref.WeakSet()
+# What `set_weights` got before the step had shown which variables it trains.
+_awaiting_slots: weakref.WeakKeyDictionary[object, list[np.ndarray]] = weakref.WeakKeyDictionary()
 
 
 def build_on_first_use(
@@ -106,8 +114,8 @@ def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
     def run(optimizer: keras.optimizers.Optimizer, store: Mapping[str, object]) -> None:
         if len(store.keys()) > len(optimizer.variables):
             _build_postponed(optimizer)
-            allocate_slots(optimizer)
-        load(optimizer, store)
+        with listing(optimizer, len(store.keys())):
+            load(optimizer, store)
 
     return run
 
@@ -117,12 +125,35 @@ def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(set_weights)
     def run(optimizer: keras.optimizers.Optimizer, weights: Sequence[object]) -> None:
+        if _lacks_slots(optimizer, len(weights)):
+            # Only the step can tell whose slots these are.
+            _assign(optimizer.variables, weights[: len(optimizer.variables)])
+            _awaiting_slots[optimizer] = [np.array(weight) for weight in weights]
+            return
         _build_postponed(optimizer)
-        if len(weights) > len(optimizer.variables):
-            allocate_slots(optimizer)
-        set_weights(optimizer, weights)
+        with listing(optimizer, len(weights)):
+            set_weights(optimizer, weights)
 
     return run
+
+
+def _lacks_slots(optimizer: keras.optimizers.Optimizer, count: int) -> bool:
+    """Returns whether that many values are too few for the whole model, whose step has not run."""
+    if optimizer not in _postponed or optimizer.built or not _uses_only_given_slots(optimizer):
+        return False
+    return 0 < count - len(optimizer.variables) < count_slots(optimizer, _postponed[optimizer])
+
+
+def _assign(variables: Sequence[keras.Variable], values: Sequence[object]) -> None:
+    if len(variables) != len(values):
+        raise InvalidArgumentError(
+            "`set_weights` got the state of an optimizer that trains only some variables, but this "
+            "one has slots for others. Restore it with `load_weights` or a checkpoint instead.",
+            values=len(values),
+            variables=len(variables),
+        )
+    for variable, value in zip(variables, values, strict=True):
+        variable.assign(value)
 
 
 def build_if_any_rank_has(model: keras.Model) -> None:
@@ -165,9 +196,16 @@ def _build_in_step(
 
     def build() -> None:
         adopt(optimizer, strategy)
+        first_slot = len(optimizer.variables)
+        new = runner_of(strategy).initial_values
         trained = variables if variables and _uses_only_given_slots(optimizer) else distinct
-        with strategy.scope(), allocating_only(optimizer, trained):
+        with strategy.scope(), allocating_only(optimizer, trained, new):
             build_as_in_update(optimizer, distinct)
+        if optimizer in _awaiting_slots:
+            with strategy.scope():
+                _assign(
+                    optimizer.variables[first_slot:], _awaiting_slots.pop(optimizer)[first_slot:]
+                )
 
     # A `tf.function` that creates variables is traced twice, but it does not see another thread's.
     if distinct:
