@@ -11,6 +11,7 @@ import numpy as np
 
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.resuming import clear_resume_epoch
 from tfdist._compat.older_keras import last_step
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.variables import unwrap
@@ -28,7 +29,7 @@ from tfdist.callbacks._parts.resumption import (
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
-from tfdist.integration.fit.loop import clear_resume_epoch, first_epoch, fit_callbacks, running_fit
+from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
 from tfdist.pipeline.draining import discard, drain

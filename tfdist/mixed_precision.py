@@ -8,12 +8,14 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import current_call
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_local, apply_reduced
 from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wants_local
 from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.slots import with_added_slots
+from tfdist._compat.updates import has_scale_variable, loss_scale_arguments
 from tfdist._compat.variables import copies, first_copy
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of, is_ours
@@ -133,12 +135,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
                 "`loss_scale_factor`.",
                 inner_optimizer=type(inner_optimizer).__name__,
             )
-        settings: dict[str, object] = {
-            "initial_scale": initial_scale,
-            "dynamic_growth_steps": dynamic_growth_steps,
-        }
-        if KERAS_3:
-            settings["name"] = name
+        settings = loss_scale_arguments(initial_scale, dynamic_growth_steps, name)
         super().__init__(inner_optimizer, **settings)
         self._set_limits(min_scale, max_skipped_steps)
 
@@ -157,7 +154,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     @property
     def scale(self) -> float:
         """The current loss scale."""
-        is_built = not KERAS_3 or self.built
+        is_built = has_scale_variable(self)
         return float(self.scale_variable.numpy() if is_built else self.initial_scale)
 
     def scaled_step(
@@ -247,7 +244,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
             if is_in_program:  # an assertion in a branch would keep it out of XLA
                 self._check_skipped()
             # Residuals carry the loss scale, unless gradients were unscaled before the all-reduce.
-            if KERAS_3 and not (local or in_local_step):
+            if keras_behavior().applies_scaled_gradients and not (local or in_local_step):
                 runner_of(distribution).rescale_residuals(self.scale_variable.read_value() / scale)
 
         context.merge_call(decide, args=(values, flag))

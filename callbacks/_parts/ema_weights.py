@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.locations import ema_swap_classes
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of
@@ -57,11 +58,8 @@ def uses_ema(model: keras.Model) -> bool:
 
 
 def ema_swaps() -> list[keras.callbacks.Callback]:
-    """Returns the `SwapEMAWeights` callbacks of the running `fit`; Keras 2 has none."""
-    if not KERAS_3:
-        return []
-    swap_class = keras.callbacks.SwapEMAWeights
-    return [callback for callback in fit_callbacks() if isinstance(callback, swap_class)]
+    """Returns the `SwapEMAWeights` callbacks of the running `fit`."""
+    return [callback for callback in fit_callbacks() if isinstance(callback, ema_swap_classes())]
 
 
 def shards_by_key(model: keras.Model, variables: Iterable[keras.Variable]) -> dict[str, Shard]:

@@ -6,7 +6,8 @@ import contextlib
 import functools
 from collections.abc import Callable
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
 from tfdist.callbacks._parts.rate_product import RateProduct
 
@@ -43,7 +44,7 @@ def _logging_used_rate(hook: _Hook) -> _Hook:
         if product := _product_of(self):
             product.follow_base()
             if logs:
-                logs["learning_rate" if KERAS_3 else "lr"] = product.rate
+                logs[keras_behavior().rate_log_key] = product.rate
 
     return run
 

@@ -11,7 +11,9 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.metrics import metric_results
 from tfdist._compat.optimizers.learning_rate import has_rate_variable
 from tfdist._compat.variables import unwrap
 from tfdist.callbacks._parts.ema_weights import ema_swaps, uses_ema
@@ -29,7 +31,7 @@ from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import Checkpoint
-from tfdist.state.metric_state import metric_results, restore_metrics
+from tfdist.state.metric_state import restore_metrics
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.seeds import get_input_seed, set_input_seed
@@ -108,7 +110,7 @@ class Resumption:
         # Keras 2 reshuffles a `Sequence` after the callbacks, so the state that was saved at the
         # end of an epoch may lack those draws.
         has_drawn = not np.array_equal(random_state(), initial_random_state, equal_nan=True)
-        if KERAS_3 or self.position.step or not has_drawn:
+        if self.position.step or not (has_drawn and keras_behavior().reshuffles_after_callbacks):
             set_random_state(saved_random_state)
 
     def _load_final_weights(self, checkpoint: Checkpoint) -> None:
@@ -201,7 +203,8 @@ class Resumption:
         if not is_loader:
             skip_to(self._start)
         if self._about["place"]["step"]:
-            self._restore(has_metrics=bool(KERAS_3 and self.position.step))
+            are_built = not keras_behavior().builds_metrics_in_first_step
+            self._restore(has_metrics=are_built and bool(self.position.step))
             self._restore_torch_input()
         if is_loader:
             skip_to(self._start)
@@ -217,7 +220,7 @@ class Resumption:
             self._state = copy.deepcopy(self._state)
 
     def after_first_step(self, logs: dict[str, float] | None) -> None:
-        if self.position.step and not KERAS_3:  # which creates its metrics in the first step
+        if self.position.step and keras_behavior().builds_metrics_in_first_step:
             restore_metrics(self._model, self._state["metrics"], self._runner.group, adds=True)
             if logs is not None:
                 logs.update(metric_results(self._model))

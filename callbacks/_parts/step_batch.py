@@ -8,8 +8,9 @@ from typing import NamedTuple, TypedDict
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import steps_per_execution
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.chain import batch_size_of, kind_of, sources
@@ -153,7 +154,7 @@ class StepBatch:
         model = self._model
         runner = runner_of(model.distribute_strategy)
         return (
-            KERAS_3
+            keras_behavior().reads_batch_before_step
             and steps_per_execution(model) == 1
             and type(model).make_train_function is keras.Model.make_train_function
             and running_fit().epochs is not None

@@ -13,11 +13,11 @@ from tests.support.training import dense, some_data
 from tfdist import mixed_precision
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.capabilities import scales_loss
+from tfdist._compat.updates import loss_scale
 from tfdist.cli.sources.layers import measure_layers
 from tfdist.errors import IncompatibleFeaturesError, UnsupportedError
 from tfdist.optimizers import GlobalClip, GradientAccumulation
 from tfdist.pipeline import PipelineModel
-from tfdist.pipeline.layers.keras_versions import loss_scale
 from tfdist.pipeline.stages import Stages
 
 L = keras.layers

@@ -12,7 +12,9 @@ import tensorflow as tf
 from tfdist._compat.call_stack import (
     running_frames,
 )
+from tfdist._compat.inputs import py_dataset_class
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.models.losses import loss_tracker
 from tfdist._compat.variables import unwrap
 from tfdist.errors import UsageError
 from tfdist.graph.user_code import is_keras_module
@@ -145,7 +147,7 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     if call is None:
         return False
     arguments = call.arguments
-    py_dataset = getattr(keras.utils, "PyDataset", keras.utils.Sequence)
+    py_dataset = py_dataset_class()
     x = arguments.get("x")
     if is_torch_loader(x) or is_torch_loader(arguments.get("validation_data")):
         if any(arguments.get(name) for name in ("steps", "steps_per_epoch", "validation_steps")):
@@ -160,12 +162,17 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     )
 
 
+def creation_strategy(model: keras.Model) -> tf.distribute.Strategy | None:
+    """Returns the strategy in whose scope a model was created, not the current one."""
+    return getattr(model, "_distribute_strategy" if KERAS_3 else "_distribution_strategy", None)
+
+
 def is_compiled_outside(model: keras.Model) -> bool:
     """Returns whether Keras 3 created the loss tracker outside of a strategy's scope.
 
     In that case the logged loss is not reduced over replicas.
     """
-    tracker = getattr(model, "_loss_tracker", None) if KERAS_3 else None
+    tracker = loss_tracker(model)
     if tracker is None:
         return False
     return not isinstance(unwrap(tracker.variables[0]), tf.distribute.DistributedValues)

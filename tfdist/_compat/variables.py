@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 
 import numpy as np
@@ -70,6 +71,15 @@ def model_variables(model: keras.Model) -> list[tf.Variable]:
     return [variable for variable in model.variables if hasattr(variable, "dtype")]
 
 
+def saved_variables(model: keras.Model) -> list[keras.Variable]:
+    """Returns the variables of a model that a checkpoint holds, in its order."""
+    if not KERAS_3:
+        return list(model.weights)
+    metrics = {id(variable) for variable in model.metrics_variables}
+    # Unlike `weights`, `variables` includes the seeds of random layers.
+    return [variable for variable in model.variables if id(variable) not in metrics]
+
+
 def all_variables(model: keras.Model) -> list[tf.Variable]:
     """Returns the TensorFlow variables of a model and its optimizer."""
     return [
@@ -121,6 +131,18 @@ def variable_path(variable: tf.Variable) -> str:
     """Returns the name of a variable with those of its layers, such as "dense/kernel"."""
     path = variable.name if isinstance(variable, tf.Variable) else variable.path
     return str(path).partition(":")[0]
+
+
+def variable_like(weight: tf.Variable, value: tf.Tensor, name: str) -> tf.Variable:
+    """Creates a variable for which an optimizer builds the same slots as for `weight`."""
+    if not KERAS_3:
+        return tf.Variable(value, name=name)
+    with contextlib.ExitStack() as stack:
+        for scope in variable_path(weight).split("/"):  # Muon chooses the slots by it
+            stack.enter_context(keras.name_scope(scope))
+        variable = keras.Variable(value, dtype=weight.dtype, name=name)
+    variable.overwrite_with_gradient = weight.overwrite_with_gradient
+    return variable
 
 
 def name_and_shape(variable: tf.Variable) -> str:

@@ -8,12 +8,13 @@ from typing import Any
 
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.resuming import clear_resume_epoch
 from tfdist._compat.older_keras import last_step
 from tfdist._compat.variables import finalize_layers
 from tfdist.data.datasets.elastic_input import as_iterated
 from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
 from tfdist.elastic.script_progress import ScriptProgress
-from tfdist.integration.fit.loop import clear_resume_epoch, fit_callbacks, running_fit, skip_to
+from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state

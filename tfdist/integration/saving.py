@@ -12,7 +12,8 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.checkpoint import checkpoint, checkpoint_management
 
-from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.keras_version import keras
+from tfdist._compat.locations import downloader, model_writers
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import is_ours
@@ -23,12 +24,6 @@ _log = logging.getLogger(__name__)
 _PRIVATE_SCHEMES = ("ram://", "file://")  # of one process or host
 # The job's control plane is process-wide, since a `tf.train.Checkpoint` knows no strategy.
 _controls: list[ControlPlane] = []
-_WRITERS = {"saving.saving_lib": ["save_model", "save_weights_only"]}
-_KERAS_3_WRITERS = {"legacy.saving.legacy_h5_format": ["save_model_to_hdf5"]}
-_KERAS_2_WRITERS = {
-    "saving.legacy.hdf5_format": ["save_model_to_hdf5"],
-    "saving.legacy.save": ["save_weights"],
-}
 
 
 @patch(
@@ -43,11 +38,8 @@ _KERAS_2_WRITERS = {
 )
 def patch_model_saving(patch: Patch) -> None:
     """Saves the models of our strategy atomically."""
-    version_writers = _KERAS_3_WRITERS if KERAS_3 else _KERAS_2_WRITERS
-    for name, functions in (_WRITERS | version_writers).items():
-        module = keras_module(f"src.{name}")
-        for function in functions:
-            patch.set(module, function, _atomic(getattr(module, function)))
+    for module, name in model_writers():
+        patch.set(module, name, _atomic(getattr(module, name)))
 
 
 @patch(
@@ -60,8 +52,7 @@ def patch_model_saving(patch: Patch) -> None:
 )
 def patch_downloads(patch: Patch) -> None:
     """Downloads and extracts atomically."""
-    module = keras_module(f"src.utils.{'file_utils' if KERAS_3 else 'data_utils'}")
-    name = "extract_archive" if KERAS_3 else "_extract_archive"
+    module, name, has_folder_per_archive = downloader()
     retrieve = module.urlretrieve
     extract = getattr(module, name)
 
@@ -73,8 +64,7 @@ def patch_downloads(patch: Patch) -> None:
     def extract_archive(file_path: str, path: str = ".", archive_format: str = "auto") -> bool:
         folder = os.path.abspath(path)
         os.makedirs(folder, exist_ok=True)
-        # Keras 2 passes the download folder; Keras 3 a folder for this archive.
-        parent = os.path.dirname(folder) if KERAS_3 else folder
+        parent = os.path.dirname(folder) if has_folder_per_archive else folder
         with tempfile.TemporaryDirectory(prefix=".unpacked.", dir=parent) as temporary:
             is_done = extract(file_path, temporary, archive_format)
             _move_into(temporary, folder)

@@ -8,7 +8,7 @@ from typing import ParamSpec, TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.locations import filters_tracebacks
 from tfdist.graph.user_code import Owner, owner_of_file
 
 _Parameters = ParamSpec("_Parameters")
@@ -28,8 +28,7 @@ def filter_traceback(function: Callable[_Parameters, _Result]) -> Callable[_Para
         try:
             return function(*args, **kwargs)
         except Exception as error:
-            settings = keras.config if KERAS_3 else tf.debugging
-            if settings.is_traceback_filtering_enabled():
+            if filters_tracebacks():
                 _filter_error(error, set())
             raise
 

@@ -12,10 +12,11 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.graph import attach_mask, mask_of
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.cut import inseparable
-from tfdist.pipeline.layers.graph import attach_mask, Edge, Graph, graph_of, ids_of, mask_of
+from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of
 from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.partition import partition
 

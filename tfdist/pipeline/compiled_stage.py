@@ -5,7 +5,9 @@ from typing import NamedTuple, TypeAlias
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.models.calling import LayerLoss
+from tfdist._compat.models.graph import attach_mask, mask_of
+from tfdist._compat.models.losses import is_broadcast
 from tfdist._compat.variables import first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.graph.op_types import (
@@ -13,8 +15,6 @@ from tfdist.graph.op_types import (
 )
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.empty_microbatches import with_dummy_sample
-from tfdist.pipeline.layers.graph import attach_mask, mask_of
-from tfdist.pipeline.layers.keras_versions import call_with_weights, LayerLoss
 from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, MEAN, SAMPLES, SUM
 from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
@@ -225,7 +225,7 @@ class CompiledStage:
         tensors = dict(zip(self._part.inputs_and_masks, inputs, strict=True))
         for tensor, mask in part.masks_used.items():
             attach_mask(tensors[tensor], tensors[mask])
-        outputs, losses = call_with_weights(self._model, [tensors[i] for i in part.inputs], weights)
+        outputs, losses = self._model.call_with_weights([tensors[i] for i in part.inputs], weights)
         tensors.update(zip(part.outputs, outputs, strict=True))
         masks = [mask_of(tensors[i]) for i in part.masks_made.values()]
         return [*outputs, *masks], self._scale_losses(losses, inputs, outputs, fraction)
@@ -248,9 +248,7 @@ class CompiledStage:
         scaled = []
         for loss, total in zip(losses, totals, strict=True):
             kind = kinds[total.name]
-            # Keras 3 sums a vector. Keras 2 first adds all other losses to each of its entries.
-            is_broadcast = not KERAS_3 and loss.value.shape.num_elements() != 1
-            if is_broadcast or kind not in (SUM, MEAN, CONSTANT):
+            if is_broadcast(loss.value) or kind not in (SUM, MEAN, CONSTANT):
                 self.inexact_layers.add(loss.layer)
             if kind is SUM:
                 self._has_summed_loss = True

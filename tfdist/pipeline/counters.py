@@ -8,7 +8,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import accumulates, accumulating, batches_of_update
 from tfdist._compat.optimizers.learning_rate import count_variable
 from tfdist._compat.variables import copies, unwrap
-from tfdist.pipeline.layers.keras_versions import step_number
+from tfdist.pipeline.layers.training import step_number
 
 
 class Counters:

@@ -9,11 +9,11 @@ from typing import NamedTuple
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.graph import mask_of
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError
-from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of, LayerCall, mask_of
+from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of, LayerCall
 from tfdist.pipeline.layers.group import LayerGroup, state_of
-from tfdist.pipeline.layers.keras_versions import call_with_weights
 from tfdist.pipeline.layers.tracing import spec_of, trace
 from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, SAMPLES, TensorKind
 
@@ -134,8 +134,8 @@ def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
                 first_copy(unwrap(variable)).read_value()
                 for variable in part.model.trainable_variables
             ]
-            outputs, added = call_with_weights(
-                part.model, [tensors[i] for i in part.inputs], weights
+            outputs, added = part.model.call_with_weights(
+                [tensors[i] for i in part.inputs], weights
             )
             losses.extend(added)
             for i, output in zip(part.outputs, outputs, strict=True):

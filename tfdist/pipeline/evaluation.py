@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step, has_user_code
+from tfdist._compat.models.losses import as_added
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context
@@ -64,8 +65,7 @@ def find_sums(
     def classify(*tensors: tf.Tensor) -> None:
         outputs = pipeline._call_stages(tensors, training)
         losses = pipeline.losses
-        # Keras 3 sums a vector, where Keras 2 broadcasts it.
-        totals = [tf.reduce_sum(loss) if KERAS_3 else tf.identity(loss) for loss in losses]
+        totals = [as_added(loss) for loss in losses]
         input_kinds = {tensor.name: SAMPLES for tensor in tensors}
         kinds = classify_tensors(tensors[0].graph, input_kinds, outputs)
         cache[signature] = [kinds[total.name] is SUM for total in totals]
@@ -94,10 +94,8 @@ def scale_eager_sums(
     for loss, is_sum in zip(losses, are_sums, strict=True):
         if is_sum:
             scaled.append(_divide_by_share(loss))
-        elif KERAS_3:  # or a vector as long as the shard would count as one value per sample
-            scaled.append(tf.reduce_sum(loss))
-        else:
-            scaled.append(loss)
+        else:  # a vector as long as the shard must not count as one value per sample
+            scaled.append(as_added(loss))
     return scaled
 
 

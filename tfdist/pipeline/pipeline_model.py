@@ -10,7 +10,10 @@ from typing import Any, cast
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.graph import inputs_of, outputs_like
+from tfdist._compat.models.metrics import build_metrics
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.variables import hide_batch_size
 from tfdist.arguments import check_known, check_number
@@ -30,8 +33,7 @@ from tfdist.pipeline.evaluation import find_sums, may_split_sums, scale_eager_su
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
-from tfdist.pipeline.layers.graph import inputs_of, output_names, outputs_like
-from tfdist.pipeline.layers.keras_versions import build_metrics
+from tfdist.pipeline.layers.graph import output_names
 from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
@@ -310,13 +312,13 @@ class PipelineModel(keras.Model):
                 "the original, create a new one with PipelineModel(model.unpipelined()).",
                 changed_model=self._hidden.plain.name,
             )
-        jit = cast(Jit, kwargs.pop("jit_compile", "auto" if KERAS_3 else False))
+        jit = cast(Jit, kwargs.pop("jit_compile", keras_behavior().default_jit_compile))
         # Keras would compile the whole step, for one device.
         super().compile(optimizer, *args, **kwargs, jit_compile=False)
         self._compile_config.config["jit_compile"] = jit
         if self._hidden.owners is not None and Feature.KFAC in optimizer_features(self.optimizer):
             shard_by_layer(self.model)
-        if KERAS_3:
+        if keras_behavior().checks_jit_support:
             jit = jit_compile.resolve_jit(self.model, jit)
         self._hidden.runner = None
         # Even with `jit_compile=True`, a stage that XLA cannot compile runs uncompiled.
@@ -454,6 +456,7 @@ class PipelineModel(keras.Model):
         return self._hidden.runner
 
     def _create_runner(self, batch: Batch) -> None:
+        # Keras reads them before the first minibatch reaches the last stage.
         build_metrics(self, batch)
         with runner_of(self.distribute_strategy).context.tracing_stages():
             stages = Stages(self)

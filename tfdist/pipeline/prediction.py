@@ -12,7 +12,7 @@ from tfdist._compat.optimizers.nested import innermost
 from tfdist._compat.optimizers.slots import index_of
 from tfdist._compat.variables import first_copy, unwrap
 from tfdist.errors import UnsupportedError
-from tfdist.pipeline.layers.keras_versions import step_number
+from tfdist.pipeline.layers.training import step_number
 
 
 def predict_weights(

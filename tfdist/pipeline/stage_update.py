@@ -5,20 +5,24 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import apply_reduced
 from tfdist._compat.optimizers.capabilities import wants_local
 from tfdist._compat.optimizers.nested import leaves, nested
-from tfdist._compat.optimizers.slots import index_of
+from tfdist._compat.updates import (
+    average_without_update,
+    narrowed_attributes,
+    rescale,
+    without_loss_scale,
+)
 from tfdist._compat.variables import unwrap
 from tfdist.compatibility import Feature
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.update_hook import hook_updates
-from tfdist.pipeline.layers.keras_versions import loss_scale, rescale
 from tfdist.pipeline.stage_exchange import ReplicaExchange
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.step.components import Pairs
@@ -50,11 +54,11 @@ def update_stage(
         ]
     pairs = [(gradient, variable) for gradient, variable in pairs if gradient is not None]
     with contextlib.ExitStack() as stack:
-        if KERAS_3 and stage is not None:
+        if stage is not None:
             for inner in leaves(optimizer):
-                stack.enter_context(_override(inner, _narrowed(inner, variables)))
+                stack.enter_context(_override(inner, narrowed_attributes(inner, variables)))
                 if not pairs:
-                    inner._update_model_variables_moving_average(variables)
+                    average_without_update(inner, variables)
         if owners is not None:
             _update_over_ranks(optimizer, pairs, owners)
         elif pairs:
@@ -100,8 +104,8 @@ def _update_over_ranks(
             with runner.context.override_share(tf.constant(1 / exchange.size)):
                 optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
             return
-        if in_local_step and KERAS_3:  # the sync policy may delay the gradients or add to them
-            gradients = rescale(optimizer, gradients, loss_scale(optimizer))
+        if in_local_step:  # the sync policy may delay the gradients or add to them
+            gradients = without_loss_scale(optimizer, gradients)
         totals = tf.distribute.get_replica_context().merge_call(
             lambda _: exchange.exchange(gradients)
         )
@@ -133,29 +137,6 @@ def _spread_overflow(
         flags = context.all_reduce("SUM", own)
     factor = tf.where(tf.reduce_sum(flags) > 0, math.nan, 1.0)
     return [gradient * tf.cast(factor, gradient.dtype) for gradient in gradients]
-
-
-def _narrowed(
-    inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
-) -> dict[str, object]:
-    """Returns attributes that limit Keras 3's averaging and accumulator resets to `variables`."""
-
-    def reset() -> None:
-        for variable in variables:
-            total = unwrap(inner._accumulated_gradients[index_of(inner, variable)])
-            total.assign(tf.zeros_like(total))
-
-    attributes: dict[str, object] = {"_backend_reset_gradient_accumulators": reset}
-    if inner.use_ema:
-        averages = [
-            inner._model_variables_moving_average[index_of(inner, variable)]
-            for variable in variables
-        ]
-        attributes |= {
-            "_trainable_variables": variables,
-            "_model_variables_moving_average": averages,
-        }
-    return attributes
 
 
 def _clipping(inner: keras.optimizers.Optimizer, exchange: ReplicaExchange) -> dict[str, object]:

@@ -12,7 +12,9 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import may_merge_slices
+from tfdist._compat.models.graph import attach_mask, inputs_of, outputs_like
 from tfdist._compat.optimizers.nested import nested
+from tfdist._compat.updates import loss_scale, rescale
 from tfdist._compat.variables import first_copy, hide_batch_size, unwrap, variable_path
 from tfdist.cluster.notice import notice
 from tfdist.compatibility import Feature
@@ -20,9 +22,8 @@ from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut
-from tfdist.pipeline.layers.graph import attach_mask, inputs_of, outputs_like
-from tfdist.pipeline.layers.keras_versions import loss_of, loss_scale, rescale, update_metrics
 from tfdist.pipeline.layers.tracing import spec_of
+from tfdist.pipeline.layers.training import loss_of, update_metrics
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
 from tfdist.pipeline.schedule import FORWARD, Slot
 from tfdist.pipeline.stage_factors import StageFactors

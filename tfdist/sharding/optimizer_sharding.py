@@ -10,8 +10,9 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import (
     clips,
     is_elementwise,
@@ -19,6 +20,7 @@ from tfdist._compat.optimizers.capabilities import (
     is_lars,
     needs_all_gradients,
 )
+from tfdist._compat.optimizers.interception import merges_slices_itself
 from tfdist._compat.optimizers.nested import leaves, nested
 from tfdist._compat.optimizers.slots import check_slots
 from tfdist._compat.variables import (
@@ -130,12 +132,14 @@ class OptimizerSharding(PartitionedUpdater):
         return all(map(self._updates_rows, leaves(optimizer)))
 
     def _updates_rows(self, leaf: keras.optimizers.Optimizer) -> bool:
-        scales_velocity = is_lars(leaf) or (not KERAS_3 and isinstance(leaf, keras.optimizers.SGD))
+        is_sgd = isinstance(leaf, keras.optimizers.SGD)
+        scales_velocity = is_lars(leaf) or (is_sgd and keras_behavior().sgd_always_has_velocity)
         if scales_velocity and not leaf.momentum:
             # TensorFlow replaces a product with 0 by zeros of the full shape.
             return False
         if is_lars(leaf) or is_lamb(leaf):
-            return bool(KERAS_3) and not (self._runner.options.pipelined or self._has_residuals)
+            has_norms = keras_behavior().supports_norms_of_shards
+            return has_norms and not (self._runner.options.pipelined or self._has_residuals)
         return is_elementwise(leaf)
 
     def _assign_owners(self, variables: Sequence[tf.Variable], model: keras.Model | None) -> None:
@@ -190,7 +194,7 @@ class OptimizerSharding(PartitionedUpdater):
         """
         context = self._runner.context
         step = context.step
-        if not KERAS_3 or step is None:
+        if merges_slices_itself() or step is None:
             return False
         optimizer = getattr(step.model, "optimizer", None)
         if step.merges_slices and not any(map(is_lars, leaves(optimizer))):
@@ -198,7 +202,8 @@ class OptimizerSharding(PartitionedUpdater):
         return isinstance(context.copies(gradient)[0], tf.IndexedSlices)
 
     def can_clip_shards(self) -> bool:
-        if not KERAS_3 or self._group.in_local_step or self._runner.options.pipelined:
+        has_norms = keras_behavior().supports_norms_of_shards
+        if not has_norms or self._group.in_local_step or self._runner.options.pipelined:
             return False
         call = current_call()
         return call is not None and not self._has_residuals and self._can_split(call.model)
@@ -406,7 +411,7 @@ def _take(gradient: Gradient, rows: slice, all_rows: int) -> Gradient:
         indices = gradient.indices - rows.start
         count = rows.stop - rows.start
         segments = tf.where((indices >= 0) & (indices < count), indices, -1)  # -1 is dropped
-        if KERAS_3:  # whose optimizers square each slice
+        if not merges_slices_itself():  # an optimizer may square each slice
             kept = tf.where(segments >= 0)[:, 0]
             shape = tf.stack(
                 [tf.shape(hide_batch_size(tf.zeros([count, 0])))[0], *gradient.shape[1:]]

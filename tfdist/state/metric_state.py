@@ -5,7 +5,9 @@ from __future__ import annotations
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.metrics import metric_variables
 from tfdist._compat.variables import copies, total_of, unwrap
 from tfdist.comm.process_group import ProcessGroup
 
@@ -28,7 +30,7 @@ def restore_metrics(
     """
     values = _values(model)
     if state.shape != (group.size, len(values)):
-        if KERAS_3:
+        if not keras_behavior().builds_metrics_in_first_step:
             _restore_totals(_variables(model), state)
         return
     added = values if adds else np.zeros_like(values)
@@ -66,25 +68,10 @@ def _restore_totals(variables: list[tf.Variable], state: np.ndarray) -> None:
         offset += length * num_copies
 
 
-def metric_results(model: keras.Model) -> dict[str, float]:
-    """Returns the current results of the model's scalar metrics."""
-    if KERAS_3:
-        return {
-            name: float(value)
-            for name, value in model.get_metrics_result().items()
-            if np.ndim(value) == 0
-        }
-    return {metric.name: float(metric.result()) for metric in model.metrics}
-
-
 def _variables(model: keras.Model) -> list[tf.Variable]:
-    if KERAS_3:
-        variables = model.metrics_variables
-    else:
-        variables = [variable for metric in model.metrics for variable in metric.variables]
     return [
         variable
-        for variable in map(unwrap, variables)
+        for variable in map(unwrap, metric_variables(model))
         if variable.dtype.is_floating or variable.dtype.is_integer
     ]
 

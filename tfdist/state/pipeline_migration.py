@@ -16,18 +16,18 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import added_slots
-from tfdist._compat.variables import unwrap, variable_path
+from tfdist._compat.variables import saved_variables, unwrap, variable_like
 from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.placement import saved_by
 from tfdist.state.plain_clone import plain_clone_of
 from tfdist.state.training_state import (
-    saved_variables,
     VARIABLE_KEY,
     variables_of_optimizer,
     with_dtype,
@@ -88,7 +88,8 @@ def migrate_pipeline(checkpoint: Checkpoint, model: keras.Model) -> Checkpoint:
             arrays[f"v{index}"] = initial[key].numpy()
     if "last0" in saved:  # `EarlyStopping` has restored other weights.
         for index, weight in enumerate(model.weights):
-            saved_index = index if KERAS_3 else positions[id(weight)]
+            is_reordered = keras_behavior().orders_weights_by_trainable
+            saved_index = positions[id(weight)] if is_reordered else index
             arrays[f"last{index}"] = saved[f"last{saved_index}"]
     if group_of(model.distribute_strategy).rank == 0:
         _log.warning(
@@ -142,15 +143,7 @@ def _initial_state(
 
 def _uniquely_named(weight: tf.Variable, saved: np.ndarray) -> tf.Variable:
     value = tf.cast(with_dtype(saved, unwrap(weight)), weight.dtype)
-    name = f"{_PREFIX}{id(weight)}"
-    if not KERAS_3:
-        return tf.Variable(value, name=name)
-    with contextlib.ExitStack() as stack:
-        for scope in variable_path(weight).split("/"):  # Muon chooses the slots by it
-            stack.enter_context(keras.name_scope(scope))
-        variable = keras.Variable(value, dtype=weight.dtype, name=name)
-    variable.overwrite_with_gradient = weight.overwrite_with_gradient
-    return variable
+    return variable_like(weight, value, f"{_PREFIX}{id(weight)}")
 
 
 def _copy(optimizer: keras.optimizers.Optimizer) -> keras.optimizers.Optimizer:

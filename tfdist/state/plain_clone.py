@@ -10,9 +10,11 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, Protocol
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.models.layers import freezable_classes, freezable_variables
 from tfdist._compat.patches import Patch, patch
-from tfdist.state.training_state import saved_variables
+from tfdist._compat.variables import saved_variables
 
 
 class _Freezable(Protocol):
@@ -89,10 +91,7 @@ def patch_trainable(patch: Patch) -> None:
     if not KERAS_3:  # its `fit` sets the flags that the model was compiled with
         restore = keras.layers.Layer._set_trainable_state
         patch.set(keras.layers.Layer, "_set_trainable_state", set_trainable_state)
-    owners = [keras.layers.Layer]
-    if KERAS_3:
-        owners.append(keras.Variable)
-    for owner in owners:
+    for owner in freezable_classes():
         patch.set(owner, "__setattr__", _recording(owner.__setattr__))
 
 
@@ -103,7 +102,7 @@ def _recording(original: Callable[..., None]) -> Callable[..., None]:
         recorded = []
         if name == "trainable":
             for record in _records.values():
-                if not KERAS_3 or id(target) in record.flags:
+                if not keras_behavior().propagates_only_changes or id(target) in record.flags:
                     recorded.append(record.flags)
         changes = [(flags, _after_assignment(flags, target, bool(value))) for flags in recorded]
         original(target, name, value)
@@ -123,7 +122,7 @@ def _after_assignment(
     Keras 3 passes on only a value that changes.
     """
     updated = {key: flags.get(key, flag) for key, flag in _flags(target).items()}
-    if not KERAS_3 or not isinstance(target, keras.layers.Layer):
+    if not keras_behavior().propagates_only_changes or not isinstance(target, keras.layers.Layer):
         return dict.fromkeys(updated, value)
     if updated[id(target)] != value:
         updated[id(target)] = value
@@ -141,7 +140,7 @@ def _variables(model: keras.Model) -> PlainClone:
 def _freezable(target: _Freezable) -> list[_Freezable]:
     if not isinstance(target, keras.layers.Layer):
         return [target]
-    return [*target._flatten_layers(), *(target.variables if KERAS_3 else ())]
+    return [*target._flatten_layers(), *freezable_variables(target)]
 
 
 def _flags(target: _Freezable) -> dict[int, bool]:

@@ -9,7 +9,7 @@ import re
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
@@ -21,6 +21,7 @@ from tfdist._compat.variables import (
     name_and_shape,
     optimizer_variables,
     optimizers_of,
+    saved_variables,
     unwrap,
 )
 from tfdist.comm.process_group import ProcessGroup
@@ -357,12 +358,3 @@ def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> li
             model=type(model).__name__,
         )
     return [indices[key] for key in variable_keys(optimizer)]
-
-
-def saved_variables(model: keras.Model) -> list[keras.Variable]:
-    """Returns the variables of a model that a checkpoint holds, in its order."""
-    if not KERAS_3:
-        return list(model.weights)
-    metrics = {id(variable) for variable in model.metrics_variables}
-    # Unlike `weights`, `variables` includes the seeds of random layers.
-    return [variable for variable in model.variables if id(variable) not in metrics]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_features
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.capabilities import needs_all_gradients, scales_loss, sparsifies
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist.compatibility import Feature, Features
@@ -41,4 +42,4 @@ def pipeline_features(model: keras.Model) -> Features:
 
 def model_features(model: keras.Model) -> Features:
     """Returns the features of a model and its strategy, without the optimizer's."""
-    return {Feature.KERAS_2: not KERAS_3, **runner_of(model.distribute_strategy).features}
+    return {**keras_features(), **runner_of(model.distribute_strategy).features}

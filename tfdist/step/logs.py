@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step
+from tfdist._compat.models.losses import loss_tracker
 from tfdist._compat.variables import unwrap
 from tfdist.step.outputs import StepResults
 
@@ -50,7 +51,7 @@ def global_metrics(
         if isinstance(group, Mapping) and group.keys() <= results.keys():
             logs[name] = {inner: results[inner] for inner in group}
 
-    tracker: keras.metrics.Mean = getattr(call.model, "_loss_tracker", None) if KERAS_3 else None
+    tracker: keras.metrics.Mean = loss_tracker(call.model)
     is_default_tracker = tracker is not None and metrics.get(tracker.name) is tracker
     if (
         is_default_tracker

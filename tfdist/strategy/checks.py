@@ -9,7 +9,8 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_compiled_outside
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.locations import keras_distribution
 from tfdist.cluster.topology import Topology
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.adoption import is_horovod_optimizer
@@ -74,7 +75,7 @@ def warn_of_idle_replicas(batch_size: int | None, topology: Topology) -> None:
 
 def warn_of_keras_distribution() -> None:
     """Warns once if a `keras.distribution` is set, which only Keras on JAX follows."""
-    distribution = keras.distribution.distribution() if KERAS_3 else None
+    distribution = keras_distribution()
     if distribution is not None:
         _warn_of_distribution(type(distribution).__name__)
 

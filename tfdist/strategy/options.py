@@ -8,7 +8,7 @@ from typing import Concatenate, get_args, Literal, ParamSpec, TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.behavior import keras_features
 from tfdist.arguments import check_known, InputCheck
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.reducers.selection import ALGORITHMS
@@ -120,8 +120,8 @@ class Options(StepOptions):
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
             Feature.INPUT_SHARDING: self.shard_input,
             Feature.ELASTIC: backend.is_elastic,
-            # Testing `KERAS_3` makes tfdist choose a Keras package, so only elastic jobs do it.
-            Feature.KERAS_2: backend.is_elastic and not KERAS_3,
+            # Asking makes tfdist choose a Keras package, so only elastic jobs do it.
+            **(keras_features() if backend.is_elastic else {}),
             Feature.PIPELINE: self.pipelined or None,
             Feature.PIPELINE_OVER_RANKS: self.pipelined > 1 and self.pipelined,
             Feature.NATIVE_ALL_REDUCE: self.algorithm == "engine",

@@ -8,8 +8,9 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist._compat.behavior import keras_features
 from tfdist._compat.calls import Call, current_call, is_running, is_trained_on
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import all_variables, finalize_layers, first_copy, unwrap
 from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
@@ -72,7 +73,7 @@ class Preflight:
         if Feature.SHARDING in self._runner.features:
             optimizer = getattr(call.model, "optimizer", None)
             check_compatible(
-                {Feature.SHARDING: True, Feature.KERAS_2: not KERAS_3},
+                {Feature.SHARDING: True, **keras_features()},
                 optimizer_features(optimizer),
             )
         for component in self._runner.components:

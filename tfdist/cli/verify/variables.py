@@ -10,7 +10,8 @@ from collections.abc import Mapping
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.locations import legacy_optimizer_classes
 from tfdist._compat.optimizers.nested import inside
 from tfdist._compat.patches import Patch
 from tfdist._compat.variables import name_and_shape, optimizer_variables, unwrap, variable_path
@@ -41,9 +42,9 @@ class Variables:
         intercept(patch, keras.layers.Layer, "add_weight", self._add_weight)
         intercept(patch, keras.optimizers.Optimizer, "__init__", self._create_optimizer)
         intercept(patch, keras.optimizers.Optimizer, "add_variable_from_reference", self._add_slot)
-        if not KERAS_3:
-            intercept(patch, keras.optimizers.legacy.Optimizer, "__init__", self._create_optimizer)
-            intercept(patch, keras.optimizers.legacy.Optimizer, "add_slot", self._add_slot)
+        for legacy in legacy_optimizer_classes():
+            intercept(patch, legacy, "__init__", self._create_optimizer)
+            intercept(patch, legacy, "add_slot", self._add_slot)
 
     @property
     def optimizers(self) -> list[keras.optimizers.Optimizer]:

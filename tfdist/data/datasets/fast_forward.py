@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
-from tfdist._compat.keras_version import KERAS_3
+from tfdist._compat.inputs import has_unread_iterator_after, has_unread_iterator_before
 from tfdist.cluster.notice import notice
 from tfdist.data.datasets.chain import sources
 from tfdist.data.datasets.dataset import RankDataset
@@ -78,16 +78,12 @@ def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -
 
 
 def _replay_validation(data: RankDataset, steps: int | None) -> None:
-    """Replays one validation.
-
-    Keras 2 creates an unread iterator before a full pass. Keras 3 creates one after it, if the
-    length is known.
-    """
+    """Replays one validation, including the iterators that Keras creates and never reads."""
     length = int(data.cardinality)
-    if not KERAS_3 and steps in (None, length):
+    if has_unread_iterator_before(length, steps):
         iter(data)
     _replay_pass(data, steps)
-    if KERAS_3 and 0 < length <= (steps or length):
+    if has_unread_iterator_after(length, steps):
         iter(data)
 
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.inputs import count_batches, py_dataset_class
+from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import slice_batch
 from tfdist.data.causes import Unsplit
@@ -78,16 +79,11 @@ class OwnBatches:
 
 
 def _has_hooks(dataset: keras.utils.PyDataset) -> bool:
-    base = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
+    base = py_dataset_class()
     names = ("on_epoch_begin", "on_epoch_end")
     return any(
         getattr(type(dataset), name, None) is not getattr(base, name, None) for name in names
     )
-
-
-def count_batches(dataset: keras.utils.PyDataset) -> int | None:
-    """Returns the length of a `PyDataset` or of Keras 2's `Sequence`; None if it is endless."""
-    return dataset.num_batches if KERAS_3 else len(dataset)
 
 
 def _without_rows(part: tf.Tensor) -> object:

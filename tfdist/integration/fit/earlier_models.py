@@ -5,8 +5,9 @@ from __future__ import annotations
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import is_compiled_outside
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import UnsupportedError
@@ -40,7 +41,7 @@ def adopt_earlier_layers(model: keras.Model) -> None:
     Keras 2 refuses such a model in `compile`, and says what to do.
     """
     strategy = model.distribute_strategy
-    if not KERAS_3 or not is_ours(strategy):
+    if not keras_behavior().compiles_foreign_weights or not is_ours(strategy):
         return
     foreign = [weight for weight in model.trainable_weights if _strategy_of(weight) is not strategy]
     if not foreign and model._distribute_strategy is not None:

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.models.resuming import resume_position, set_resume_position
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, StandbySaver
@@ -135,15 +136,6 @@ class _ResumeFromChief(keras.callbacks.Callback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         strategy = self.model.distribute_strategy
-        if KERAS_3:
-            local_epoch = np.array([self.model._initial_epoch or 0])
-            epoch = int(group_of(strategy).all_gather_stacked(local_epoch)[0, 0])
-            self.model._initial_epoch = epoch or None
-        else:
-            state = self.model._training_state
-            position = [state._ckpt_saved_epoch, state._ckpt_saved_batch]
-            local_position = np.array([int(number) for number in position])
-            numbers = group_of(strategy).all_gather_stacked(local_position)[0]
-            for variable, number in zip(position, numbers, strict=True):
-                variable.assign(number)
+        positions = group_of(strategy).all_gather_stacked(np.array(resume_position(self.model)))
+        set_resume_position(self.model, positions[0])
         strategy.broadcast(self.model)

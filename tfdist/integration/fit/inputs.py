@@ -10,8 +10,10 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import current_call, is_trained_on
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.inputs import count_batches, py_dataset_class, worker_arguments
+from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import check_input
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours, ProcessGroup
@@ -20,13 +22,13 @@ from tfdist.data.first_batch import compare_first_batch
 from tfdist.data.grain_batches import GrainBatches, read_grain
 from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.data.split.loader import OwnLoader
-from tfdist.data.split.py_dataset import count_batches, OwnBatches
+from tfdist.data.split.py_dataset import OwnBatches
 from tfdist.data.split.sources import check_order, check_reads_all, splitting_call, splitting_python
 from tfdist.data.torch_loaders import TorchInput
 from tfdist.step.runner import runner_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does
-_PyDataset: Any = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
+_PyDataset: Any = py_dataset_class()
 
 
 def with_local_shards(
@@ -62,7 +64,7 @@ def with_local_shards(
         return arguments
     if isinstance(x, _PyDataset):
         return arguments | {"x": ShardedPyDataset(x, runner.group.world)}
-    batches = read_grain(x) if KERAS_3 else None
+    batches = read_grain(x) if keras_behavior().reads_grain else None
     if batches is None:
         return arguments
     return arguments | {"x": _dataset(batches, runner.group.world), "shuffle": False}
@@ -112,9 +114,7 @@ class _WrappedPyDataset(_PyDataset):
     """Has the length, the workers and the hooks of a user's dataset."""
 
     def __init__(self, dataset: keras.utils.PyDataset, batches_per_worker: int = 0) -> None:
-        if KERAS_3:
-            queue_size = max(dataset.max_queue_size, dataset.workers * batches_per_worker)
-            super().__init__(dataset.workers, dataset.use_multiprocessing, queue_size)
+        super().__init__(**worker_arguments(dataset, batches_per_worker))
         self._original = dataset
 
     def __len__(self) -> int:
@@ -162,8 +162,8 @@ class SplitPyDataset(_WrappedPyDataset):
         self._batches.run_hook(self._original.on_epoch_begin, begins_pass=True)
 
     def on_epoch_end(self) -> None:
-        # Keras 2 has no other hook.
-        self._batches.run_hook(self._original.on_epoch_end, begins_pass=not KERAS_3)
+        is_only_hook = not keras_behavior().calls_on_epoch_begin
+        self._batches.run_hook(self._original.on_epoch_end, begins_pass=is_only_hook)
 
 
 class ShardedPyDataset(_WrappedPyDataset):

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist.data.grain_batches import read_grain
 from tfdist.errors import UsageError
 from tfdist.integration.fit.ramped_input import array_batch_size
@@ -119,11 +119,6 @@ def skip_to(position: TrainingPosition) -> None:
     iterator = running_fit().epochs.iterator
     for _ in range(position.read):
         next(iterator)
-
-
-def clear_resume_epoch(model: keras.Model) -> None:
-    """Makes the next `fit` start at its own `initial_epoch`."""
-    setattr(model, "_initial_epoch" if KERAS_3 else "_training_state", None)
 
 
 def _batch_size(x: Any, requested: int | None, steps: int | None) -> int | None:

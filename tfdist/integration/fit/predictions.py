@@ -4,7 +4,7 @@ import functools
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import KERAS_3, keras_module
+from tfdist._compat.locations import trainer_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
 
@@ -19,7 +19,7 @@ from tfdist.comm.process_group import is_ours
 )
 def patch_predictions(patch: Patch) -> None:
     """Replaces Keras's concatenation by an all-gather."""
-    module = keras_module("src.backend.tensorflow.trainer" if KERAS_3 else "src.engine.training")
+    module = trainer_module()
     original = module._multi_worker_concat
 
     @functools.wraps(original)

@@ -6,7 +6,9 @@ import functools
 import logging
 import os
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.calls import creation_strategy
+from tfdist._compat.keras_version import keras
 from tfdist.cluster.launch import is_child_of_rank, read_launch
 from tfdist.comm.process_group import is_ours
 from tfdist.errors import LaunchError
@@ -47,7 +49,8 @@ def _is_shared(model: keras.Model) -> bool:
 
     On Keras 2, Horovod's optimizer all-reduces by itself.
     """
-    strategy = getattr(model, "_distribute_strategy" if KERAS_3 else "_distribution_strategy", None)
+    strategy = creation_strategy(model)
     if strategy is None:
-        return not KERAS_3 and is_horovod_optimizer(getattr(model, "optimizer", None))
+        has_horovod = is_horovod_optimizer(getattr(model, "optimizer", None))
+        return has_horovod and keras_behavior().works_with_horovod_optimizer
     return is_ours(strategy) or bool(strategy.extended._in_multi_worker_mode())

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 
 from tfdist import per_replica
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.losses import is_scaled_later
 from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist.graph.user_code import is_keras_module
 from tfdist.integration.losses.scaling import loss_state, relative_weight
@@ -109,7 +110,7 @@ def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
         with per_replica.paused(), _filtered(arguments.filtered):
             result = distributed(self, *arguments.args, **arguments.kwargs)
         if isinstance(result, tf.Tensor):
-            if step_context().averages or _is_scaled_later(self):
+            if step_context().averages or is_scaled_later(_reduction(self)):
                 per_replica.label_mean(result)
             else:
                 per_replica.label_sum(result)
@@ -128,18 +129,13 @@ def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
         loss_state.filtered = None
 
 
-def _is_scaled_later(loss: keras.losses.Loss) -> bool:
-    """Returns whether Keras 2 divides this loss by the number of replicas after the call."""
-    return not KERAS_3 and _reduction(loss) in ("auto", "sum_over_batch_size")
-
-
 def _reduction(loss: keras.losses.Loss) -> str:
     return str(getattr(loss, "reduction", None)).lower()
 
 
 def _contribution(loss: keras.losses.Loss, result: tf.Tensor) -> tf.Tensor:
     """Returns a replica's part of a loss that all replicas have computed on the global batch."""
-    if step_context().averages or _is_scaled_later(loss):
+    if step_context().averages or is_scaled_later(_reduction(loss)):
         return result
     return result * tf.cast(step_context().batch_share(), result.dtype)
 

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.layers import variable_behind
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.variable_info import SubstituteInfo
 from tfdist._compat.variables import unwrap
 from tfdist.attached import Field, Record
 
@@ -105,10 +105,7 @@ def weight_of(layer: keras.layers.Layer) -> tf.Variable:
     else:
         names = ("_kernel", "kernel")
     weight = next((vars(layer)[name] for name in names if vars(layer).get(name) is not None), None)
-    if not KERAS_3:
-        return SubstituteInfo.variable.get(weight, weight)  # a pipeline substitutes tensors
-    # `value` would be a copy in half precision within a call.
-    return getattr(weight, "_value", None)
+    return variable_behind(weight)
 
 
 def take_uses(layer: keras.layers.Layer) -> list[list[Use]]:

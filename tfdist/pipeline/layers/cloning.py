@@ -9,7 +9,8 @@ from contextlib import AbstractContextManager
 import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.layers import tracked_sublayers
 from tfdist._compat.variables import copies, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.custom_objects import registering_custom_objects
@@ -65,7 +66,7 @@ def _tie(
     """Points a clone's attributes to the clones of earlier layers, such as a tied embedding."""
     for name, value in vars(layer).items():
         if id(value) in clones and value.trainable_weights:
-            tracked = cloned._layers if KERAS_3 else cloned._self_tracked_trackables
+            tracked = tracked_sublayers(cloned)
             tracked[:] = [
                 clones[id(value)] if sublayer is vars(cloned).get(name) else sublayer
                 for sublayer in tracked

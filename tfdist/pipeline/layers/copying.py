@@ -14,18 +14,20 @@ from collections.abc import Iterator, Mapping
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.layers import (
+    copy_keras_settings,
+    own_variables,
+    state_classes,
+    weight_losses,
+)
 from tfdist._compat.variables import copies, finalize_layers, first_copy, unwrap, variable_path
 from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.cloning import clone, Placement, refuse_sharing, sublayers
 from tfdist.pipeline.layers.graph import graph_of
 from tfdist.state.plain_clone import recording_trainable
 
-_STATE = (
-    keras.layers.Layer,
-    tf.Variable,
-    *((keras.Variable, keras.random.SeedGenerator) if KERAS_3 else ()),
-)
+_STATE = state_classes()
 # What all layers have and users may change, under the names of Keras 3 and Keras 2.
 _SETTINGS = {
     "_trainable",
@@ -124,28 +126,21 @@ def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Lay
 
 
 def _match_losses(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
-    """Makes sure that a Keras 2 layer and its copy have equally many weight losses.
+    """Makes sure that a layer and its copy have equally many weight losses.
 
-    Keras 2 stores regularizers and `add_loss` arguments as functions that are bound to the
-    original's weights, so they cannot be transferred.
+    These are bound to the original's weights, so they cannot be transferred.
     """
-    if KERAS_3:
-        return
+    losses = weight_losses(layer)
+    copied = weight_losses(copy)
     # A regularizer that was set after `build` is in the config, but has no effect.
-    if not layer._callable_losses:
-        copy._callable_losses.clear()
-    if len(layer._callable_losses) != len(copy._callable_losses):
-        raise _not_copied(
-            layer,
-            f"has {len(layer._callable_losses)} losses of weights, and its copy "
-            f"{len(copy._callable_losses)}",
-        )
+    if not losses:
+        copied.clear()
+    if len(losses) != len(copied):
+        raise _not_copied(layer, f"has {len(losses)} losses of weights, and its copy {len(copied)}")
 
 
 def _match_variable(variable: tf.Variable, other: tf.Variable) -> None:
-    if KERAS_3 and isinstance(variable, keras.Variable):
-        for name in ("trainable", "regularizer", "constraint", "overwrite_with_gradient"):
-            setattr(other, name, getattr(variable, name))
+    copy_keras_settings(variable, other)
     original = first_copy(unwrap(variable))
     for component in copies(unwrap(other)):
         # Keras 2's variables of mixed precision wrap TensorFlow's.
@@ -213,33 +208,21 @@ def _variable_pairs(
     layer: keras.layers.Layer, copy: keras.layers.Layer
 ) -> list[tuple[tf.Variable, tf.Variable]]:
     """Returns the variables of a layer, without those of its sublayers, each with its copy."""
-    both = [_own_variables(owner) for owner in (layer, copy)]
+    both = [_sorted_variables(owner) for owner in (layer, copy)]
     kinds = [[_describe(variable) for variable in variables] for variables in both]
     if kinds[0] != kinds[1]:
         raise _not_copied(layer, f"has the weights {kinds[0]}, and its copy {kinds[1]}")
     return list(zip(*both, strict=True))
 
 
-def _own_variables(layer: keras.layers.Layer) -> list[tf.Variable]:
+def _sorted_variables(layer: keras.layers.Layer) -> list[tf.Variable]:
     """Returns a layer's own variables, sorted by the attributes that hold them.
 
     Quantization changes the order in which Keras lists them.
     """
-    if KERAS_3:
-        variables = [
-            *layer._trainable_variables,
-            *layer._non_trainable_variables,
-            *(generator.state for generator in layer._seed_generators),
-        ]
-    else:  # it lists lookup tables too
-        variables = [
-            variable
-            for variable in (*layer._trainable_weights, *layer._non_trainable_weights)
-            if isinstance(variable, tf.Variable)
-        ]
     names = {id(value): name for name, value in sorted(vars(layer).items())}
     return sorted(
-        {id(variable): variable for variable in variables}.values(),
+        {id(variable): variable for variable in own_variables(layer)}.values(),
         key=lambda variable: names.get(id(variable), ""),
     )
 

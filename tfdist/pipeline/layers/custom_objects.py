@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
+from tfdist._compat.models.layers import stored_by_name
 from tfdist.graph.user_code import is_library_module
 
 
@@ -82,8 +82,4 @@ def _alias(
         return function(*args, **kwargs)
 
     alias.__name__ = name
-    if not KERAS_3 and isinstance(layer, keras.layers.Lambda):
-        # Keras 2's `Lambda` stores the bytecode of a plain function, but the name of any other
-        # callable, so wrap the alias in a `partial`.
-        return functools.update_wrapper(functools.partial(alias), alias)
-    return alias
+    return stored_by_name(layer, alias)

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.keras_version import keras, keras_module
+from tfdist._compat.models.graph import (
+    enter_model,
+    functional_of,
+    has_autocast_scope,
+    layer_of,
+    Node,
+    run_node,
+    symbolic_arguments,
+    symbolic_inputs,
+)
 from tfdist.errors import UnsupportedError
 from tfdist.graph.user_code import is_keras_module
 
@@ -48,7 +58,7 @@ class Graph(NamedTuple):
 
 def has_graph(model: keras.layers.Layer) -> bool:
     """Returns whether it is a Functional model, or a Sequential one with known inputs."""
-    return isinstance(model, keras.Model) and _functional(model) is not None
+    return isinstance(model, keras.Model) and functional_of(model) is not None
 
 
 def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
@@ -63,23 +73,21 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
         )
         raise UnsupportedError(message, model=type(model).__name__)
     inputs, outputs = model_ends(model)
-    by_depth = _functional(model)._nodes_by_depth
+    by_depth = functional_of(model)._nodes_by_depth
     edges = {id(tensor): Edge(tensor) for tensor in inputs}
     calls = []
     first = list(edges.values())
     for node in (node for depth in sorted(by_depth, reverse=True) for node in by_depth[depth]):
-        layer = node.operation if KERAS_3 else node.layer
+        layer = layer_of(node)
         symbolic = tf.nest.flatten(node.outputs)
         if isinstance(layer, keras.layers.InputLayer):
             continue
-        taken = [
-            edges[id(tensor)] for tensor in (node.input_tensors if KERAS_3 else node.keras_inputs)
-        ]
+        taken = [edges[id(tensor)] for tensor in symbolic_inputs(node)]
         if inline and _can_inline(layer, node):
             inner = graph_of(layer, inline=True)
             head = inner.calls[0]
             made = inner.outputs
-            run = functools.partial(_enter, layer, node, inner)
+            run = functools.partial(_enter, node, inner)
             calls.append(
                 LayerCall(head.layer, taken, [*inner.inputs, *head.outputs], run, layer.name)
             )
@@ -87,10 +95,10 @@ def graph_of(model: keras.Model, *, inline: bool = False) -> Graph:
         else:
             made = list(map(Edge, symbolic))
             calls.append(
-                LayerCall(layer, taken, made, functools.partial(_run, layer, node), layer.name)
+                LayerCall(layer, taken, made, functools.partial(run_node, node), layer.name)
             )
         edges.update(zip(map(id, symbolic), made, strict=True))
-    if KERAS_3 and model.compute_dtype != model.variable_dtype:
+    if has_autocast_scope(model):
         calls = [
             call._replace(run=functools.partial(_autocast, model.compute_dtype, call))
             for call in calls
@@ -110,69 +118,20 @@ def _autocast(
         return call.run(tensors, training)
 
 
-def _arguments(
-    node: keras.src.ops.node.Node, tensors: list[tf.Tensor]
-) -> tuple[Sequence[object], dict[str, object]]:
-    if KERAS_3:
-        return node.arguments.fill_in(dict(zip(map(id, node.input_tensors), tensors, strict=True)))
-    return node.map_arguments(
-        {
-            key: [tensor] * len(tensors)
-            for key, tensor in zip(node.flat_input_ids, tensors, strict=True)
-        }
-    )
-
-
-def _run(
-    layer: keras.layers.Layer,
-    node: keras.src.ops.node.Node,
-    tensors: list[tf.Tensor],
-    training: bool | None,
-) -> list[tf.Tensor]:
-    args, kwargs = _arguments(node, tensors)
-    # Until Keras 3.15, a model's `training` overrides that of the call.
-    with_mode = None
-    if KERAS_3:
-        with_mode = getattr(keras_module("src.models.functional"), "operation_fn", None)
-    call = with_mode(layer, training=training) if with_mode else layer
-    return list((keras.tree if KERAS_3 else tf.nest).flatten(call(*args, **kwargs)))
-
-
 def _enter(
-    model: keras.Model,
-    node: keras.src.ops.node.Node,
-    graph: Graph,
-    tensors: list[tf.Tensor],
-    training: bool | None,
+    node: Node, graph: Graph, tensors: list[tf.Tensor], training: bool | None
 ) -> list[tf.Tensor]:
     """Converts inputs as a nested model's call does, and runs its first layer.
 
     Returns the results of both.
     """
-    (x,), kwargs = _arguments(node, tensors)
-    masks = tf.nest.flatten(kwargs.get("mask"))
-    if KERAS_3 and kwargs.get("mask") is None:
-        masks = list(map(mask_of, tf.nest.flatten(x)))
-    if KERAS_3 and model._convert_input_args:
-        x = tf.nest.map_structure(
-            lambda value: model.dtype_policy.convert_input(
-                value, model.autocast, model.input_dtype
-            ),
-            x,
-        )
-    inputs = inputs_of(model, x)
-    for tensor, mask in zip(inputs, masks, strict=False):
-        if mask is not None:
-            attach_mask(tensor, mask)
-    return [
-        *inputs,
-        *graph.calls[0].run(
-            [inputs[graph.inputs.index(edge)] for edge in graph.calls[0].inputs], training
-        ),
-    ]
+    inputs = enter_model(node, tensors)
+    first = graph.calls[0]
+    taken = [inputs[graph.inputs.index(edge)] for edge in first.inputs]
+    return [*inputs, *first.run(taken, training)]
 
 
-def _can_inline(model: keras.layers.Layer, node: keras.src.ops.node.Node) -> bool:
+def _can_inline(model: keras.layers.Layer, node: Node) -> bool:
     """Returns whether a call of a nested model does nothing but run its layers."""
     if not has_graph(model) or any(
         getattr(model, name, None)
@@ -180,8 +139,7 @@ def _can_inline(model: keras.layers.Layer, node: keras.src.ops.node.Node) -> boo
     ):
         return False
 
-    args = node.arguments.args if KERAS_3 else node.call_args
-    kwargs = node.arguments.kwargs if KERAS_3 else node.call_kwargs
+    args, kwargs = symbolic_arguments(node)
     layers = [call.layer for call in graph_of(model).calls]
     return (
         bool(layers)
@@ -211,51 +169,12 @@ def ids_of(layers: Iterable[keras.layers.Layer], kind: str) -> set[int]:
     return {id(variable) for layer in layers for variable in getattr(layer, kind, ())}
 
 
-def mask_of(tensor: tf.Tensor) -> tf.Tensor | None:
-    """Returns a tensor's mask, a Python attribute that does not cross traced functions."""
-    return getattr(tensor, "_keras_mask", None)
-
-
-def attach_mask(tensor: tf.Tensor, mask: tf.Tensor) -> None:
-    """Lets the layers that are called with a tensor find a mask."""
-    tensor._keras_mask = mask
-
-
 def model_ends(model: keras.Model) -> tuple[list[keras.KerasTensor], list[keras.KerasTensor]]:
     """Returns a model's symbolic inputs and outputs."""
-    functional = _functional(model)
+    functional = functional_of(model)
     return list(tf.nest.flatten(functional.inputs)), list(tf.nest.flatten(functional.outputs))
 
 
 def output_names(model: keras.Model) -> list[str]:
     """Returns the names of a model's outputs, by which losses and metrics may be given."""
-    return list(_functional(model).output_names)
-
-
-def inputs_of(model: keras.Model, x: object) -> list[tf.Tensor]:
-    """Returns a batch's inputs in `model_ends` order, with the model's dtypes and ranks."""
-    functional = _functional(model)
-    if KERAS_3:
-        return list(tf.nest.flatten(functional._standardize_inputs(x)))
-    flat = functional._flatten_to_reference_inputs(x)
-    return [
-        functional._conform_to_reference_input(t, ref_input=r)
-        for t, r in zip(flat, functional.inputs, strict=True)
-    ]
-
-
-def outputs_like(model: keras.Model, outputs: list[tf.Tensor]) -> object:
-    """Outputs, in the order of `model_ends`, in the structure that a model's call gives."""
-    functional = _functional(model)
-    return tf.nest.pack_sequence_as(
-        functional._outputs_struct if KERAS_3 else functional._nested_outputs, outputs
-    )
-
-
-def _functional(model: keras.Model) -> keras.Model:
-    functional = model
-    if KERAS_3 and isinstance(model, keras.Sequential):
-        functional = getattr(model, "_functional", None)
-    if hasattr(functional, "_nodes_by_depth") and getattr(functional, "inputs", None):
-        return functional
-    return None
+    return list(functional_of(model).output_names)

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
+from tfdist._compat.models.calling import call_context, call_with_weights, LayerLoss
+from tfdist._compat.models.layers import own_weights
 from tfdist.pipeline.layers.graph import Graph, ids_of
 
 
@@ -42,21 +44,20 @@ class LayerGroup(keras.layers.Layer):
 
     def call(self, inputs: list[tf.Tensor], training: bool | None = None) -> list[tf.Tensor]:
         tensors = dict(zip(self._graph.inputs, tf.nest.flatten(inputs), strict=True))
-        # `stateless_call` opens no call context, so a layer's second call would clear the losses of
-        # its first. Open one here.
-        if KERAS_3:
-            self._get_call_context().training = training
-        try:
+        with call_context(self, training):
             for call in self._graph.calls:
                 outputs = call.run([tensors[edge] for edge in call.inputs], training)
                 tensors.update(zip(call.outputs, outputs, strict=False))
-        finally:
-            if KERAS_3:
-                self._maybe_reset_call_context()
         return [tensors[edge] for edge in self._graph.outputs]
 
     # `do_not_convert` would turn AutoGraph off for the layers too.
     vars(call)["autograph_info__"] = None
+
+    def call_with_weights(
+        self, inputs: list[tf.Tensor], weights: list[tf.Tensor]
+    ) -> tuple[list[tf.Tensor], list[LayerLoss]]:
+        """Returns the training outputs and losses, with `weights` as the trainable variables."""
+        return call_with_weights(self, inputs, weights, self.regularized)
 
     def compute_mask(self, inputs: object, mask: object = None) -> None:
         """Leaves the masks that the layers have attached."""
@@ -78,8 +79,8 @@ def state_of(top: keras.layers.Layer) -> list[tf.Variable]:
     state = []
     for layer in top._flatten_layers():
         if not getattr(layer, "quantization_mode", None):
-            frozen = ids_of([layer], "_trainable_variables" if KERAS_3 else "_trainable_weights")
-            others = layer._non_trainable_variables if KERAS_3 else layer._non_trainable_weights
+            trainable, others = own_weights(layer)
+            frozen = set(map(id, trainable))
             state += [
                 variable
                 for variable in others

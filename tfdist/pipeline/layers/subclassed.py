@@ -11,9 +11,10 @@ from typing import NoReturn
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.graph import attach_mask, mask_of
 from tfdist._compat.variables import variable_path
 from tfdist.errors import UnsupportedError
-from tfdist.pipeline.layers.graph import attach_mask, ids_of, mask_of
+from tfdist.pipeline.layers.graph import ids_of
 from tfdist.pipeline.layers.tracing import trace
 
 

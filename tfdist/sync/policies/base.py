@@ -11,8 +11,9 @@ from concurrent.futures import Future
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import copies, first_copy, total_of, unwrap
 from tfdist.cluster.notice import notice
 from tfdist.comm.named_subgroup import all_ranks, NamedSubgroup
@@ -348,7 +349,7 @@ def _forget_shared_trace(model: keras.Model) -> None:
 
     Keras 2 and pipelines use one trace for both `fit` and `train_on_batch`.
     """
-    if not KERAS_3 or pipeline_features(model):
+    if keras_behavior().shares_train_function or pipeline_features(model):
         model.train_function = None
         # Batches that an error has left in flight would keep the trace.
         if hasattr(model, "tfdist_discard"):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.optimizers.slots import index_of
 from tfdist._compat.variables import first_copy, unwrap
@@ -40,7 +41,7 @@ def update_ema(model: keras.Model, partition: ModelPartition) -> None:
 
             # Keras 3 recognizes the first update of the averages by the step count, which each
             # client resets. They start at zero, so test for that instead.
-            is_first = KERAS_3 and not any(
+            is_first = keras_behavior().ema_starts_at_zero and not any(
                 tf.math.count_nonzero(first_copy(average)) for average, _ in pairs
             )
             momentum = 0.0 if is_first else optimizer.ema_momentum
