@@ -7,12 +7,14 @@ imported. So the registry gets a placeholder for each, at once if Keras is impor
 otherwise as soon as it is. The real class replaces its placeholder.
 """
 
+import contextlib
+import functools
 import importlib
-import importlib.abc
-import importlib.machinery
 import sys
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+
+import wrapt
 
 SERIALIZABLE = {
     **dict.fromkeys(
@@ -23,7 +25,6 @@ SERIALIZABLE = {
     "PipelineModel": "tfdist.pipeline",
 }
 _REGISTRIES = ("keras.src.saving.object_registration", "tf_keras.src.saving.object_registration")
-_actions: dict[str, Callable[[types.ModuleType], None]] = {}  # process-wide, as imports are
 
 
 def register_lazily() -> None:
@@ -33,15 +34,23 @@ def register_lazily() -> None:
 
 
 def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
-    """Calls `action` with a module, now or when it is imported.
+    """Calls `action` with a module, now or when it is first imported."""
+    module = sys.modules.get(name)
+    if module is not None:
+        action(module)
+        return
+    # wrapt 1.14, which TensorFlow 2.15 requires, raises for a module that it has seen and that was
+    # since removed from `sys.modules`.
+    with contextlib.suppress(KeyError):
+        wrapt.register_post_import_hook(functools.partial(_on_import, action), name)
 
-    It replaces an earlier action for that module.
-    """
-    if not _actions:
-        sys.meta_path.insert(0, _Finder())
-    _actions[name] = action
-    if sys.modules.get(name) is not None:
-        action(sys.modules[name])
+
+def _on_import(action: Callable[[types.ModuleType], None], module: types.ModuleType) -> None:
+    # wrapt 1.14 leaves its own loader in the module, which cannot read a package's data files.
+    spec = module.__spec__
+    if spec is not None and type(spec.loader).__module__ == "wrapt.importer":
+        module.__loader__ = spec.loader = vars(spec.loader)["loader"]
+    action(module)
 
 
 class _Placeholder:
@@ -56,35 +65,3 @@ class _Placeholder:
 def _add_placeholders(registry: types.ModuleType) -> None:
     for name in SERIALIZABLE:
         registry.get_custom_objects().setdefault(f"tfdist>{name}", type(name, (_Placeholder,), {}))
-
-
-class _Finder(importlib.abc.MetaPathFinder):
-    """A finder that wraps a module's loader, since Python has no hook for after an import."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        if fullname not in _actions:
-            return None
-        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        for finder in later:
-            if not hasattr(finder, "find_spec"):
-                continue
-            spec = finder.find_spec(fullname, path, target)
-            if spec is not None:
-                if spec.loader is not None:
-                    spec.loader = _Loader(spec, spec.loader)
-                return spec
-        return None
-
-
-class _Loader(importlib.abc.Loader):
-    def __init__(self, spec: importlib.machinery.ModuleSpec, loader: importlib.abc.Loader) -> None:
-        self._spec = spec
-        self._loader = loader
-
-    def exec_module(self, module: types.ModuleType) -> None:
-        # Tracebacks and `inspect` ask the loader for the source.
-        module.__loader__ = self._spec.loader = self._loader
-        self._loader.exec_module(module)
-        _actions[self._spec.name](module)
