@@ -12,6 +12,7 @@ class TfdistError(Exception):
         **received: The values at fault, which are appended to the message.
 
     Attributes:
+        description: The message without these values.
         received: These values, by name.
 
     Example:
@@ -25,6 +26,7 @@ class TfdistError(Exception):
     def __init__(self, message: str = "", /, **received: object) -> None:
         facts = ", ".join(f"{name}={value!r}" for name, value in received.items())
         super().__init__(f"{message} Received: {facts}." if received else message)
+        self.description = message
         self.received = received
 
 

@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.support.cli.events import report
 from tfdist.cli.follow import _failure_summary
-from tfdist.cli.output import encode_exception, encode_failure, Output, summarize
+from tfdist.cli.output import Output, Report, summarize
+from tfdist.cluster.events import Event, Kind, MARKER
 
 BOX = (
     "-" * 74
@@ -54,30 +56,48 @@ def test_the_launchers_messages_are_recorded():
 
 @pytest.mark.parametrize("launcher", ["mpirun", "horovodrun"])
 def test_failure_reports_survive_any_chunking(launcher):
-    report = encode_failure(1, "b", 1, ["Traceback:", "ValueError: no", ""]).decode()
+    tail = ["Traceback:", f'ValueError: "nö"\r{MARKER}']
+    lines = report(Kind.FAILED, 1, "b", tail, code=1)
     if launcher == "horovodrun":
-        report = "".join(f"[1]<stderr>:{line}\n" for line in report.splitlines())
-    for cut in range(1, len(report)):
-        text, output = shown(launcher, report[:cut], report[cut:])
+        lines = "".join(f"[1]<stderr>:{line}\n" for line in lines.splitlines())
+    for cut in range(1, len(lines)):
+        text, output = shown(launcher, lines[:cut], lines[cut:])
         assert text == ""
-        assert output.failures == {1: ["b ended with code 1", "Traceback:", "ValueError: no"]}
+        assert output.failures == {1: Report("b", 1, tail)}
 
 
 def test_a_failure_within_a_line_of_rank_0():
-    text, output = shown("mpirun", "Epoch 1 ", encode_failure(1, "b", -9, []).decode())
+    text, output = shown("mpirun", "Epoch 1 ", report(Kind.FAILED, 1, "b", [], code=-9))
     assert text == "Epoch 1 "
-    assert output.failures == {1: ["b was killed by SIGKILL"]}
+    assert output.failures == {1: Report("b", -9)}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        Event(Kind.STARTED, pid=-1, host="b", address="b").encode(),
+        Event(Kind.STARTED, pid=7, host="b", address="-v").encode(),
+        Event(Kind.STARTED, pid="7", host="b", address="b").encode(),
+        Event(Kind.OUTPUT, text="of no report").encode(),
+        f'{MARKER}{{"kind": "sta\n',
+        f'{MARKER}{{"kind": "unknown"}}\n',
+        f"{MARKER}7\n",
+    ],
+)
+def test_an_invalid_event_is_dropped(line):
+    text, output = shown("mpirun", line, "next\n")
+    assert (text, output.started, output.failures) == ("next\n", {}, {})
 
 
 def test_identical_failures_are_reported_once():
     failures = {
-        0: ["a ended with code 1"],
-        1: ["b ended with code 1", "Traceback", "ValueError: no", "a line of TensorFlow's"],
-        2: ["b was killed by SIGSEGV", "Fatal"],
-        3: ["b was killed by SIGSEGV", "Fatal"],
-        4: ["b was killed by SIGKILL", "Epoch 1"],
-        5: ["b ended with code 1", "ValueError: by LAUNCHER_RANK=5"],
-        6: ["b ended with code 1", "ValueError: by LAUNCHER_RANK=6"],
+        0: Report("a", 1, []),
+        1: Report("b", 1, ["Traceback", "ValueError: no", "a line of TensorFlow's"]),
+        2: Report("b", -11, ["Fatal"]),
+        3: Report("b", -11, ["Fatal"]),
+        4: Report("b", -9, ["Epoch 1"]),
+        5: Report("b", 1, ["ValueError: by LAUNCHER_RANK=5"]),
+        6: Report("b", 1, ["ValueError: by LAUNCHER_RANK=6"]),
     }
     assert summarize(failures, "Traceback\nValueError: no\nEpoch 1\n") == (
         "Rank 0 on a ended with code 1.\n"
@@ -91,21 +111,21 @@ def test_identical_failures_are_reported_once():
 
 
 def test_a_signal_without_a_name_is_reported_by_its_number():
-    assert b"was killed by signal 40" in encode_failure(1, "host", -40, [])
+    assert Report("host", -40).ending == "host was killed by signal 40"
 
 
 def test_an_exception_is_held_back_and_is_no_failure_report():
-    report = encode_exception(1, "b", ["  File a", "", "ValueError: no"]).decode()
-    text, output = shown("mpirun", *report)
+    tail = ["  File a", "", "ValueError: no"]
+    text, output = shown("mpirun", *report(Kind.RAISED, 1, "b", tail))
     assert text == ""
     assert output.failures == {}
-    assert output.exceptions == {1: ["b raised an exception", "  File a", "", "ValueError: no"]}
+    assert output.exceptions == {1: Report("b", None, tail)}
 
 
 def test_a_traceback_follows_the_launchers_message_if_no_rank_reported_its_exit():
-    report = encode_exception(1, "b", ["  File a", "ValueError: no"]).decode()
+    lines = report(Kind.RAISED, 1, "b", ["  File a", "ValueError: no"])
     _, stdout = shown("mpirun")
-    _, stderr = shown("mpirun", report, BOX)
+    _, stderr = shown("mpirun", lines, BOX)
 
     summary = _failure_summary(stdout, stderr, has_failed=True)
 

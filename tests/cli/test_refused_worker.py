@@ -6,12 +6,14 @@ from unittest import mock
 
 import pytest
 
+from tests.support.cli.events import report
 from tests.support.harness import launch_environ
 from tfdist.cli.follow import _failure_summary
 from tfdist.cli.member.roster import Roster
-from tfdist.cli.output import encode_failure, Output
+from tfdist.cli.output import Output
 from tfdist.cli.start import Job
 from tfdist.cli.workers import Workers
+from tfdist.cluster.events import Kind
 from tfdist.cluster.launch import LEFT_OUT, SAVES, STATE_REFUSED
 
 
@@ -57,7 +59,7 @@ def test_the_wrapper_keeps_the_code(tmp_path):
 
 def test_the_summary_names_the_worker_and_the_cause():
     err = Output("tensorflow")
-    err.take(encode_failure(2, "b", STATE_REFUSED, ["fractions.Fraction"]).decode())
+    err.take(report(Kind.FAILED, 2, "b", ["fractions.Fraction"], code=STATE_REFUSED))
     summary = _failure_summary(Output("tensorflow"), err, has_failed=False)
     assert all(
         part in summary

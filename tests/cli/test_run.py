@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from tests.support.cli.run import run, TFDIST
 from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli.app import app
-from tfdist.cluster.uncaught import NOTICE
+from tfdist.cluster.events import MARKER
 
 SCRIPT = """
 import os, sys
@@ -20,8 +20,10 @@ launch = read_launch(os.environ)
 if launch.rank == 0:
     print("RESULT", launch.size, sys.argv[1:], flush=True)
 else:
-    lines = ["of rank 1", "Rank 1 has waited 60 s for other ranks"]
-    print(*lines, sep="\\n", file=sys.stderr, flush=True)
+    from tfdist.cluster.events import shown_at_once
+    print("of rank 1")
+    with shown_at_once():
+        print("Rank 1 has waited 60 s for other ranks", file=sys.stderr)
 """
 
 
@@ -229,7 +231,7 @@ def test_the_traceback_is_shown_once_however_long_its_rank_takes_to_exit(
 
     assert result.returncode != 0
     assert result.stderr.count("in load_vocabulary") == 1, result.stderr
-    assert NOTICE not in result.stderr
+    assert MARKER not in result.stderr
 
 
 TALKING = """

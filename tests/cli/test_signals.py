@@ -14,8 +14,9 @@ from tests.support.cli.run import TFDIST
 from tests.support.cli.signals import is_alive, JOBS, logs, wait_until
 from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli.follow import _signal_ranks
-from tfdist.cli.output import encode_event, Output
+from tfdist.cli.output import Output
 from tfdist.cli.start import Job
+from tfdist.cluster.events import Event, Kind
 
 SCRIPT = """
 import os, pathlib, signal, sys, time
@@ -93,13 +94,11 @@ def test_a_stopped_rank_does_not_outlive_a_killed_launcher(job, victim):
 def test_horovods_remote_ranks_are_signalled_by_ssh():
     ranks = Output("horovodrun", keeps_prefixes=True)
     events = [
-        (0, "started", 100, "b.test", "b"),
-        (1, "started", 101, "b.test", "b"),
-        (0, "exited", 0),
+        Event(Kind.STARTED, 0, pid=100, host="b.test", address="b"),
+        Event(Kind.STARTED, 1, pid=101, host="b.test", address="b"),
+        Event(Kind.EXITED, 0),
     ]
-    assert not any(
-        ranks.take(f"[{event[0]}]<stderr>:{encode_event(*event).decode()}") for event in events
-    )
+    assert not any(ranks.take(f"[{event.rank}]<stderr>:{event.encode()}") for event in events)
     with mock.patch("subprocess.run") as run:
         _signal_ranks(
             None, signal.SIGUSR1, "horovodrun", Job(2, ("b",), ("x.py",), ssh_port=2222), ranks

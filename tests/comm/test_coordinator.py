@@ -136,6 +136,20 @@ def test_a_rank_that_left_is_named_with_its_reason(create_ranks, caplog):
     assert "rank 1 left" in caplog.text  # the one that left says so too
 
 
+@pytest.mark.parametrize("failure", ["", "OSError: the stream has ended"])
+def test_a_failure_is_told_from_the_end_of_a_script(create_ranks, failure):
+    ranks = create_ranks(2)
+    ranks[1]._failure = failure
+    reasons = [failure] if failure else []
+    error, _ = on_all(
+        ranks,
+        lambda coordinator, rank: (
+            coordinator.leave(*reasons) if rank else coordinator.barrier("fit")
+        ),
+    )
+    assert str(error).startswith("A rank has failed") == bool(failure)
+
+
 @pytest.mark.parametrize(
     ("checksum", "failure", "warns"), [(7, "", False), (8, "", True), (7, "ValueError", False)]
 )

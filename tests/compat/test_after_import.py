@@ -6,7 +6,6 @@ import pytest
 
 from tfdist._compat.registration import after_import
 
-
 pytestmark = pytest.mark.every_stack  # their versions of wrapt differ
 
 

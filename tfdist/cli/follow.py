@@ -200,11 +200,11 @@ def _signal_ranks(
         return
     remote: dict[str, list[str]] = {}
     for rank in set(ranks.started) - set(ranks.exited):
-        pid, host, address = ranks.started[rank]
-        if host == socket.gethostname():
-            send(pid, number)
+        wrapper = ranks.started[rank]
+        if wrapper.host == socket.gethostname():
+            send(wrapper.pid, number)
         else:
-            remote.setdefault(address, []).append(str(pid))
+            remote.setdefault(wrapper.address, []).append(str(wrapper.pid))
     logins = {split_user(login)[1]: login for login, _ in job.slots}
     for address, pids in remote.items():
         name = signal.Signals(number).name.removeprefix("SIG")
@@ -274,13 +274,13 @@ def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
         return "".join(launcher_lines) + _rank_reports(out, err)
 
     # An elastic job continued without them; workers that came too late to join are no loss.
-    too_late = tuple(f"ended with code {code}" for code in (NOBODY_LEFT, LEFT_OUT))
-    lost = {rank: lines for rank, lines in failures.items() if not lines[0].endswith(too_late)}
+    too_late = (NOBODY_LEFT, LEFT_OUT)
+    lost = {rank: report for rank, report in failures.items() if report.code not in too_late}
     if not lost:
         return ""
 
     summary = "The job continued after these failures:\n" + summarize(lost, shown)
-    if any(lines[0].endswith(f"ended with code {STATE_REFUSED}") for lines in lost.values()):
+    if any(report.code == STATE_REFUSED for report in lost.values()):
         summary += (
             f"Workers cannot join, and end with code {STATE_REFUSED}, if a callback's state "
             "cannot be sent.\n"

@@ -117,8 +117,9 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
                     "Each line must have one host and its settings, such as: a slots=2.", text=line
                 )
         except InvalidArgumentError as error:
-            cause = str(error).partition(" Received:")[0]
-            raise InvalidArgumentError(cause, file=file, line=number, text=line) from error
+            raise InvalidArgumentError(
+                error.description, file=file, line=number, text=line
+            ) from error
         hosts += line_hosts
     if is_discovered:
         hosts = list({name.lower(): (name, slots) for name, slots in hosts}.values())

@@ -1,20 +1,15 @@
 """Filters a job's output: rank 0's lines, and one report for each distinct failure.
 
-A failing rank reports through the launcher's output, the only channel between hosts; each of its
-lines starts with a marker.
+The output also carries the ranks' events, which `tfdist.cluster.events` defines.
 """
 
+import dataclasses
 import re
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
-MAX_LINES = 60  # the last ones of a failing rank
-_MARKER = "\x02"
-_REPORT_LINE = re.compile(f"{_MARKER}(\\d+):([^{_MARKER}\n]*)\n?")
-_EXCEPTION_LINE = re.compile(rf"{_MARKER}raised (\d+) ([^{_MARKER}\n]*)")
-_STARTED = re.compile(rf"{_MARKER}started (\d+) ([1-9]\d*) (\S+) (\w\S*)")
-_EXITED = re.compile(rf"{_MARKER}exited (\d+) (\d+)")
-_OUTCOME = re.compile(rf"{_MARKER}outcome \d+ (\w+)")
+from tfdist.cluster.events import Event, Kind, MARKER, split_events
+
 _PREFIX = re.compile(r"\[(?:\d+,)?\d+\]<(?:stdout|stderr)>:")  # horovodrun's
 _ERROR = re.compile(r"[\w.]*(Error|Exception|Interrupt|Exit)\b")
 # The launchers' own failure messages, which ours replace: mpirun prints a box between two rules,
@@ -30,33 +25,23 @@ _SHOWN_CHARS = 100_000
 _SIGNALS = {member.value: member.name for member in signal.Signals}
 
 
-def encode_failure(rank: int, host: str, code: int, tail: Sequence[str]) -> bytes:
-    """Encodes a rank's failure report: its host and exit status, then its last lines of output."""
-    if code < 0:
-        signal_name = _SIGNALS.get(-code, f"signal {-code}")
-        lines = [f"{host} was killed by {signal_name}"]
-    else:
-        lines = [f"{host} ended with code {code}"]
-    if tail:
-        lines += "\n".join(tail).rstrip().split("\n")
-    report = "".join(f"{_MARKER}{rank}:{line}\n" for line in lines[: MAX_LINES + 1])
-    return report.encode(errors="replace")
+@dataclasses.dataclass
+class Report:
+    """How a rank has ended, and its last lines of output."""
 
+    host: str
+    code: int | None  # negative for a signal; None for a rank that has raised and is still exiting
+    tail: list[str] = dataclasses.field(default_factory=list)
 
-def encode_exception(rank: int, host: str, tail: Sequence[str]) -> bytes:
-    """Encodes the report of a rank that is still exiting; its failure report replaces this one."""
-    lines = [f"{host} raised an exception", *tail]
-    report = "".join(f"{_MARKER}raised {rank} {line}\n" for line in lines)
-    return report.encode(errors="replace")
-
-
-def encode_event(rank: int, event: str, *values: object) -> bytes:
-    """Encodes an event of a rank for `tfdist run`.
-
-    "started" carries the wrapper's process id, host name and ssh address, "exited" the exit code,
-    and "outcome" an `Outcome`.
-    """
-    return f"{_MARKER}{event} {rank} {' '.join(map(str, values))}\n".encode()
+    @property
+    def ending(self) -> str:
+        """The host, and what has happened there."""
+        if self.code is None:
+            return f"{self.host} raised an exception"
+        if self.code < 0:
+            signal_name = _SIGNALS.get(-self.code, f"signal {-self.code}")
+            return f"{self.host} was killed by {signal_name}"
+        return f"{self.host} ended with code {self.code}"
 
 
 class Output:
@@ -64,7 +49,7 @@ class Output:
 
     def __init__(self, launcher: str, *, keeps_prefixes: bool = False) -> None:
         self._keeps_prefixes = keeps_prefixes
-        self.started: dict[int, tuple[int, str, str]] = {}  # the values of `encode_event`, by rank
+        self.started: dict[int, Event] = {}  # by rank
         self.exited: dict[int, int] = {}
         self.outcomes: set[str] = set()
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
@@ -72,8 +57,9 @@ class Output:
         self._begins_line = True
         self._rule = ""
         self._in_launcher_message = False
-        self.failures: dict[int, list[str]] = {}  # the reports, by rank
-        self.exceptions: dict[int, list[str]] = {}  # those of `encode_exception`
+        self.failures: dict[int, Report] = {}
+        self.exceptions: dict[int, Report] = {}  # a failure's report replaces these
+        self._latest: dict[int, Report] = {}  # the report to which a rank's next lines belong
         self.launcher_lines: list[str] = []  # the launcher's own failure messages
         self.shown = ""  # the tail of the text shown so far
 
@@ -97,27 +83,41 @@ class Output:
 
     def _may_be_special(self, part: str) -> bool:
         at_begin = self._begins_line and (self._has_prefixes or bool(self._rule) or part[0] == "-")
-        return _MARKER in part or self._in_launcher_message or at_begin
+        return MARKER in part or self._in_launcher_message or at_begin
 
     def _filter(self, line: str) -> str:
         begins = self._begins_line
         self._begins_line = True
-        for rank, text in _REPORT_LINE.findall(line):
-            self.failures.setdefault(int(rank), []).append(text)
-        for rank, text in _EXCEPTION_LINE.findall(line):
-            self.exceptions.setdefault(int(rank), []).append(text)
-        self.started |= {
-            int(rank): (int(pid), host, address)
-            for rank, pid, host, address in _STARTED.findall(line)
-        }
-        self.exited |= {int(rank): int(code) for rank, code in _EXITED.findall(line)}
-        self.outcomes.update(_OUTCOME.findall(line))
-        line, marker, _ = line.partition(_MARKER)
-        if not begins or (marker and not line):
+        has_marker = MARKER in line
+        line, events = split_events(line)
+        for event in events:
+            self._record(event)
+        if not begins or (has_marker and not line):
             return line
         if self._has_prefixes:
             return self._filter_horovod(line)
         return self._filter_mpi(line)
+
+    def _record(self, event: Event) -> None:
+        match event.kind:
+            # These values become arguments of `kill` and `ssh`.
+            case Kind.STARTED if event.pid > 0 and re.fullmatch(r"\w\S*", event.address):
+                self.started[event.rank] = event
+            case Kind.RAISED:
+                self._begin_report(self.exceptions, event.rank, Report(event.host, None))
+            case Kind.FAILED:
+                self._begin_report(self.failures, event.rank, Report(event.host, event.code))
+            case Kind.OUTPUT if event.rank in self._latest:
+                self._latest[event.rank].tail.append(event.text)
+            case Kind.OUTCOME:
+                self.outcomes.add(event.outcome)
+            case Kind.EXITED:
+                self.exited[event.rank] = event.code
+
+    def _begin_report(self, reports: dict[int, Report], rank: int, report: Report) -> None:
+        if rank in reports:  # a later process with the same rank continues the first one's report
+            reports[rank].tail.append(report.ending)
+        self._latest[rank] = reports.setdefault(rank, report)
 
     def _filter_horovod(self, line: str) -> str:
         prefix = _PREFIX.match(line)
@@ -150,21 +150,21 @@ class Output:
         return rule + line
 
 
-def summarize(failures: Mapping[int, Sequence[str]], shown: str) -> str:
+def summarize(failures: Mapping[int, Report], shown: str) -> str:
     """Lists the failed ranks, each with its last lines unless its error was already shown."""
     lines = {_OWN_RANK.sub("RANK=", line) for line in shown.split("\n")}
     reported = {line for line in lines if _ERROR.match(line)}
     text = ""
-    for rank, (ending, *tail) in sorted(failures.items()):
-        last = [line for line in reversed(tail) if line.strip()] or [""]
+    for rank, report in sorted(failures.items()):
+        last = [line for line in reversed(report.tail) if line.strip()] or [""]
         # The line that names the error, or the last.
         reason = _OWN_RANK.sub("RANK=", next(filter(_ERROR.match, last), last[0]))
-        text += f"Rank {rank} on {ending}"
+        text += f"Rank {rank} on {report.ending}"
         if reason in reported:
             text += ", for the same reason.\n"
         elif not reason or reason in lines:
             text += ".\n"
         else:
-            text += ". Its last output:\n" + "".join(f"    {line}\n" for line in tail)
+            text += ". Its last output:\n" + "".join(f"    {line}\n" for line in report.tail)
             reported.add(reason)
     return text

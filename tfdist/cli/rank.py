@@ -12,7 +12,6 @@ import collections
 import contextlib
 import ctypes
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -20,10 +19,11 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterable
 from typing import IO
 
-from tfdist.cli.output import encode_event, encode_exception, encode_failure, MAX_LINES
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, prepare_script_signals, Supervisor
+from tfdist.cluster.events import CAPTURED, Event, Kind, MARKER, split_events
 from tfdist.cluster.launch import (
     FAILED_AFTER,
     LEFT_OUT,
@@ -32,13 +32,11 @@ from tfdist.cluster.launch import (
     SAVES,
     STATE_REFUSED,
 )
-from tfdist.cluster.uncaught import CAPTURED, NOTICE
 
+_MAX_LINES = 60  # the last ones of a failing rank
 _LINE_LENGTH = 2_000
 # When this process exits, mpirun kills rank 0, which may be about to print the same error.
 _GRACE_S = 0.5
-_AT_ONCE = re.compile(r"Rank \d+ has waited")
-_IS_FIRST = re.compile(r"\d+ ranks go on after [\d.]+ s\.")  # logged by the lowest remaining rank
 
 
 def main() -> None:
@@ -74,11 +72,11 @@ def main() -> None:
     if reports_events:
         host = socket.gethostname()
         address = os.environ.get("HOROVOD_HOSTNAME") or host
-        _report(encode_event(rank, "started", os.getpid(), host, address))
+        _report(Event(Kind.STARTED, rank, pid=os.getpid(), host=host, address=address))
     if mode == "exec":
         supervisor.watch(script, lambda: os.getppid() == script)
         if outcome := _take_outcome(saves):
-            _report(encode_event(rank, "outcome", outcome))
+            _report(Event(Kind.OUTCOME, rank, outcome=outcome))
         return
 
     stdout = subprocess.PIPE if captures_output else None
@@ -86,7 +84,7 @@ def main() -> None:
     child = subprocess.Popen(
         argv, preexec_fn=_prepare_script, stdout=stdout, stderr=stderr, errors="replace"
     )
-    tail: collections.deque[str] = collections.deque(maxlen=MAX_LINES)
+    tail: collections.deque[str] = collections.deque(maxlen=_MAX_LINES)
     reader = threading.Thread(target=_collect_tail, args=(rank, child.stdout, tail), daemon=True)
     reader.start()
     supervisor.watch(child.pid, lambda: child.poll() is None)
@@ -94,7 +92,10 @@ def main() -> None:
     was_terminated = _is_due_to_signal(code, supervisor.received)
     reader.join(1)  # a child that outlives the script may hold the pipe open
     if code and not was_terminated:
-        _report(encode_failure(rank, socket.gethostname(), code, list(tail)))
+        lines = list(tail)
+        while lines and not lines[-1]:
+            lines.pop()
+        _report(Event(Kind.FAILED, rank, host=socket.gethostname(), code=code), lines)
         time.sleep(_GRACE_S if rank else 0)
 
     outcome = _take_outcome(saves)
@@ -104,12 +105,12 @@ def main() -> None:
             if code and not was_terminated:
                 code = FAILED_AFTER
         if launcher:
-            _report(encode_event(rank, "outcome", outcome))
+            _report(Event(Kind.OUTCOME, rank, outcome=outcome))
 
     if code < 0:
         code = 128 - code  # killed by a signal: 128 plus its number, as in a shell
     if reports_events:
-        _report(encode_event(rank, "exited", code))
+        _report(Event(Kind.EXITED, rank, code=code))
         if code:
             supervisor.linger()
     sys.exit(code)
@@ -146,27 +147,41 @@ def kill_with_parent() -> None:
     end_with_parent(signal.SIGKILL)
 
 
-def _report(data: bytes) -> None:
+def _report(event: Event, output: Iterable[str] = ()) -> None:
+    """Sends an event to `tfdist run`, followed by lines of the script's output."""
+    events = [event, *(Event(Kind.OUTPUT, event.rank, text=line) for line in output)]
     with contextlib.suppress(OSError):  # the launcher is gone
-        sys.stderr.buffer.write(data)
-        sys.stderr.flush()
+        for each in events:
+            # A short write to a pipe is atomic, so no other rank's output can interrupt the line.
+            sys.stderr.buffer.write(each.encode().encode(errors="replace"))
+            sys.stderr.flush()
 
 
 def _collect_tail(rank: int, stream: IO[str] | None, tail: collections.deque[str]) -> None:
+    """Keeps the last lines of a script's output, and shows those that its events ask for."""
     if stream is None:
         return
     is_first = False
+    is_urgent = False
     while line := stream.readline(_LINE_LENGTH):
-        if line.endswith(NOTICE):
-            tail.extend(line.removesuffix(NOTICE).splitlines())  # output without a final newline
-            _report(encode_exception(rank, socket.gethostname(), list(tail)))
-            continue
-        tail.append(line.rstrip())
-        if _IS_FIRST.search(line):
-            is_first = True
-        if is_first or _AT_ONCE.search(line):
-            sys.stderr.write(line)
-            sys.stderr.flush()
+        if MARKER in line and not line.endswith("\n"):
+            line += stream.readline(_LINE_LENGTH)  # the limit has cut an event in two
+        text, events = split_events(line)
+        if not events:
+            text = line  # the script may print the marker too
+        if text:
+            tail.append(text.rstrip())
+            if is_first or is_urgent:
+                sys.stderr.write(text)
+                sys.stderr.flush()
+        for event in events:
+            match event.kind:
+                case Kind.UNCAUGHT:
+                    _report(Event(Kind.RAISED, rank, host=socket.gethostname()), list(tail))
+                case Kind.URGENT | Kind.URGENT_END:
+                    is_urgent = event.kind is Kind.URGENT
+                case Kind.BECAME_FIRST:
+                    is_first = True
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.cluster.events import Kind, tell_wrapper
 from tfdist.cluster.settings import differences
-from tfdist.cluster.uncaught import announce_exception
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, SAME_STEPS, terms
 from tfdist.comm.health.monitor import Monitor, Wait
@@ -362,11 +362,14 @@ class Coordinator:
             interrupt.check()
         if not are_equal(sums[:4], count) and leaving < count:
             texts = self.gather_texts(text)
-            left, stayed = self._communicate(np.array([[leaves, stays]]), text).T
+            has_failed = leaves and (stays or bool(self._failure))  # see `_release` for `stays`
+            left, stayed, failed = self._communicate(
+                np.array([[leaves, stays, has_failed]]), text
+            ).T
             self._peer_has_left = bool(left.any()) and not stays
             if (left != stayed).any() or not left.any():
                 self._is_closed = True
-            raise mismatch(texts, left, self.advice)
+            raise mismatch(texts, left, self.advice, has_failure=bool(failed.any()))
         if not are_equal(sums[5:], num_fingerprints):
             facts = self.gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")
@@ -486,6 +489,7 @@ def patch_excepthook(patch: Patch) -> None:
             coordinator._failure = describe_error(error)
         previous(kind, error, trace)
         if _coordinators and isinstance(error, Exception):  # Ctrl-C is no failure
-            announce_exception()
+            # Exiting can take seconds, in which the others fail and the launcher kills this rank.
+            tell_wrapper(Kind.UNCAUGHT)
 
     patch.set(sys, "excepthook", record_failure)

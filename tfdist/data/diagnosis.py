@@ -136,12 +136,8 @@ def likely_cause(facts: Sequence[Mapping[str, object]]) -> str:
 
 
 def reads_data(message: str) -> bool:
-    """Returns whether a TensorFlow error comes from a dataset iterator and is still unexplained."""
-    return (
-        "IteratorGetNext" in message
-        and "RankMismatchError" not in message
-        and "cannot read batch" not in message
-    )
+    """Returns whether a TensorFlow error comes from a dataset iterator, and not from a barrier."""
+    return "IteratorGetNext" in message and "RankMismatchError" not in message
 
 
 def reason_of(message: str) -> str:

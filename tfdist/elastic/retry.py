@@ -7,6 +7,7 @@ from typing import cast, Generic, Protocol, TypeVar
 
 import numpy as np
 
+from tfdist.cluster.events import Kind, tell_wrapper
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.serialization import Codec, dumps, loads
@@ -201,5 +202,5 @@ class Retrier:
                 news += f"Lost rank {lost}. "
             if joined:
                 news += f"Rank {joined} has joined. "
-            # `tfdist run` matches this line, and shows this rank's output from now on.
+            tell_wrapper(Kind.BECAME_FIRST)  # `tfdist run` shows this rank's output from now on
             _log.warning("%s%d ranks go on after %.2f s.", news, len(ranks), spent_s)

@@ -27,6 +27,8 @@ class JitInfo(Record):
     """Whether a step may fall back from XLA."""
     may_precompile = Field[bool](False)
     """Whether an elastic job may compile it ahead for other numbers of ranks."""
+    has_fallen_back = Field[bool](False)
+    """Whether a step has run uncompiled, although `jit_compile` is set."""
 
 
 class StepContext:
@@ -136,6 +138,7 @@ class StepContext:
         model = getattr(current_call(), "model", None)
         if model is not None:
             JitInfo(model).may_precompile = False
+            JitInfo(model).has_fallen_back = True
         if self.group.global_world.rank == 0:
             self._notices.log_fallback(model, reason)
 

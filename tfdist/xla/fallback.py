@@ -33,6 +33,8 @@ _log = logging.getLogger(__name__)
 MUST_COMPILE = "_XlaMustCompile"
 UNCOMPILED = "tfdist_uncompiled"
 """How the name of a segment's uncompiled copy begins."""
+failed_segments: list[str] = []
+"""The names of the segments whose trial has failed; process-wide, as the trials are."""
 _MAX_TRIAL_ELEMENTS = 2**28
 """Inputs with more elements are not copied for a trial, which could exhaust a GPU's memory."""
 _INT32 = AttrValue(type=tf.int32.as_datatype_enum)
@@ -203,6 +205,7 @@ class _Trial:
         except tf.errors.OpError as error:
             # If the step is at fault and not XLA, the uncompiled segment raises too.
             _log_failure(error.message.strip().partition("\n")[0][:200])
+            failed_segments.append(self._name)
             self._set(self.failed_flag)
 
     def _set(self, flag: str) -> None:

@@ -2,7 +2,6 @@
 
 import contextlib
 import gc
-import logging
 import math
 import os
 import statistics
@@ -18,7 +17,9 @@ from tfdist.cli.selftest.results import Result
 from tfdist.cli.selftest.speed import has_slow_gpus
 from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.data.datasets.iterator import are_gpus
+from tfdist.step.context import JitInfo
 from tfdist.strategy.hierarchical import HierarchicalStrategy
+from tfdist.xla.fallback import failed_segments
 
 _WARMUP_STEPS = 2  # these compile, autotune and start the input pipeline
 
@@ -37,7 +38,8 @@ def measure(name: str, job: HierarchicalStrategy) -> Iterator[Result]:
     policy = "mixed_float16" if gpus else "float32"
     group = job.extended.group
     plain_s, distributed_s = [], []
-    with _precision(policy), _logged_fallbacks() as fallbacks:
+    num_failed_segments = len(failed_segments)
+    with _precision(policy):
         with _independent():
             plain = Training(workload, tf.distribute.get_strategy(), gpus[:1], steps)
         distributed = Training(workload, job, gpus, steps)
@@ -56,7 +58,11 @@ def measure(name: str, job: HierarchicalStrategy) -> Iterator[Result]:
     )
     cost = _describe(plain_s, plain.peak_bytes, is_compiled=bool(plain.model.jit_compile))
     yield Result(name, "measured", f"plain Keras: {cost}")
-    is_compiled = bool(distributed.model.jit_compile) and not fallbacks
+    # `jit_compile` stays true when the step, or a part of it, falls back to running uncompiled.
+    has_fallen_back = (
+        JitInfo(distributed.model).has_fallen_back or len(failed_segments) > num_failed_segments
+    )
+    is_compiled = bool(distributed.model.jit_compile) and not has_fallen_back
     cost = _describe(distributed_s, peak_bytes, is_compiled=is_compiled)
     yield Result(name, "measured", f"tfdist: {cost}")
     ratios = [own / alone for own, alone in zip(distributed_s, plain_s, strict=True)]
@@ -157,30 +163,6 @@ def _independent() -> Iterator[None]:
             del os.environ[INDEPENDENT]
         else:
             os.environ[INDEPENDENT] = previous
-
-
-@contextlib.contextmanager
-def _logged_fallbacks() -> Iterator[list[str]]:
-    """Collects the notices of uncompiled steps, after which `jit_compile` stays true."""
-    messages = []
-
-    def collect(record: logging.LogRecord) -> bool:
-        message = record.getMessage()
-        if "is not compiled" in message or "runs uncompiled" in message:
-            messages.append(message)
-        return True
-
-    handler = logging.StreamHandler()
-    handler.addFilter(collect)
-    logger = logging.getLogger("tfdist")
-    level = logger.level
-    logger.setLevel(logging.INFO)
-    logger.addHandler(handler)
-    try:
-        yield messages
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(level)
 
 
 def _describe(times_s: Sequence[float], peak_bytes: int, *, is_compiled: bool) -> str:

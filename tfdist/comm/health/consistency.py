@@ -19,13 +19,15 @@ SAME_STEPS = (
 )
 
 
-def mismatch(texts: Sequence[str], left: np.ndarray, advice: str = SAME_STEPS) -> RankMismatchError:
+def mismatch(
+    texts: Sequence[str], left: np.ndarray, advice: str, *, has_failure: bool
+) -> RankMismatchError:
     """Builds an error from each rank's text: its purpose, or its reason if it has `left`."""
     gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
     present = [
         f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]
     ]
-    if any(left[rank] and not text.endswith("ended") for rank, text in enumerate(texts)):
+    if has_failure:
         return RankMismatchError(
             "A rank has failed, and the others cannot continue without it.",
             ranks="; ".join(gone + present),

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from types import FrameType
 from typing import NamedTuple
 
+from tfdist.cluster.events import shown_at_once
 from tfdist.cluster.launch import STALL_TIMEOUT, timeout_s
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
@@ -342,8 +343,8 @@ class Monitor:
                 self._stop_steps[rank] = step
             case {"vote": vote}:
                 self.stop_vote.receive(rank, vote)
-            case {"abort": reason}:
-                self._abort(reason, tells_others=False)
+            case {"abort": reason, "is_stall": is_stall}:
+                self._abort(reason, is_stall=is_stall, tells_others=False)
 
     def _check_failures(self) -> None:
         # These are read before the failures, or they might belong to the next `fit`.
@@ -471,16 +472,18 @@ class Monitor:
             self._abort(
                 f"Rank {rank} has waited {self.timeout_s:g} s for {whom}; aborting the job. If it "
                 f"is only slow, raise {STALL_TIMEOUT} or `tfdist run --stall-timeout`; 0 is no "
-                "limit."
+                "limit.",
+                is_stall=True,
             )
         elif wait and not is_overdue:
-            _log.warning(
-                "Rank %d has waited %g s for %s, about to: %s.",
-                rank,
-                _WARN_AFTER_S,
-                whom,
-                wait.purpose,
-            )
+            with shown_at_once():
+                _log.warning(
+                    "Rank %d has waited %g s for %s, about to: %s.",
+                    rank,
+                    _WARN_AFTER_S,
+                    whom,
+                    wait.purpose,
+                )
 
     def _find_stalled(self) -> dict[int, str]:
         self._statuses = {self._control.rank: self._status()}
@@ -492,10 +495,12 @@ class Monitor:
                 break
         return stalled_ranks(self._statuses, self._control.size)
 
-    def _abort(self, reason: str, *, tells_others: bool = True) -> None:
-        _log.error("%s", reason)
+    def _abort(self, reason: str, *, is_stall: bool = False, tells_others: bool = True) -> None:
+        # Rank 0, whose output is the one shown, may be the rank that stalls.
+        with shown_at_once() if is_stall else contextlib.nullcontext():
+            _log.error("%s", reason)
         if tells_others:  # without a launcher, nothing else would end a rank that hangs
-            self._send({"abort": reason})
+            self._send({"abort": reason, "is_stall": is_stall})
         self._stopped.set()
         time.sleep(_FLUSH_S)
         self._control.abort()

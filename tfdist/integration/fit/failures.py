@@ -9,12 +9,19 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
+from tfdist.attached import Field, Record
 from tfdist.comm.process_group import is_ours
 from tfdist.data.diagnosis import reads_data
 from tfdist.errors import CompilationError
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
 from tfdist.xla.compiler import is_compiler_failure
+
+
+class _ErrorInfo(Record):
+    """An error of TensorFlow."""
+
+    is_explained = Field[bool](False)
 
 
 @contextlib.contextmanager
@@ -27,7 +34,8 @@ def watching(call: Call) -> Iterator[Callable[[BaseException], None]]:
 
     def is_in_step(error: BaseException) -> bool:
         if isinstance(error, tf.errors.OpError):
-            return not reads_data(str(error.__cause__ or error))
+            source = error.__cause__ or error
+            return _ErrorInfo(source).is_explained or not reads_data(str(source))
         return isinstance(error, CompilationError) or bool(call.model.run_eagerly)
 
     monitor = strategy._coordinator.monitor
@@ -63,7 +71,10 @@ def explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
                 "with jit_compile=False."
             )
             raise CompilationError(message, error=type(error).__name__) from error
-        if not reads_data(error.message):
+        # An error of validation passes through `evaluate`, and then through `fit`.
+        if _ErrorInfo(error).is_explained or not reads_data(error.message):
             raise
         message = runner.inputs.explain_failure(error.message, is_split=runner.options.shard_input)
-        raise type(error)(error.node_def, error.op, message) from error
+        explained = type(error)(error.node_def, error.op, message)
+        _ErrorInfo(explained).is_explained = True
+        raise explained from error

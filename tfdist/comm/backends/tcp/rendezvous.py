@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from tfdist.cluster.events import shown_at_once
 from tfdist.cluster.launch import KEY, Launch, MASTER_PORT, secret, START_TIMEOUT
 from tfdist.cluster.platforms import INDEPENDENT, read_port
 from tfdist.cluster.slurm import PORTS
@@ -104,7 +105,12 @@ def warn_if_slow(
         message += f" If none connects within {first_timeout_s:g} s, this node runs alone."
     if launch.master:
         message += f" To train without them, set {INDEPENDENT}=1."
-    timer = threading.Timer(_WARN_S, _log.warning, [message])
+
+    def warn() -> None:
+        with shown_at_once():
+            _log.warning(message)
+
+    timer = threading.Timer(_WARN_S, warn)
     timer.daemon = True
     timer.start()
     try:
