@@ -3,6 +3,8 @@
 import collections
 import io
 import logging
+import os
+import subprocess
 import sys
 import time
 from unittest import mock
@@ -11,6 +13,7 @@ import pytest
 
 from tfdist.cli import rank
 from tfdist.cli.output import Output, Report
+from tfdist.cluster import events
 from tfdist.cluster.events import CAPTURED, Kind, MARKER, tell_wrapper
 from tfdist.comm.backends.tcp import rendezvous
 from tfdist.comm.health import monitor
@@ -28,6 +31,7 @@ def wrapped(monkeypatch, capsys):
         with monkeypatch.context() as patch:
             patch.setenv(CAPTURED, "1")
             patch.setattr(sys, "__stderr__", pipe)
+            patch.setattr(events, "_is_pipe", lambda stream: stream is pipe)
             patch.setattr(logging.getLogger("tfdist"), "handlers", [handler])
             script(pipe)
         pipe.seek(0)
@@ -89,3 +93,13 @@ def test_a_traceback_is_reported_after_an_unfinished_line(wrapped, length):
     assert output.exceptions == {
         1: Report(mock.ANY, None, [f"a {MARKER} of the script", "x" * length])
     }
+
+
+def test_an_event_stays_out_of_the_file_of_a_redirected_stream(tmp_path):
+    script = "from tfdist.cluster.events import *; tell_wrapper(Kind.BECAME_FIRST)"
+    with open(tmp_path / "log", "w") as log:
+        output = subprocess.check_output(
+            [sys.executable, "-c", script], stderr=log, env=os.environ | {CAPTURED: "1"}, text=True
+        )
+    assert output == events.Event(Kind.BECAME_FIRST).encode()
+    assert (tmp_path / "log").read_text() == ""

@@ -23,11 +23,12 @@ def test_the_action_sees_the_whole_module_whenever_it_is_imported(tmp_path, monk
 
 def test_a_package_still_reads_its_data_files(tmp_path, monkeypatch):
     (tmp_path / "with_data").mkdir()
-    (tmp_path / "with_data/__init__.py").touch()
+    source = "import pkgutil; answer = pkgutil.get_data(__name__, 'answer.txt')"
+    (tmp_path / "with_data/__init__.py").write_text(source)
     (tmp_path / "with_data/answer.txt").write_text("7")
     monkeypatch.syspath_prepend(tmp_path)
     after_import("with_data", lambda module: None)
-    importlib.import_module("with_data")
+    assert importlib.import_module("with_data").answer == b"7"
     assert pkgutil.get_data("with_data", "answer.txt") == b"7"
 
     del sys.modules["with_data"]

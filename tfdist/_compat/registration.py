@@ -16,6 +16,8 @@ from collections.abc import Callable
 
 import wrapt
 
+from tfdist._compat.versions import is_before
+
 SERIALIZABLE = {
     **dict.fromkeys(
         ("Blend", "DGC", "GlobalClip", "GradientAccumulation", "KFAC", "LARS", "RMSpropToSGD"),
@@ -39,6 +41,10 @@ def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
     if module is not None:
         action(module)
         return
+    # Before 1.15, wrapt's loader stays in place while a package runs, and cannot read its files.
+    if is_before(wrapt.__version__, "1.15"):
+        loader = importlib.import_module("wrapt.importer")._ImportHookChainedLoader
+        loader.__getattr__ = lambda self, name: getattr(self.loader, name)
     # wrapt 1.14, which TensorFlow 2.15 requires, raises for a module that it has seen and that was
     # since removed from `sys.modules`.
     with contextlib.suppress(KeyError):
@@ -46,7 +52,7 @@ def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
 
 
 def _on_import(action: Callable[[types.ModuleType], None], module: types.ModuleType) -> None:
-    # wrapt 1.14 leaves its own loader in the module, which cannot read a package's data files.
+    # wrapt 1.14 leaves its own loader in the module, where `pkg_resources` goes by its type.
     spec = module.__spec__
     if spec is not None and type(spec.loader).__module__ == "wrapt.importer":
         module.__loader__ = spec.loader = vars(spec.loader)["loader"]

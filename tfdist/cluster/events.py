@@ -12,9 +12,10 @@ import contextlib
 import enum
 import json
 import os
+import stat
 import sys
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TextIO
 
 CAPTURED = "TFDIST_OUTPUT_CAPTURED"  # "1" if `tfdist run` holds back this rank's output
 MARKER = "\x02"
@@ -85,14 +86,24 @@ def tell_wrapper(kind: Kind) -> None:
     """Writes an event into this rank's output, if a wrapper captures that."""
     if os.environ.get(CAPTURED) != "1":
         return
-    # Both streams end in one pipe, where the event must follow all that was printed before.
-    if sys.__stdout__ is not None:
-        with contextlib.suppress(OSError, ValueError):  # the stream is closed
-            sys.__stdout__.flush()
-    if sys.__stderr__ is not None:
-        with contextlib.suppress(OSError, ValueError):
-            sys.__stderr__.write(Event(kind).encode())
-            sys.__stderr__.flush()
+    # The script may have redirected either stream to a file, where an event does not belong.
+    pipes = [stream for stream in (sys.__stderr__, sys.__stdout__) if stream and _is_pipe(stream)]
+    if not pipes:
+        return
+    with contextlib.suppress(OSError, ValueError):  # a stream is closed
+        # The event must follow all that was printed before. But a watchdog must not wait for a
+        # stream in which the main thread may be stuck.
+        if kind not in (Kind.URGENT, Kind.URGENT_END):
+            pipes[-1].flush()
+        pipes[0].write(Event(kind).encode())
+        pipes[0].flush()
+
+
+def _is_pipe(stream: TextIO) -> bool:
+    try:
+        return stat.S_ISFIFO(os.fstat(stream.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
 
 
 @contextlib.contextmanager
