@@ -165,6 +165,11 @@ class CheckpointAndResume(ControlCallback):
         self._about: About = {}  # of the last save
         self._final_weights: list[Shard] = []
 
+    @property
+    def uses_state_of_steps(self) -> bool:
+        """Whether it saves within an epoch."""
+        return self.every_steps is not None
+
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         runner = self._runner()
         storage = storage_at(self.directory)
@@ -272,8 +277,9 @@ class CheckpointAndResume(ControlCallback):
         Keras goes on to validate and to call `on_epoch_end`, as if the epoch were complete, so the
         state after that is not saved. This is a collective: every rank must call it.
         """
-        # Federated ranks take different numbers of steps, and the stop ends their round.
-        if self._runner().sync.has_client_data or not self._next_step:
+        # Federated and asynchronous ranks are at different steps, and the stop ends their epoch.
+        sync = self._runner().sync
+        if sync.has_client_data or sync.is_asynchronous or not self._next_step:
             return
         epochs = running_fit().epochs
         if epochs.execution()[1]:

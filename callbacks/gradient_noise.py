@@ -44,6 +44,8 @@ class GradientNoise(ControlCallback):
         dense: every element gets noise.
     """
 
+    uses_state_of_steps = True
+
     def __init__(self, eta: float = 0.01, gamma: float = 0.55, seed: int = 0) -> None:
         super().__init__()
         check_number("eta", eta, lambda e: e >= 0, "a variance, 0 or more")

@@ -52,6 +52,8 @@ class OptimizerHandover(ControlCallback):
         meets both neighbours, in value and in slope.
     """
 
+    uses_state_of_steps = True
+
     def __init__(
         self,
         center_epoch: float = 10,

@@ -61,6 +61,8 @@ class TrainingReport(keras.callbacks.Callback):
     exchanges, staleness       with `sync`: the number of synchronizations, and the delay of
                                gradients in steps
     exchange_s                 with `sync`: this rank's waiting time for synchronization, per step
+    batch_share_0, ...         with `Asynchronous`: each rank's share of the epoch's batches;
+    max_staleness              `staleness` is then the mean over them, and this the largest
     ```
 
     If input takes more than a tenth of a step and more than 2 ms, one log line and `report.html`

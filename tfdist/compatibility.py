@@ -15,11 +15,16 @@ from tfdist.errors import IncompatibleFeaturesError
 class Feature(enum.Enum):
     """What a job may use, by the name that messages and docs give it."""
 
+    ACCUMULATION = "gradient accumulation"
     ASYNC_PIPELINE = "an asynchronous pipeline schedule"
+    ASYNCHRONOUS = "`Asynchronous`"
     BACKGROUND_SYNC = "`fragments` or `BoundedStaleness`"
+    COMPRESSION = "`compression`"
     CUSTOM_STEP = "a custom `train_step` or `compute_loss`"
     CUSTOM_SYNC = "a custom sync policy"
+    CUSTOM_TRAIN_STEP = "a custom `train_step`"
     DGC = "`DGC`"
+    DISTRIBUTED_DATASET = "a dataset that the script has distributed"
     EAGER = "eager execution of the step"
     ELASTIC = "elastic training"
     FEDERATED = "`FederatedAveraging`"
@@ -29,6 +34,7 @@ class Feature(enum.Enum):
     GLOBAL_SHARDING = "`shard_optimizer=True`"
     HOROVOD = "the Horovod backend"
     INPUT_SHARDING = "`shard_input`"
+    JOINING = "a worker that joins a running job, as under `--max-np`"
     KERAS_2 = "Keras 2"
     KFAC = "`KFAC`"
     LOCAL_PIPELINE = "a pipeline within a process"
@@ -51,6 +57,7 @@ class Feature(enum.Enum):
     SHARDING = "`shard_optimizer`"
     STALE_GRADIENTS = "`BoundedStaleness`"
     STATED_PARTITIONING = '`partition_steps="always"`'
+    STEP_STATE_CALLBACK = "a callback that saves or changes the training state within an epoch"
     SYNC = "`sync`"
     SYNC_BATCH_NORM = "`sync_batch_norm`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
@@ -86,6 +93,7 @@ def _conflict(names: str, reason: str) -> Conflict:
 
 _MICROBATCHES = "stages see micro-batches, and not the global batch"
 _LOCAL_STEPS = "a local step has no global batch"
+_ANY_BATCH = "every rank must be able to read every whole batch"
 _ON_SHARDS = "steps then run on each replica's samples alone"
 
 ARGUMENT_CONFLICTS = (
@@ -182,6 +190,29 @@ CONFLICTS = (
     _conflict(
         "FEDERATED KFAC",
         "K-FAC's factors are optimizer state, which is discarded after each client",
+    ),
+    _conflict(
+        "ASYNCHRONOUS HOROVOD",
+        "the server needs point-to-point messages, which the MPI and TCP backends have",
+    ),
+    _conflict("ASYNCHRONOUS KERAS_2", "only the loop of Keras 3 lets a rank skip a step"),
+    _conflict(
+        "ASYNCHRONOUS SEVERAL_DEVICES", "a worker is one device; start a process for each device"
+    ),
+    _conflict("ASYNCHRONOUS JOINING", "the server connects its workers when the job starts"),
+    _conflict("ASYNCHRONOUS PIPELINE", "each rank runs the whole model"),
+    _conflict("ASYNCHRONOUS COMPRESSION", "compression applies to all-reduces, and there is none"),
+    _conflict("ASYNCHRONOUS DGC", "DGC communicates in every step"),
+    _conflict("ASYNCHRONOUS KFAC", "the server gets gradients, and not K-FAC's factors"),
+    _conflict("ASYNCHRONOUS ACCUMULATION", "each batch makes one update; use a larger batch"),
+    _conflict(
+        "ASYNCHRONOUS CUSTOM_TRAIN_STEP",
+        "the server applies the update, which a step cannot see or change; override `compute_loss`",
+    ),
+    _conflict("ASYNCHRONOUS PER_RANK_DATA", _ANY_BATCH),
+    _conflict("ASYNCHRONOUS DISTRIBUTED_DATASET", _ANY_BATCH),
+    _conflict(
+        "ASYNCHRONOUS STEP_STATE_CALLBACK", "only the server has that state until the epoch ends"
     ),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict(

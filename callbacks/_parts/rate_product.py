@@ -7,6 +7,8 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import cast, Protocol
 
+import tensorflow as tf
+
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import count_updates
 from tfdist._compat.variables import write_number
@@ -76,6 +78,16 @@ class RateProduct(NotCopied):
         """Returns the product of a model that trains with learning rate callbacks, or None."""
         product = TrainingInfo(model).learning_rate
         return product if isinstance(product, cls) else None
+
+    @property
+    def variable(self) -> tf.Variable:
+        """The variable through which a step gets the product."""
+        return self._scaled.variable
+
+    @property
+    def rate_in_velocities(self) -> float:
+        """The rate that momentum is corrected for; 0 if it is unknown."""
+        return self._momentum.rate or 0.0
 
     def add(self, owner: Factor) -> None:
         """Adds a callback's factor."""

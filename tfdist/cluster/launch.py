@@ -298,7 +298,10 @@ def _read_tf_config(text: str) -> Launch | None:
         ) from error
     if cluster.get("ps"):
         raise InvalidArgumentError(
-            "Parameter servers are not supported: list only workers in TF_CONFIG.", ps=cluster["ps"]
+            "List only workers in TF_CONFIG. For asynchronous training pass "
+            "sync=tfdist.sync.Asynchronous(), whose parameter server runs in rank 0's process "
+            "(docs/throughput/asynchronous.md).",
+            ps=cluster["ps"],
         )
     kind = str(task.get("type"))
     if kind == "evaluator":

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Literal, TypeAlias, TypeVar
+from typing import cast, Literal, TypeAlias, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -12,6 +12,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.backend import call_on_host, PlannedSubgroup
+from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.transport import TcpTransport
@@ -119,6 +120,11 @@ class NamedSubgroup(Subgroup):
         """Waits until no background all-reduce is in flight, and marks it as not connected."""
         self._thread.wait()
         self.is_connected = False
+
+    @property
+    def point_to_point(self) -> Transport:
+        """The group's MPI or TCP transport, for a feature that calls none of its collectives."""
+        return cast(PlannedSubgroup, self._collectives).transport
 
     @property
     def compresses(self) -> bool:

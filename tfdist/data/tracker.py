@@ -22,6 +22,7 @@ class InputTracker:
     Attributes:
         dataset: The user's dataset that was iterated last; None if none was.
         first_stages: The first rank of each pipeline over ranks; empty without any.
+        trains_on_whole_batches: Whether `fit` gives each batch to one rank, instead of sharding it.
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
         wait: Measures the wait for input, on the rank that would report it.
         python_layout: How the Python source behind the next dataset was split, or why it was not.
@@ -34,6 +35,7 @@ class InputTracker:
         self._group = group
         self.dataset: tf.data.Dataset | None = None
         self.first_stages: list[int] = []
+        self.trains_on_whole_batches = False
         self.is_sharded = False
         self.wait: InputWait | None = None
         self.python_layout: InputLayout | Reason | None = None
@@ -51,11 +53,17 @@ class InputTracker:
         """Whether this rank may get a larger or smaller share of later batches."""
         return self._group.global_world.is_elastic
 
+    def is_undivided(self, call: Call | None) -> bool:
+        """Returns whether the input that is being prepared, or the step's, is never sharded."""
+        return self.trains_on_whole_batches and (is_trained_on(call) or self._group.in_local_step)
+
     def reads_global_batches(self, call: Call | None) -> bool:
         """Returns whether a Keras method's steps get global batches.
 
         Elastic ranks hold them so that they can take over the samples of a lost rank.
         """
+        if self.is_undivided(call):
+            return False
         if self.shards_may_change and call is not None and not self.is_sharded:
             return True
         return bool(self.first_stages) and is_trained_on(call)

@@ -158,6 +158,8 @@ class JoinCallback(keras.callbacks.Callback):
     def _current_position(self) -> TrainingPosition | None:
         """Returns where a restart could resume; None between steps, where nothing can be saved."""
         epochs = self._call.epochs
+        if runner_of(self.model.distribute_strategy).sync.is_asynchronous:
+            return None  # ranks are at different batches
         if self._stage == "step":
             return epochs.position_within_epoch(self._epoch, self._batch)
         if self._stage == "between steps":

@@ -64,8 +64,9 @@ class PreemptionHandler:
         self._is_active = saves or self._coordinator.is_elastic
         if self._is_active:
             self._signals.install(over_handlers=saves)
-            # A federated rank may have finished its clients, and would miss the decision.
-            self._stops_within_epoch = not self._runner.sync.has_client_data
+            # Ranks that are not at the same step would miss the decision.
+            sync = self._runner.sync
+            self._stops_within_epoch = not (sync.has_client_data or sync.is_asynchronous)
 
     def is_due(self) -> bool:
         """Returns whether all ranks know of a preemption."""

@@ -78,6 +78,9 @@ class Stopper:
         """
         coordinator = self._coordinator
         sync = self._runner.sync
+        if sync.is_asynchronous:  # the server tells the other ranks, which are at other batches
+            self.decision = bool(self.call.model.stop_training)
+            return
         # Within a federated round, a rank may have finished its clients.
         if not sync.has_client_data:
             if sync.has_local_steps:

@@ -89,6 +89,8 @@ class SyncPolicy(Component):
         has_local_steps: Whether ranks ever take steps without waiting for each other.
         has_client_data: Whether each rank trains on data of its own, of which others may have more
             or less.
+        is_asynchronous: Whether each batch is trained on by one rank, so that ranks are at
+            different batches until the epoch ends.
         is_draining: Whether a pipeline is finishing the batches of earlier steps.
         staleness: By how many steps gradients are delayed in local steps.
     """
@@ -96,6 +98,7 @@ class SyncPolicy(Component):
     has_local_steps = False
     has_local_state = False
     has_client_data = False
+    is_asynchronous = False
     is_draining = False
     staleness = 0
 
@@ -152,6 +155,9 @@ class SyncPolicy(Component):
 
     def begin_steps(self, model: keras.Model) -> None:
         """Runs before each execution."""
+
+    def wrap_step(self, model: keras.Model) -> None:
+        """Runs after `on_train_batch_begin`, and may replace `train_function` for one call."""
 
     def end_steps(self) -> None:
         """Runs after each execution, unless a callback ends the epoch there."""

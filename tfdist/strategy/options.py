@@ -114,6 +114,7 @@ class Options(StepOptions):
         """Returns the options as features in the table of `tfdist.compatibility`."""
         return {
             **(self.sync.features if self.sync else {}),
+            Feature.COMPRESSION: self.compressor != "none" and self.compressor,
             Feature.POWER_SGD: isinstance(self.compressor, PowerSGD) and self.compressor,
             Feature.SHARDING: self.shard_optimizer or None,
             Feature.GLOBAL_SHARDING: self.shard_optimizer is True,

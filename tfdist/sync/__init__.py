@@ -4,6 +4,7 @@ The classes here hold and validate settings; start with `local_sgd`. The strateg
 policy that implements them in `policies.registry`.
 """
 
+from tfdist.sync.asynchronous import Asynchronous as Asynchronous
 from tfdist.sync.bounded_staleness import BoundedStaleness as BoundedStaleness
 from tfdist.sync.diloco import DiLoCo as DiLoCo
 from tfdist.sync.federated_averaging import FederatedAveraging as FederatedAveraging

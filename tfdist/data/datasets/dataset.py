@@ -86,6 +86,8 @@ def distribute_dataset(
         reads_global_batches,
         strategy.extended.runner.options.global_randomness,
     )
+    if inputs.is_undivided(call):
+        return RankDataset(source.undivided(), strategy)
 
     # The notice is not for datasets that Keras creates from arrays, nor for each `evaluate`.
     is_user_dataset = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)

@@ -69,7 +69,7 @@ def for_elastic_steps(
         return _ElasticDataset(
             _PartialReads(source, group, reread, checks=strategy.check_input != "off"), strategy
         )
-    if not isinstance(source, GlobalInput):
+    if not isinstance(source, GlobalInput) or source.is_undivided:
         return dataset
     if not source.is_whole:
         # The user has distributed the dataset, outside of a Keras method.

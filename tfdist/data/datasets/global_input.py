@@ -65,6 +65,7 @@ class GlobalInput(BatchSource):
     # Whether the step shards the batches instead, since the ranks may change.
     is_whole: bool = False
     global_randomness: bool = False
+    is_undivided: bool = False  # see `undivided`
 
     def __post_init__(self) -> None:
         if not self.reads_ahead:
@@ -74,7 +75,17 @@ class GlobalInput(BatchSource):
     def elements(self) -> Elements:
         if self.is_whole:
             return "whole batches"
-        return "fingerprinted shards" if self.world.size > 1 else "shards"
+        return "fingerprinted shards" if self._is_compared else "shards"
+
+    @property
+    def _is_compared(self) -> bool:
+        return self.world.size > 1 or self.is_undivided
+
+    def undivided(self) -> GlobalInput:
+        """Returns a source whose one shard is the whole batch, and which ranks still compare."""
+        return dataclasses.replace(
+            self, world=self.world.alone, shards_maps=False, is_undivided=True
+        )
 
     def skip(self, steps: int) -> GlobalInput:
         return dataclasses.replace(self, common_dataset=self.common_dataset.skip(steps))
@@ -111,9 +122,9 @@ class GlobalInput(BatchSource):
     def dataset(self) -> tf.data.Dataset:
         if self.is_whole:
             return in_order(self.common_dataset)
-        if self.world.num_replicas == 1:
+        if self.world.num_replicas == 1 and not self._is_compared:
             return self.common_dataset
-        if self.world.size == 1:
+        if not self._is_compared:
             replicas = self.world.parts
             num_replicas = self.world.num_replicas
             return fast_map(

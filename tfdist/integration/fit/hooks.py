@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeGuard, TypeVar
 
+import tensorflow as tf
+
 from tfdist.attached import Field, Record
 
 _Hook = TypeVar("_Hook")
@@ -61,6 +63,12 @@ class LearningRate(Protocol):
 
     params: dict[str, object]
     is_in_hooks: bool
+
+    @property
+    def variable(self) -> tf.Variable: ...
+
+    @property
+    def rate_in_velocities(self) -> float: ...
 
     def begin_epoch(self) -> None: ...
 

@@ -47,6 +47,8 @@ def with_local_shards(
     x = arguments.get("x")
     check_input(x)
     runner.inputs.python_layout = None  # Keras may have refused the previous input
+    if runner.inputs.is_undivided(current_call()):
+        return arguments
     reads_global_batches = runner.group.size == 1 or runner.inputs.reads_global_batches(
         current_call()
     )

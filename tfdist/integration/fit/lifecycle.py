@@ -175,6 +175,8 @@ class Fit:
             run_callbacks()
         if rate:
             rate.begin_step()
+        if self._stopper:  # there are other ranks
+            self._runner.sync.wrap_step(self._model)
 
     def end_batch(self, run_callbacks: _RunCallbacks, batch: int) -> None:
         """Runs `on_train_batch_end`, and decides what Keras then reads as `stop_training`."""

@@ -4,10 +4,11 @@ from collections.abc import Callable
 
 from tfdist.errors import InvalidArgumentError
 from tfdist.step.runner import StepRunner
-from tfdist.sync import BoundedStaleness, FederatedAveraging, LocalSGD
+from tfdist.sync import Asynchronous, BoundedStaleness, FederatedAveraging, LocalSGD
 from tfdist.sync.base import Sync
 from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.federated import FederatedRounds
+from tfdist.sync.policies.parameter_server.policy import ParameterServerPolicy
 from tfdist.sync.policies.periodic import PeriodicAveraging
 from tfdist.sync.policies.stale import StaleGradients
 from tfdist.sync.policies.streaming import StreamingRounds
@@ -23,6 +24,7 @@ POLICIES: dict[type[Sync], Callable[..., LocalStepPolicy]] = {
     LocalSGD: _local_sgd_policy,
     FederatedAveraging: FederatedRounds,
     BoundedStaleness: StaleGradients,
+    Asynchronous: ParameterServerPolicy,
 }
 """To add one, subclass `Sync` and `LocalStepPolicy` in a new module, and list them here."""
 

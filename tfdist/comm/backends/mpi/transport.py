@@ -15,7 +15,7 @@ import numpy as np
 
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.limits import split_array
-from tfdist.comm.backends.p2p.transport import as_bytes, Transport
+from tfdist.comm.backends.p2p.transport import as_bytes, MAX_SLEEP_S, Transport
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ _Request: TypeAlias = "MPI.Request | list[MPI.Request]"
 _Result = TypeVar("_Result")
 _IMMEDIATE_POLLS = 20
 _MIN_SLEEP_S = 3e-5
-_MAX_SLEEP_S = 2e-4
 _CHECK_INTERVAL_S = 0.005
 
 
@@ -55,7 +54,10 @@ class MpiTransport(Transport):
 
     def wait_some(self, requests: list[_Request]) -> list[int]:
         return wait_until(
-            lambda: _test_some(self._mpi, requests), self._interrupt, awake_s=self.awake_s
+            lambda: _test_some(self._mpi, requests),
+            self._interrupt,
+            awake_s=self.awake_s,
+            max_sleep_s=self.max_sleep_s,
         )
 
 
@@ -161,7 +163,11 @@ def _test_some(mpi: ModuleType, requests: list[_Request]) -> list[int]:
 
 
 def wait_until(
-    poll: Callable[[], _Result], interrupt: Interrupt | None = None, *, awake_s: float = 0
+    poll: Callable[[], _Result],
+    interrupt: Interrupt | None = None,
+    *,
+    awake_s: float = 0,
+    max_sleep_s: float = MAX_SLEEP_S,
 ) -> _Result:
     """Polls until the result is true, and returns it.
 
@@ -186,5 +192,5 @@ def wait_until(
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(poll))
             interrupt.check()
         time.sleep(sleep_s)
-        sleep_s = min(1.5 * sleep_s, _MAX_SLEEP_S)
+        sleep_s = min(1.5 * sleep_s, max_sleep_s)
     return answer

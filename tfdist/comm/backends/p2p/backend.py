@@ -78,6 +78,7 @@ class PlannedSubgroup(Subgroup):
     def __init__(self, transport: Transport) -> None:
         self.size = transport.size
         self.rank = transport.rank
+        self.transport = transport
         self._runner = PlanRunner(transport)
         self._pool = BufferPool()
         self._scatter = PlannedAllReduce(

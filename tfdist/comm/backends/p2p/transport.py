@@ -10,6 +10,7 @@ import numpy as np
 
 # Longer messages are sent in chunks of this size.
 DEFAULT_CHUNK_BYTES = 2**20
+MAX_SLEEP_S = 2e-4
 
 
 class Transport(abc.ABC):
@@ -23,6 +24,8 @@ class Transport(abc.ABC):
     size: int
     awake_s = 0.0
     """How long to poll before sleeping, since waking up takes as long as a short message."""
+    max_sleep_s = MAX_SLEEP_S
+    """The longest sleep between two polls, for a library that cannot wake a thread."""
 
     @abc.abstractmethod
     def send(self, view: np.ndarray, destination: int) -> object:

@@ -1,0 +1,1 @@
+"""The parameter server and the workers of `Asynchronous`. Start with `policy`."""

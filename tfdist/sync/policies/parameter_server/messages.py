@@ -1,0 +1,84 @@
+"""What a worker and the server send each other."""
+
+import json
+import math
+from collections.abc import Sequence
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+
+from tfdist.comm.backends.p2p.buffer_pool import BufferPool
+from tfdist.comm.backends.p2p.transport import Transport
+
+
+class Request(NamedTuple):
+    """Asks for a batch, and returns the gradient of the last one.
+
+    Attributes:
+        worker: The rank that the sender had when the job started.
+        end: The number of batches that it has read, once it reads no more.
+        stops: Whether `stop_training` or an error has ended them, rather than the data.
+        first_rate: The batch to which the first of `rates` belongs.
+        rates: For each batch that it has read since, the values of `rates.Rate`.
+        arrays: Its statistics after the step, then the packed gradient; empty without a gradient.
+    """
+
+    worker: int
+    end: int | None = None
+    stops: bool = False
+    first_rate: int = 0
+    rates: Sequence[Sequence[float]] = ()
+    arrays: Sequence[np.ndarray] = ()
+
+
+class Reply(NamedTuple):
+    """The answer to a `Request`.
+
+    Attributes:
+        batch: The one to train on; None if none is left. For a worker that has reached its end,
+            None means that the epoch is over.
+        unfinished: The batches that would be handed out again if a rank were lost.
+        stop_at: The number of batches after which some worker has stopped training.
+        arrays: The statistics and the weights; empty without a batch.
+    """
+
+    batch: int | None = None
+    unfinished: Sequence[int] = ()
+    stop_at: int | None = None
+    arrays: Sequence[np.ndarray] = ()
+
+
+_Message = TypeVar("_Message", Request, Reply)
+
+
+class Connection:
+    """Messages between the two ranks of a transport; used by one thread at a time.
+
+    A message is the length of its header, the header as JSON, and its arrays without a copy.
+    """
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._peer = 1 - transport.rank
+        self._pool = BufferPool()
+
+    def send(self, message: Request | Reply) -> None:
+        *fields, arrays = message
+        specs = [(array.dtype.name, array.shape) for array in arrays]
+        header = np.frombuffer(json.dumps([fields, specs]).encode(), np.uint8)
+        parts = [np.array([header.size], np.int64), header, *arrays]
+        self._transport.wait_all([self._transport.send(part, self._peer) for part in parts])
+
+    def receive(self, kind: type[_Message]) -> _Message:
+        (length,) = self._fill([np.empty(1, np.int64)])
+        (header,) = self._fill([np.empty(length[0], np.uint8)])
+        fields, specs = json.loads(header.tobytes())
+        arrays = [
+            self._pool.take_rounded(math.prod(shape), np.dtype(dtype)).reshape(shape)
+            for dtype, shape in specs
+        ]
+        return kind._make([*fields, self._fill(arrays)])
+
+    def _fill(self, arrays: list[np.ndarray]) -> list[np.ndarray]:
+        self._transport.wait_all([self._transport.receive(array, self._peer) for array in arrays])
+        return arrays

@@ -1,0 +1,369 @@
+"""The sync policy of `Asynchronous`."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import enum
+import functools
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import NoReturn
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist.cluster.launch import TOO_FEW
+from tfdist.cluster.outcome import record_outcome
+from tfdist.cluster.topology import Topology
+from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.reducers.selection import Groups
+from tfdist.comm.tensors import Gradient
+from tfdist.errors import (
+    CommunicationError,
+    RankMismatchError,
+    UnsupportedError,
+    UnsupportedStepError,
+)
+from tfdist.state.training_state import build_optimizer, training_variables
+from tfdist.step.runner import StepRunner
+from tfdist.sync.asynchronous import Asynchronous
+from tfdist.sync.policies.base import LocalStepPolicy
+from tfdist.sync.policies.parameter_server.batch_queue import Arrival
+from tfdist.sync.policies.parameter_server.checks import check_fit, check_job
+from tfdist.sync.policies.parameter_server.layout import Layout, pack_gradients, Trained
+from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
+from tfdist.sync.policies.parameter_server.server import Server
+from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer
+from tfdist.sync.policies.parameter_server.worker import Worker
+from tfdist.xla.scopes import outside_xla
+
+_log = logging.getLogger(__name__)
+
+
+class _Status(enum.IntEnum):
+    """The state of the server, which all ranks learn when they meet."""
+
+    LOST = 0
+    RUNNING = 1
+    FINISHED = 2
+    STOPPED = 3
+
+
+class ParameterServerPolicy(LocalStepPolicy):
+    """Makes each rank a `Worker`, and rank 0 also the `Server`.
+
+    Every rank runs Keras's loop over all batches, so that inputs, callbacks and schedules pass
+    through the same states as in one process. It skips the steps of the batches that others have.
+
+    ```
+    the first batch    ranks trace the step, compare their data, and meet; the server starts
+    a rank's batch     its step hands the gradient to `exchange`; the server's reply replaces what
+                       the rank's own optimizer has made of it
+    a rank is lost     the others meet and reconnect; the server hands out unfinished batches again
+    the epoch ends     ranks meet, and rank 0 broadcasts the server's state
+    ```
+
+    Attributes:
+        arrivals: On rank 0, the gradients of the last epoch, in the order of the updates.
+    """
+
+    is_asynchronous = True
+    _sync: Asynchronous
+    _layout: Layout
+
+    def __init__(self, sync: Asynchronous, runner: StepRunner) -> None:
+        super().__init__(sync, runner)
+        check_job(sync, runner.group)
+        runner.inputs.trains_on_whole_batches = True
+        self._name = self._group.rank
+        self._num_workers = self._group.size
+        self._connect()
+        self.arrivals: list[Arrival] = []
+        self._has_diverged = False
+        self._gradients: list[tuple[Trained, Sequence[np.ndarray]]] = []
+        self._logs: object = None
+        self._comparison = self._group.round_comparison
+        # These two last as long as the step's trace, and the rest for an epoch.
+        self._traced_step: object = None
+        self._optimizer: ServerOptimizer | None = None
+        self._worker: Worker | None = None
+        self._server: Server | None = None
+        self._connection: Connection | None = None
+
+    @property
+    def pending_steps(self) -> int | None:
+        """Never 0, which would let workers join."""
+        return 1 if self._is_stepping else None
+
+    def counters(self) -> dict[str, float]:
+        counters = super().counters()
+        if self.arrivals:
+            stalenesses = [arrival.staleness for arrival in self.arrivals]
+            counters["staleness"] = float(np.mean(stalenesses))
+            counters["max_staleness"] = float(max(stalenesses))
+            batches = collections.Counter(arrival.worker for arrival in self.arrivals)
+            for worker in range(self._num_workers):
+                counters[f"batch_share_{worker}"] = batches[worker] / len(self.arrivals)
+        return counters
+
+    def on_fit_begin(self, arguments: dict[str, object]) -> None:
+        check_fit(self._sync, arguments)
+        super().on_fit_begin(arguments)
+        self._traced_step = None  # callbacks may differ, and with them the variable of the rate
+
+    def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
+        if not completed:
+            self._abandon_epoch()
+        self._traced_step = None
+        self._optimizer = None
+        super().on_fit_end(model, completed=completed)
+
+    def _period(self, model: keras.Model) -> int:
+        return 1
+
+    def record_samples(self, samples: int | tf.Tensor) -> None:
+        """Counts nothing: there are no rounds, and the server sums the metrics."""
+
+    def begin_epoch(self, model: keras.Model) -> None:
+        self._model = model
+        with model.distribute_strategy.scope():
+            build_optimizer(model)
+        self._runner.initial_values.broadcast_new()
+
+    def wrap_step(self, model: keras.Model) -> None:
+        step = model.train_function
+
+        def take_batch(iterator: Iterator[object]) -> object:
+            model.train_function = step
+            batch = next(iterator)
+            worker = self._worker or self._open_epoch(batch)
+            worker.read(batch)
+            return self._logs
+
+        model.train_function = take_batch
+
+    def exchange(
+        self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None
+    ) -> list[Gradient]:
+        trained, packed = pack_gradients(gradients, variables)
+
+        def keep(*arrays: np.ndarray) -> bool:
+            self._gradients.append((trained, arrays))
+            return True
+
+        with outside_xla():
+            self._group.in_program_order(
+                lambda: tf.numpy_function(keep, packed, tf.bool, name="tfdist_gradients")
+            )
+        return gradients
+
+    def end_epoch(self) -> None:
+        if self._worker is not None:
+            # A worker may yet take over the batch of a lost one.
+            self._is_stepping = True
+            self._worker.finish()
+            self._close_epoch()
+        self._is_stepping = False
+
+    def synchronize(self) -> None:
+        if self._worker is not None:
+            raise UnsupportedError(
+                "With `Asynchronous`, ranks meet only between epochs: call `evaluate`, `predict` "
+                "and other steps in `on_epoch_begin` or `on_epoch_end`.",
+                sync=type(self._sync).__name__,
+            )
+        if self._has_diverged:
+            self._has_diverged = False
+            self._runner.initial_values.broadcast(training_variables(self._model))
+
+    def before_synchronous_step(self) -> None:
+        with tf.init_scope():
+            self.synchronize()
+
+    def _open_epoch(self, batch: object) -> Worker:
+        """Starts the server and this rank's worker. This is a collective."""
+        model = self._model
+        if model.train_function is not self._traced_step:
+            self._trace(batch)
+        self._compare_ranks("begin an asynchronous epoch")
+        if self._group.rank == 0:
+            if self._optimizer is None:
+                self._optimizer = ServerOptimizer(model, self._layout, self._sync.compensation)
+            self._server = Server(self._optimizer, self._layout, self._sync.max_staleness)
+        self._worker = Worker(self._name, model, self._layout, self._compute, self._ask)
+        self._meet()
+        return self._worker
+
+    def _trace(self, batch: object) -> None:
+        """Runs a step on all ranks and undoes it, to learn what steps train and write.
+
+        Ranks could not do that at their own pace: they broadcast the variables that it creates.
+        """
+        model = self._model
+        num_variables = len(model.variables)
+        snapshot = self._runner.state.snapshot()
+        trained, _ = self._run_step(batch)
+        self._runner.state.restore(snapshot)
+        if len(model.variables) != num_variables:
+            raise UnsupportedError(
+                "With `Asynchronous`, the server starts from the model's weights: build all "
+                "layers before `fit`.",
+                new_variables=len(model.variables) - num_variables,
+            )
+        self._layout = Layout(model, trained, list(self._written.get(model, {}).values()))
+        self._comparison = self._group.round_comparison
+        self._traced_step = model.train_function
+        self._optimizer = None
+
+    def _run_step(self, batch: object) -> tuple[Trained, Sequence[np.ndarray]]:
+        self._gradients = []
+        self._logs = self._model.train_function(iter([batch]))
+        if len(self._gradients) != 1:
+            raise UnsupportedStepError(
+                "With `Asynchronous`, a step must update the model's weights exactly once.",
+                updates=len(self._gradients),
+            )
+        return self._gradients.pop()
+
+    def _compute(self, batch: object) -> Sequence[np.ndarray]:
+        trained, gradient = self._run_step(batch)
+        if not trained.is_same(self._layout.trained):
+            raise UnsupportedStepError(
+                "With `Asynchronous`, all steps of an epoch must train the same weights: freeze "
+                "layers between epochs.",
+                weights=len(trained.variables),
+            )
+        self.exchanges += 1
+        self.handed_bytes += sum(part.nbytes for part in gradient)
+        return gradient
+
+    def _compare_ranks(self, purpose: str) -> None:
+        """Compares the batches that ranks have read, and the constants of their first trace."""
+        # Only some ranks have traced the step again, as for a short last batch.
+        self._group.round_comparison = self._comparison
+        self._group.round_barrier(lambda: purpose, 0)
+
+    def _ask(self, request: Request) -> Reply:
+        """Returns the server's reply. Ranks meet if one is lost, or the epoch is over."""
+        start_s = time.perf_counter()
+        while True:
+            try:
+                reply = self._send(request)
+            except ConnectionError:
+                if not self._group.global_world.is_elastic:
+                    raise
+            else:
+                if request.end is None or reply.batch is not None:
+                    break
+            # Some ranks may hear that the epoch is over while others notice a loss, so both lead
+            # to the same collectives.
+            status = self._meet()
+            if status is not _Status.RUNNING:
+                if status is _Status.FINISHED:  # else ranks have stopped at different batches
+                    self._compare_ranks("end an asynchronous epoch")
+                reply = Reply()
+                break
+            request = request._replace(arrays=())
+        self.exchange_s += time.perf_counter() - start_s
+        return reply
+
+    def _send(self, request: Request) -> Reply:
+        if not self._group.is_cut_off:
+            if self._server is not None:
+                return self._server.answer(request)
+            if self._connection is not None:
+                self._connection.send(request)
+                return self._connection.receive(Reply)
+        raise CommunicationError("A rank was lost while the others met.")
+
+    def _meet(self) -> _Status:
+        """Connects the remaining ranks, and runs the server unless the epoch is over.
+
+        This is a collective: every rank must call it.
+        """
+        server = self._server
+        own = _Status.LOST
+        if server is not None:
+            server.join()
+            own = _Status.RUNNING
+            if server.is_finished:
+                own = _Status.STOPPED if server.has_stopped else _Status.FINISHED
+        self._runner.recovery.repair()
+        if not self._group.global_world.is_elastic:
+            self._connect()  # after a `fit` that has failed
+
+        status = self._agree_on(own)
+        if status is _Status.RUNNING and not self._group.is_cut_off:
+            if server is not None:
+                server.start([self._transport(rank) for rank in range(1, self._group.size)])
+            else:
+                self._connection = Connection(self._transport(self._group.rank))
+        return status
+
+    def _agree_on(self, own: _Status) -> _Status:
+        """Returns the status that the server's rank has passed, or ends the job without one."""
+        status = _Status(int(self._group.barrier(lambda: "meet the parameter server", int(own))))
+        if status is _Status.LOST:
+            _exit_without_server()
+        return status
+
+    def _close_epoch(self) -> None:
+        """Gives all ranks the server's state. This is a collective."""
+        server = self._server
+        if server is not None:
+            server.write_model()
+            self.arrivals = server.queue.arrivals
+
+        def broadcast() -> None:
+            self._agree_on(_Status.LOST if server is None else _Status.FINISHED)
+            self._runner.initial_values.broadcast(self._layout.state)
+
+        self._runner.commit(broadcast, lambda: self._layout.state)
+        self._worker = self._server = self._connection = None
+
+    def _abandon_epoch(self) -> None:
+        """Lets the other ranks end an epoch in which this one has failed, without waiting."""
+        # An elastic job continues without this rank instead.
+        if self._worker is not None and not self._group.global_world.is_elastic:
+            if self._server is not None:
+                self._server.accept(self._worker.farewell())
+            elif self._connection is not None:
+                # The server may be what has failed.
+                with contextlib.suppress(ConnectionError, RankMismatchError):
+                    self._connection.send(self._worker.farewell())
+        if self._server is not None:
+            self._server.write_model()
+        self._worker = self._server = self._connection = None
+        self._has_diverged = self._model is not None
+        for rank in range(1, self._num_workers):  # messages may be left in flight
+            self._group[_subgroup_name(rank)].disconnect()
+
+    def _connect(self) -> None:
+        for rank in range(1, self._num_workers):
+            partition: Callable[[Topology], Groups] = functools.partial(_with_server, rank)
+            self._group.split(_subgroup_name(rank), partition, "local steps")
+
+    def _transport(self, rank: int) -> Transport:
+        return self._group[_subgroup_name(rank)].point_to_point
+
+
+def _subgroup_name(rank: int) -> str:
+    return f"server and rank {rank}"
+
+
+def _with_server(rank: int, topology: Topology) -> Groups:
+    """Pairs a rank with rank 0, if the job still has it, and leaves all others alone."""
+    alone = [[other] for other in range(1, topology.size) if other != rank]
+    return [[0, rank] if rank < topology.size else [0], *alone]
+
+
+def _exit_without_server() -> NoReturn:
+    _log.error(
+        "Training ends, since rank 0 is lost, and with it the parameter server. Restart the script "
+        "to resume from the last checkpoint of CheckpointAndResume."
+    )
+    record_outcome("interrupted")
+    raise SystemExit(TOO_FEW)

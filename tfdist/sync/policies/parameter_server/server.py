@@ -1,0 +1,150 @@
+"""The parameter server of one epoch."""
+
+import threading
+from collections.abc import Sequence
+
+import numpy as np
+
+from tfdist.comm.backends.p2p.transport import MAX_SLEEP_S, Transport
+from tfdist.sync.policies.parameter_server.batch_queue import BatchQueue
+from tfdist.sync.policies.parameter_server.layout import Layout
+from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
+from tfdist.sync.policies.parameter_server.rates import Rate
+from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer
+
+
+class Server:
+    """Applies gradients in the order of their arrival, and hands out the next batches.
+
+    A thread for each other rank receives its requests and calls `answer`, as rank 0's own worker
+    does directly. So transfers overlap with each other and with updates, which hold a lock.
+
+    Attributes:
+        queue: The batches of the epoch.
+        has_stopped: Whether a worker has stopped before the end of the data.
+    """
+
+    def __init__(
+        self, optimizer: ServerOptimizer, layout: Layout, max_staleness: int | None
+    ) -> None:
+        self._optimizer = optimizer
+        self._layout = layout
+        self.queue = BatchQueue(max_staleness)
+        self.has_stopped = False
+        optimizer.read_model()
+        self._statistics = layout.common_statistics()
+        self._rates: dict[int, Rate] = {}  # by update
+        self._sent: dict[int, Sequence[np.ndarray]] = {}  # by worker
+
+        self._changed = threading.Condition()
+        self._threads: list[threading.Thread] = []
+        self._waiting: list[int] = []
+        self._ended: set[int] = set()
+        self._error: Exception | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        return len(self._ended) == len(self._threads) + 1 and not self.queue.unfinished
+
+    def start(self, transports: list[Transport]) -> None:
+        """Serves rank 0 and the ranks at the other end of these transports.
+
+        After a rank was lost, all of them ask again, and the gradients in flight are discarded.
+        """
+        self.queue.take_back()
+        self._sent = {}
+        self._ended = set()
+        self._error = None
+        self._threads = [
+            threading.Thread(
+                target=self._serve, args=(Connection(transport),), daemon=True, name="tfdist-server"
+            )
+            for transport in transports
+        ]
+        for transport, thread in zip(transports, self._threads, strict=True):
+            # Together the threads poll as often as one would, since each poll holds Python's lock.
+            transport.max_sleep_s = MAX_SLEEP_S * len(transports)
+            thread.start()
+
+    def join(self) -> None:
+        """Waits for the threads, which end with the epoch, or when a rank is lost."""
+        for thread in self._threads:
+            thread.join()
+
+    def answer(self, request: Request) -> Reply:
+        """Applies a request's gradient, and waits until its worker can be answered.
+
+        Raises:
+            Exception: Whatever has ended one of the threads.
+        """
+        with self._changed:
+            self.accept(request)
+            self._waiting.append(request.worker)
+            try:
+                self._changed.wait_for(lambda: self._error is not None or self._is_due(request))
+            finally:
+                self._waiting.remove(request.worker)
+                self._changed.notify_all()
+            if self._error is not None:
+                raise self._error
+            return self._reply(request.worker)
+
+    def accept(self, request: Request) -> None:
+        """Takes in a request, without answering it."""
+        with self._changed:
+            # An update takes the rate of its own number, and not that of its batch. Some worker
+            # has reported that rate, since n gradients include one of batch n - 1 or later.
+            for update, rate in enumerate(request.rates, request.first_rate):
+                if update >= len(self.queue.arrivals):
+                    self._rates.setdefault(update, Rate(*rate))
+            if request.arrays:
+                self._apply(request.worker, request.arrays)
+            if request.end is not None:
+                self.queue.end_at(request.worker, request.end)
+                self._ended.add(request.worker)
+                self.has_stopped |= request.stops
+            self._changed.notify_all()
+
+    def write_model(self) -> None:
+        """Gives rank 0's model the server's state."""
+        with self._changed:
+            self._optimizer.write_model()
+            self._layout.assign_common_statistics(self._statistics)
+
+    def _apply(self, worker: int, arrays: Sequence[np.ndarray]) -> None:
+        statistics, *gradient = arrays
+        statistics_then, weights_then = self._sent.pop(worker)
+        rate = self._rates.pop(len(self.queue.arrivals))
+        self._optimizer.apply(gradient, rate, self.queue.finish(worker).staleness, weights_then)
+        self._statistics = self._layout.merge_statistics(
+            self._statistics, statistics_then, statistics
+        )
+
+    def _is_due(self, request: Request) -> bool:
+        if self.queue.has_batch:
+            return self.queue.is_within_bound and self._waiting[0] == request.worker
+        # A worker that has reached its end stays, to take over the batch of a lost one.
+        return request.end is None or self.is_finished
+
+    def _reply(self, worker: int) -> Reply:
+        queue = self.queue
+        batch = None
+        arrays: Sequence[np.ndarray] = ()
+        if queue.has_batch:
+            batch = queue.take(worker)
+            arrays = self._sent[worker] = (self._statistics, self._optimizer.weights)
+        stop_at = int(queue.end) if self.has_stopped else None
+        return Reply(batch, queue.unfinished, stop_at, arrays)
+
+    def _serve(self, connection: Connection) -> None:
+        try:
+            while True:
+                request = connection.receive(Request)
+                reply = self.answer(request)
+                connection.send(reply)
+                if request.end is not None and reply.batch is None:
+                    return
+        except Exception as error:
+            with self._changed:
+                self._error = self._error or error
+                self._changed.notify_all()
