@@ -305,6 +305,22 @@ CASES = {
     "bounded_staleness": between_hosts(
         lambda tfdist: {"sync": tfdist.sync.BoundedStaleness(1)}, uses_host=True
     ),
+    "asynchronous": Case(
+        lambda tfdist: {"sync": tfdist.sync.Asynchronous(max_staleness=0)},
+        adam,
+        first_layers=embeddings,
+        has_tokens=True,
+        layouts=("2x1",),
+        uses_host=True,
+    ),
+    "asynchronous_float16": Case(
+        lambda tfdist: {"sync": tfdist.sync.Asynchronous(max_staleness=0)},
+        growing_loss_scale,
+        policy="mixed_float16",
+        layouts=("2x1",),
+        tolerance=5e-3,
+        uses_host=True,
+    ),
     "federated": between_hosts(
         lambda tfdist: {"sync": tfdist.sync.FederatedAveraging(proximal=0.5)}, ("1x2", "2x1", "2x2")
     ),

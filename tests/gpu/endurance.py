@@ -74,6 +74,9 @@ PATHS = {
     ),
     "elastic": Path(Case(optimizer=sgd, uses_host=True), Layout(3, 1, "tensorflow", lost=(2,))),
     "horovodrun": Path(Case(optimizer=sgd), Layout(2, 1, "horovod")),
+    "asynchronous": Path(
+        Case(lambda tfdist: {"sync": tfdist.sync.Asynchronous()}, sgd, uses_host=True)
+    ),
     "shard_weights": Path(Case(options(shard_weights=True), sgd)),
     "shard_optimizer": Path(Case(options(shard_optimizer=True), sgd)),
     "dgc": Path(Case(optimizer=dgc)),

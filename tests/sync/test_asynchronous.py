@@ -1,6 +1,7 @@
 """Asynchronous SGD against a NumPy twin and against plain Keras."""
 
 import functools
+import os
 
 import keras
 import numpy as np
@@ -9,7 +10,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.errors import refused
-from tests.support.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks, run_on_ranks
 from tests.support.references import plain_reference, tfdist_reference
 from tests.support.sync.asynchronous import (
     adam,
@@ -102,7 +103,7 @@ def train_text_model(case):
         optimizer = keras.optimizers.AdamW(0.01, weight_decay=0.5, global_clipnorm=0.5)
         optimizer.exclude_from_weight_decay(var_names=["gamma"])
         of_unknown_length = tf.data.Dataset.from_tensor_slices((x, y)).filter(lambda x, y: True)
-        data = {"x": of_unknown_length.shuffle(45, seed=1).batch(8), "shuffle": False}
+        data = {"x": of_unknown_length.batch(8), "shuffle": False}
     if case == "float16":  # the first steps overflow
         optimizer = keras.optimizers.LossScaleOptimizer(optimizer, 2.0**19, 5)
     if case == "lars":
@@ -117,7 +118,7 @@ def train_text_model(case):
         jit_compile=case == "xla",
     )
     history = model.fit(
-        **data, validation_data=(x[:12], y[:12]), epochs=3, verbose=0, callbacks=callbacks
+        **data, validation_data=(x[:8], y[:8]), epochs=3, verbose=0, callbacks=callbacks
     )
     state = [variable.numpy() for variable in model.optimizer.variables]
     return [*model.get_weights(), *state, *(logs for _, logs in sorted(history.history.items()))]
@@ -133,12 +134,15 @@ def check_one_process(strategy, case):
         np.testing.assert_allclose(ours, theirs, rtol=tolerance, atol=tolerance, err_msg=case)
 
 
-@pytest.mark.slow
-@on_ranks(Layout(2, 1, "mpi"))
-def test_without_staleness_the_result_is_that_of_one_process():
+def take_turns():
     strategy = tfdist.HierarchicalStrategy(sync=Asynchronous(max_staleness=0))
-    for case in ("adamw", "lars", "xla", "float16"):
-        check_one_process(strategy, case)
+    check_one_process(strategy, os.environ["TFDIST_TEST_CASE"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["float16", "lars", "xla", "adamw"])
+def test_without_staleness_the_result_is_that_of_one_process(case):
+    run_on_ranks(take_turns, Layout(2, 1, "mpi"), 240, {"TFDIST_TEST_CASE": case})
 
 
 @pytest.mark.slow

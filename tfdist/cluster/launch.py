@@ -300,7 +300,7 @@ def _read_tf_config(text: str) -> Launch | None:
         raise InvalidArgumentError(
             "List only workers in TF_CONFIG. For asynchronous training pass "
             "sync=tfdist.sync.Asynchronous(), whose parameter server runs in rank 0's process "
-            "(docs/throughput/asynchronous.md).",
+            "(docs/throughput/slow_networks.md#asynchronous-sgd).",
             ps=cluster["ps"],
         )
     kind = str(task.get("type"))

@@ -38,6 +38,12 @@ class Record(keras.callbacks.Callback):
         self._pause_s = pause_s
         self._rng = np.random.default_rng()
 
+    def get_state(self):
+        return {}
+
+    def set_state(self, state):
+        pass
+
     def on_train_batch_begin(self, batch, logs=None):
         time.sleep(self._rng.uniform(0, self._pause_s))
 

@@ -39,7 +39,9 @@ class Trained(NamedTuple):
         """Returns the gradients of `variables`, from the result of `pack_gradients`."""
         flat, *slices = packed
         sparse = [
-            tf.IndexedSlices(tf.cast(values, variable.dtype), indices, tf.constant(variable.shape))
+            tf.IndexedSlices(
+                tf.cast(values, variable.dtype), indices, tf.constant(variable.shape.as_list())
+            )
             for variable, values, indices in zip(
                 self.sparse, slices[::2], slices[1::2], strict=True
             )

@@ -15,6 +15,7 @@ from tfdist._compat.optimizers.learning_rate import create_rescaler, velocities
 from tfdist._compat.variables import first_copy, unwrap, write_number
 from tfdist.comm.tensors import Gradient
 from tfdist.integration.optimizers.scaled_rate import TOLERANCE
+from tfdist.integration.outside.primary import default_strategy, on_primary
 from tfdist.state.training_state import variables_of_optimizer
 from tfdist.sync.bounded_staleness import Compensation
 from tfdist.sync.policies.averaging import without_strategy
@@ -112,10 +113,12 @@ class ServerOptimizer:
     def _trace_update(self, *packed: tf.Tensor) -> tf.Tensor:
         trained = self._layout.trained
         weights = {id(unwrap(weight)): weight for weight in self._model.trainable_weights}
-        self._model.optimizer.apply(
-            [self._scaled(gradient) for gradient in trained.unpack(packed)],
-            [weights[id(variable)] for variable in trained.variables],
-        )
+        gradients = [self._scaled(gradient) for gradient in trained.unpack(packed)]
+        # Otherwise this would count as a script's undistributed loop, of which tfdist warns.
+        with on_primary(), default_strategy():
+            self._model.optimizer.apply(
+                gradients, [weights[id(variable)] for variable in trained.variables]
+            )
         return self._layout.pack_weights()
 
     def _scaled(self, gradient: Gradient) -> Gradient:

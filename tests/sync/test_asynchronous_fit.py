@@ -1,0 +1,161 @@
+"""Callbacks, errors and refusals under `Asynchronous`."""
+
+import functools
+import pathlib
+import time
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.sync.asynchronous import (
+    assert_matches_twin,
+    BATCH,
+    fit,
+    linear_model,
+    momentum_sgd,
+    RATE,
+    Record,
+    STEPS,
+    X,
+    Y,
+)
+from tests.support.training import assert_equal_on_all_ranks
+from tfdist.callbacks import CheckpointAndResume, GradientNoise, TrainingReport
+from tfdist.cli.selftest import endurance
+from tfdist.cli.selftest.growth import measure_growth
+from tfdist.cli.selftest.resources import count_resources
+from tfdist.errors import IncompatibleFeaturesError, RankMismatchError, UnsupportedError
+from tfdist.sync import Asynchronous
+
+if keras.__version__ < "3":
+    pytest.skip("`Asynchronous` needs Keras 3", allow_module_level=True)
+
+pytestmark = pytest.mark.slow
+SGD = functools.partial(keras.optimizers.SGD, RATE, momentum=0.5)
+
+
+def after_batch(number, action):
+    return keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: action() if batch == number else None
+    )
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_a_slow_rank_takes_fewer_batches_and_a_checkpoint_has_the_state_of_the_server():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    folder = pathlib.Path(strategy.broadcast_object(str(pathlib.Path.cwd())))
+    record = Record()
+    report = TrainingReport(folder / "report")
+    history = {"loss": [], "samples": []}
+    for epochs in (1, 2):
+        model = linear_model(strategy, SGD)
+        slow = after_batch(2, lambda: time.sleep(2 * strategy.rank))
+        logs = fit(model, [CheckpointAndResume(folder / "saved"), record, slow, report], epochs)
+        history = {name: values + logs[name] for name, values in history.items()}
+
+    if strategy.is_chief:
+        assert_matches_twin(model, history, record, momentum_sgd())
+        row = report.get_state()["rows"][-1]
+        stalenesses = [arrival.staleness for arrival in record.epochs[-1]]
+        assert row["batch_share_0"] + row["batch_share_1"] == pytest.approx(1)
+        assert 0 < row["batch_share_1"] <= 4 / STEPS
+        assert (row["staleness"], row["max_staleness"]) == (np.mean(stalenesses), max(stalenesses))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_stop_or_an_error_within_an_epoch_ends_fit_on_all_ranks():
+    # With this bound, the other rank waits for the one that stops.
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous(max_staleness=0))
+    model = linear_model(strategy, SGD)
+
+    def stop(ranks):
+        model.stop_training = strategy.rank in ranks
+
+    def fail():
+        raise ZeroDivisionError
+
+    history = fit(model, [after_batch(4, lambda: stop([0, 1]))])
+    assert history["samples"] == [5 * BATCH]
+    assert int(model.optimizer.iterations.numpy()) == 5
+
+    assert len(fit(model, [after_batch(4, lambda: stop([1]))])["loss"]) == 1
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+
+    with pytest.raises(ZeroDivisionError):
+        fit(model, [after_batch(4, fail)])
+    assert fit(model, [])["samples"] == [len(X)] * 2
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+
+    with pytest.raises(RankMismatchError if strategy.rank else ZeroDivisionError):
+        fit(model, [after_batch(4, lambda: strategy.rank or fail())])
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_what_would_train_wrongly_is_refused():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    model = linear_model(strategy, SGD)
+    for callback in (
+        CheckpointAndResume("saved", every_steps=2),
+        keras.callbacks.ModelCheckpoint("model.keras", save_freq=2),
+        GradientNoise(),
+    ):
+        with refused(IncompatibleFeaturesError, step_state_callback=type(callback).__name__):
+            fit(model, [callback])
+    with refused(IncompatibleFeaturesError, accumulation="SGD"):
+        fit(linear_model(strategy, lambda: SGD(gradient_accumulation_steps=2)), [])
+
+    class OwnStep(keras.Sequential):
+        def train_step(self, data):
+            return super().train_step(data)
+
+    with strategy.scope():
+        own = OwnStep([keras.Input((6,)), keras.layers.Dense(1)])
+        own.compile("sgd", "mse")
+    with refused(IncompatibleFeaturesError, custom_train_step="OwnStep"):
+        fit(own, [])
+
+    dataset = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH)
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    with refused(IncompatibleFeaturesError, per_rank_data=True):
+        model.fit(dataset.with_options(options), verbose=0)
+    with refused(IncompatibleFeaturesError, distributed_dataset=True):
+        model.fit(strategy.experimental_distribute_dataset(dataset), verbose=0)
+
+    with refused(UnsupportedError, sync="Asynchronous"):
+        fit(model, [after_batch(3, lambda: model.evaluate(X, Y, verbose=0))])
+    # A rank that has no further batch hears of the error from the other.
+    with pytest.raises((UnsupportedError, RankMismatchError), match="server holds the weights"):
+        fit(model, [after_batch(3, lambda: model.set_weights([np.ones((6, 1))]))])
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_ranks_that_read_different_batches_are_refused():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    model = linear_model(strategy, SGD)
+    with pytest.raises(RankMismatchError, match="same"):
+        model.fit(X, Y + strategy.rank, batch_size=BATCH, shuffle=False, verbose=0)
+
+
+@on_ranks(Layout(2, 2, "tensorflow"))
+def test_a_process_with_several_devices_is_refused():
+    with refused(IncompatibleFeaturesError, several_devices=True):
+        tfdist.HierarchicalStrategy(sync=Asynchronous())
+
+
+@on_ranks(Layout(2, 1, "tensorflow"), timeout_s=1200)
+def test_threads_and_memory_stay_level_over_thousands_of_updates():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    with strategy.scope():
+        model = endurance.build_model()
+        model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse")
+    folder = strategy.broadcast_object(str(pathlib.Path("saved").resolve()))
+    outcome = endurance.train(model, endurance.FULL, folder, lambda: count_resources([]))
+    growths = measure_growth(outcome.samples, endurance.FULL.steps_per_epoch)
+    assert all(growth.is_level for growth in growths), list(map(str, growths))
+    assert outcome.error <= endurance.MAX_ERROR
