@@ -479,7 +479,9 @@ class StepRunner:
         if step is None:
             if self.group.active_world.has_peers and tf.executing_eagerly():
                 self.group.barrier(lambda: f"all-reduce {len(values)} values")
-            return self.group.all_reduce(values, None, owners, merges_slices=True)
+            # The steps of a single replica get here too, and Adam squares each slice of a row.
+            merges = self.group.active_world.has_other_replicas
+            return self.group.all_reduce(values, None, owners, merges_slices=merges)
 
         state = None
         if may_compress:
