@@ -248,6 +248,9 @@ class Sequencer:
         """
         if tf.executing_eagerly():
             return send(f"tfdist.{kind}.eager")
+        if self._backend.is_alone:  # as in a local step: there is no other rank to order it for
+            with outside_xla():
+                return send(f"tfdist.{kind}")
         barrier = self._graph_barrier(kind)
         notes = graph_state()
         number = notes.get("sent", 0) + 1
