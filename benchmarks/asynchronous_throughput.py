@@ -15,6 +15,7 @@ Writes results/asynchronous_throughput.json after each round.
 """
 
 import argparse
+import functools
 import json
 import os
 import pathlib
@@ -74,10 +75,12 @@ def run_rank(rounds: int) -> None:
 
     import tfdist
 
-    together = tfdist.HierarchicalStrategy()
+    # Without `loss_reduction`, a step would be analyzed for its Python layer, and gather its batch.
+    create = functools.partial(tfdist.HierarchicalStrategy, loss_reduction="mean")
+    together = create()
     strategies = {
-        "alone": tfdist.HierarchicalStrategy(communicator="local"),
-        "asynchronous": tfdist.HierarchicalStrategy(sync=tfdist.sync.Asynchronous()),
+        "alone": create(communicator="local"),
+        "asynchronous": create(sync=tfdist.sync.Asynchronous()),
     }
     models = {}
     for side, (_, factor) in SIDES.items():
