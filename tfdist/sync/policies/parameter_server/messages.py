@@ -63,15 +63,17 @@ class Connection:
         self._pool = BufferPool()
 
     def send(self, message: Request | Reply) -> None:
-        *fields, arrays = message
+        fields = message[:-1]
+        arrays = message.arrays
         specs = [(array.dtype.name, array.shape) for array in arrays]
         header = np.frombuffer(json.dumps([fields, specs]).encode(), np.uint8)
-        parts = [np.array([header.size], np.int64), header, *arrays]
+        parts: list[np.ndarray] = [np.array([header.size], np.int64), header, *arrays]
         self._transport.wait_all([self._transport.send(part, self._peer) for part in parts])
 
     def receive(self, kind: type[_Message]) -> _Message:
         (length,) = self._fill([np.empty(1, np.int64)])
         (header,) = self._fill([np.empty(length[0], np.uint8)])
+        fields: list[object]
         fields, specs = json.loads(header.tobytes())
         arrays = [
             self._pool.take_rounded(math.prod(shape), np.dtype(dtype)).reshape(shape)
