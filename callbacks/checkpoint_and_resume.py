@@ -18,6 +18,7 @@ from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.ema_weights import EmaWeights
 from tfdist.callbacks._parts.epoch_logs import EpochLogs, fill_history, plain_logs
+from tfdist.callbacks._parts.frozen_weights import frozen_checksums
 from tfdist.callbacks._parts.resumption import (
     best_weights,
     callbacks_of,
@@ -87,6 +88,10 @@ class CheckpointAndResume(ControlCallback):
             `False` they act as they do without this callback. Defaults to `True`.
         restore_history: Whether the `History` that `fit` returns includes the epochs of earlier
             runs. Defaults to `False`: it starts at the interrupted epoch.
+        incremental: Whether checkpoints share files named `frozen.*`, so that frozen weights are
+            stored once in any run and storage. A copy of a checkpoint then needs those files.
+            Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
+            links.
 
     Raises:
         ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
@@ -122,6 +127,7 @@ class CheckpointAndResume(ControlCallback):
         background: bool = True,
         handle_signals: bool = True,
         restore_history: bool = False,
+        incremental: bool = False,
     ) -> None:
         super().__init__()
         check_number(
@@ -140,9 +146,11 @@ class CheckpointAndResume(ControlCallback):
         self.every_steps = every_steps
         check_known("background", background, (True, False))
         check_known("handle_signals", handle_signals, (True, False))
+        check_known("incremental", incremental, (True, False))
         self.background = background
         self.handle_signals = handle_signals
         self.restore_history = restore_history
+        self.incremental = incremental
         self._history: list[EpochLogs] = []
         self._after_others: keras.callbacks.Callback | None = None
         self._ema: EmaWeights | None = None
@@ -181,7 +189,9 @@ class CheckpointAndResume(ControlCallback):
         # resumes.
         disable_arithmetic_optimizer()
         self._script = script_settings(running_fit())
-        self._writer = CheckpointWriter(storage, runner.group, self.keep)
+        self._writer = CheckpointWriter(
+            storage, runner.group, self.keep, incremental=self.incremental
+        )
         if self.handle_signals:
             self._writer.grace_period_s = _grace_period_s()
 
@@ -210,6 +220,7 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed.is_over:
             return
 
+        self._writer.continue_from(stored.about)
         try:
             self._writer.check_writable()
         except StorageError as error:
@@ -347,6 +358,7 @@ class CheckpointAndResume(ControlCallback):
         switches = {"background": self.background, "handle_signals": self.handle_signals}
         return {
             **{name: value for name, value in switches.items() if not value},
+            **({"incremental": True} if self.incremental else {}),
             "every_epochs": self.every_epochs,
             "keep": self.keep,
             "every_steps": self.every_steps,
@@ -473,7 +485,7 @@ class CheckpointAndResume(ControlCallback):
                 state.update(self._ema.shards)
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
-            writer.prepare(state, self._about)
+            writer.prepare(state, self._about, lambda: frozen_checksums(self.model, state))
 
         try:
             writer.wait()  # one snapshot at a time

@@ -28,8 +28,16 @@ def values(epoch):
     return np.arange(LENGTH, dtype=np.float32) + epoch
 
 
-def save_epoch(folder, epoch):
-    """Whether the save succeeded, on which the ranks must agree."""
+def frozen_values(epoch):
+    """They change now and then, so that faults also meet the replacement of their files."""
+    return values(epoch // 3)
+
+
+def save_epoch(folder, epoch, frozen=""):
+    """Whether the save succeeded, on which the ranks must agree.
+
+    With `frozen`, "linked" or "shared", it includes an array in frozen files of that kind.
+    """
 
     def on_rank(group):
         half = range(group.rank * LENGTH // 2, (group.rank + 1) * LENGTH // 2)
@@ -37,8 +45,12 @@ def save_epoch(folder, epoch):
             "v0": values(epoch),
             "v1": Shard(values(epoch)[half.start : half.stop], (LENGTH,), half),
         }
+        options = {}
+        if frozen:
+            state["v2"] = Shard(frozen_values(epoch)[half.start : half.stop], (LENGTH,), half)
+            options = {"frozen": ["v2"], "incremental": frozen == "shared"}
         with contextlib.suppress(storage.StorageError):
-            return save(folder, at_epoch(epoch), state, group, keep=1)
+            return save(folder, at_epoch(epoch), state, group, keep=1, **options)
 
     (outcome,) = set(on_threads(2, on_rank))
     return bool(outcome)
@@ -47,25 +59,27 @@ def save_epoch(folder, epoch):
 def loaded_epoch(folder):
     about, arrays = load(folder)
     epoch = about["place"]["epoch"]
+    if "v2" in arrays:
+        assert np.array_equal(arrays.pop("v2"), frozen_values(epoch))
     assert [np.array_equal(array, values(epoch)) for array in arrays.values()] == [True, True]
     return epoch
 
 
-def assert_recovers(folder, epoch):
+def assert_recovers(folder, epoch, frozen=""):
     """The next save succeeds, and removes all that the faults have left."""
-    assert save_epoch(folder, epoch)
+    assert save_epoch(folder, epoch, frozen)
     assert loaded_epoch(folder) == epoch
-    assert len(storage.storage_at(folder).sizes()) == 2
+    assert len(storage.storage_at(folder).sizes()) == (4 if frozen else 2)
 
 
-def kill(folder, moments):
+def kill(folder, moments, frozen=""):
     """SIGKILL of a process that does nothing but save.
 
     Returns how many kills left unfinished or unreferenced files.
     """
     epoch = interrupted = 0
     for share in np.random.default_rng(0).random(moments):
-        command = [sys.executable, "-m", "tests.state.faults", str(folder), str(epoch + 1)]
+        command = [sys.executable, "-m", "tests.state.faults", str(folder), str(epoch + 1), frozen]
         with subprocess.Popen(
             command, cwd=pathlib.Path(__file__).parents[2], stdout=subprocess.PIPE, text=True
         ) as process:
@@ -75,10 +89,10 @@ def kill(folder, moments):
             finally:
                 process.kill()
             committed = int([first, *process.stdout][-1].split()[0])
-        interrupted += len(os.listdir(folder)) > 2
+        interrupted += len(os.listdir(folder)) > (4 if frozen else 2)
         epoch = loaded_epoch(folder)
         assert epoch in (committed, committed + 1)
-    assert_recovers(folder, epoch + 1)
+    assert_recovers(folder, epoch + 1, frozen)
     return interrupted
 
 
@@ -213,5 +227,5 @@ def fail_bucket(outages, folder, moments):
 if __name__ == "__main__":
     for number in range(int(sys.argv[2]), int(sys.argv[2]) + 1000):
         start_s = time.monotonic()
-        assert save_epoch(sys.argv[1], number)
+        assert save_epoch(sys.argv[1], number, sys.argv[3])
         print(number, time.monotonic() - start_s, flush=True)

@@ -5,6 +5,7 @@ import json
 import os
 import threading
 import zipfile
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -62,16 +63,22 @@ def at_epoch(epoch):
     return {"place": TrainingPosition(epoch, 0, 0, 0)._asdict()}
 
 
-def save(folder, about, arrays, group=None, keep=2):
+def checksums_of(state, frozen):
+    """Returns what `CheckpointWriter.prepare` needs to treat some arrays as frozen."""
+    return lambda: {name: zlib.crc32(state[name].flat()) for name in frozen}
+
+
+def save(folder, about, arrays, group=None, keep=2, frozen=(), **options):
+    """Saves as a run that has just resumed, if there are `frozen` arrays."""
     group = group or Group()
-    writer = CheckpointWriter(storage_at(folder), group, keep)
-    writer.prepare(
-        {
-            name: array if isinstance(array, Shard) else Shard.whole(array)
-            for name, array in arrays.items()
-        },
-        about,
-    )
+    writer = CheckpointWriter(storage_at(folder), group, keep, **options)
+    if frozen and (latest := newest(storage_at(folder), group)):
+        writer.continue_from(latest[1].about)
+    state = {
+        name: array if isinstance(array, Shard) else Shard.whole(array)
+        for name, array in arrays.items()
+    }
+    writer.prepare(state, about, checksums_of(state, frozen))
     writer.start()
     return writer.wait()
 

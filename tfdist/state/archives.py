@@ -23,6 +23,7 @@ from tfdist.state.checkpoint_file import (
     About,
     ABOUT_MEMBER,
     Block,
+    File,
     file_name,
     read_npy,
     reporting_damage,
@@ -70,8 +71,8 @@ class Archives:
         self._name = name
         self._sizes = sizes
         self._cache = _BlockCache()
-        with reporting_damage(), self._open(0) as archive:
-            self._indices = {0: _index_of(archive)}
+        with reporting_damage(), self._open(File(0)) as archive:
+            self._indices = {File(0): _index_of(archive)}
             self.checksum = archive.getinfo(ABOUT_MEMBER).CRC
             if about is None:
                 about = json.loads(read_npy(archive.read(ABOUT_MEMBER)).tobytes())
@@ -81,7 +82,7 @@ class Archives:
         """Checks the checksums of blocks, and caches those of a bucket for `read`."""
         caches = self._storage.is_remote and os.environ.get("TFDIST_CHECKPOINT_CACHE") != "0"
         unverified = [block for block in blocks if block not in self._cache]
-        unverified.sort(key=lambda block: block.rank)  # neighbors in a file share a request
+        unverified.sort(key=lambda block: block.file)  # neighbors in a file share a request
         for block, data in zip(unverified, self._fetch(unverified), strict=True):
             if caches:
                 self._cache.add(block, data)
@@ -102,9 +103,9 @@ class Archives:
 
     def _fetch(self, blocks: Sequence[Block]) -> Iterator[np.ndarray]:
         concurrency = self._storage.concurrent_transfers
-        ranks = sorted({block.rank for block in blocks} - self._indices.keys())
-        indices = map_concurrently(self._read_index, ranks, concurrency)
-        self._indices.update(zip(ranks, indices, strict=True))
+        files = sorted({block.file for block in blocks} - self._indices.keys())
+        indices = map_concurrently(self._read_index, files, concurrency)
+        self._indices.update(zip(files, indices, strict=True))
 
         with reporting_damage():
             requests = self._coalesce(blocks)
@@ -123,13 +124,13 @@ class Archives:
 
     def _can_extend(self, request: list[Block], block: Block) -> bool:
         member = self._member(block)
-        if block.rank != request[-1].rank or member.start != self._member(request[-1]).stop:
+        if block.file != request[-1].file or member.start != self._member(request[-1]).stop:
             return False
         return member.start - self._member(request[0]).start < self._storage.request_bytes
 
     def _read_adjacent(self, blocks: list[Block]) -> list[np.ndarray]:
         """Reads blocks in one request, and returns verified views of the response."""
-        name = self._file_name(blocks[0].rank)
+        name = self._file_name(blocks[0].file)
         contents = []
         with reporting_damage():
             start = self._member(blocks[0]).start
@@ -146,17 +147,17 @@ class Archives:
         return contents
 
     def _member(self, block: Block) -> _Member:
-        return self._indices[block.rank][block.member]
+        return self._indices[block.file][block.member]
 
-    def _file_name(self, rank: int) -> str:
-        return file_name(self.about, rank) if rank else self._name
+    def _file_name(self, file: File) -> str:
+        return self._name if file == File(0) else file_name(self.about, file)
 
-    def _read_index(self, rank: int) -> dict[str, _Member]:
-        with reporting_damage(), self._open(rank) as archive:
+    def _read_index(self, file: File) -> dict[str, _Member]:
+        with reporting_damage(), self._open(file) as archive:
             return _index_of(archive)
 
-    def _open(self, rank: int) -> zipfile.ZipFile:
-        name = self._file_name(rank)
+    def _open(self, file: File) -> zipfile.ZipFile:
+        name = self._file_name(file)
         if name not in self._sizes:
             raise FileNotFoundError(f"{name} is missing")
         return zipfile.ZipFile(_StoredFile(self._storage, name, self._sizes[name]))

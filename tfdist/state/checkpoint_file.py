@@ -16,8 +16,10 @@ import numpy.typing as npt
 from tfdist.errors import CheckpointError
 from tfdist.state.position import TrainingPosition
 
-FORMAT = 4
-READABLE_FORMATS = (2, 3, FORMAT)
+FORMAT = 5
+# A checkpoint that has no frozen files keeps this number, so that earlier releases can read it.
+FORMAT_WITHOUT_FROZEN_FILES = 4
+READABLE_FORMATS = (2, 3, FORMAT_WITHOUT_FROZEN_FILES, FORMAT)
 BLOCK_BYTES = 2**21
 About: TypeAlias = dict[str, Any]
 """JSON metadata: the format, the training position, the model's signature, callback states, and
@@ -27,9 +29,10 @@ where each array is.
 ABOUT_MEMBER = "__about__.npy"
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"
-_SHARD = r"[0-9a-f-]+\.\d+\.shard"
+_SHARD = r"[0-9a-f-]+\.\d+(?:\.frozen)?\.shard"
+_SHARED = rf"frozen\.{_SHARD}"
 # Users may name their files by epoch too.
-_LEFTOVER = rf"{_STEM}\.(tmp|{_SHARD})|\.+{_STEM}\.(tfdist|{_SHARD})\..+\.tmp"
+_LEFTOVER = rf"{_STEM}\.(tmp|{_SHARD})|\.+({_STEM}\.(tfdist|{_SHARD})|{_SHARED})\..+\.tmp"
 
 
 class Shard(NamedTuple):
@@ -54,10 +57,23 @@ class Shard(NamedTuple):
         count = int(np.prod(values.shape))
         return cls(values, (size, *values.shape), range(rank * count, (rank + 1) * count))
 
+    @property
+    def dtype(self) -> np.dtype[np.generic]:
+        """The dtype of `flat`; a tensor of numbers is not copied for it."""
+        dtype = getattr(getattr(self.values, "dtype", None), "as_numpy_dtype", object)
+        return self.flat().dtype if np.dtype(dtype).hasobject else np.dtype(dtype)
+
     def flat(self) -> np.ndarray:
         """Returns the values on the host, without a copy if they are there."""
         values = np.asarray(self.values).reshape(-1)[: len(self.span)]
         return values.astype(bytes) if values.dtype == object else values
+
+
+class File(NamedTuple):
+    """One archive of a checkpoint. Each rank writes at most two."""
+
+    rank: int
+    is_frozen: bool = False  # whether it holds the frozen arrays, which other checkpoints use too
 
 
 class Block(NamedTuple):
@@ -65,7 +81,7 @@ class Block(NamedTuple):
 
     array: str
     span: range
-    rank: int  # whose file holds it
+    file: File
     size: int  # in bytes
 
     @property
@@ -73,12 +89,12 @@ class Block(NamedTuple):
         return f"{self.array}/{self.span.start}"
 
 
-def split_shard(array: str, span: range, rank: int, dtype: str, block_bytes: int) -> list[Block]:
+def split_shard(array: str, span: range, file: File, dtype: str, block_bytes: int) -> list[Block]:
     """Returns the blocks in which a rank stores its elements of an array."""
     itemsize = np.dtype(dtype).itemsize
     length = max(1, block_bytes // itemsize)
     parts = [span[first : first + length] for first in range(0, len(span), length)]
-    return [Block(array, part, rank, len(part) * itemsize) for part in parts]
+    return [Block(array, part, file, len(part) * itemsize) for part in parts]
 
 
 def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
@@ -86,11 +102,31 @@ def is_extension_dtype(dtype: np.dtype[np.generic]) -> bool:
     return dtype.isbuiltin == 2
 
 
-def file_name(about: About, rank: int = 0) -> str:
-    """Returns the name of a rank's file. Rank 0's is written last, and commits the checkpoint."""
+def file_name(about: About, file: File) -> str:
+    """Returns the name of a file. That of `File(0)` is written last, and commits the checkpoint."""
     epoch, step, *_ = TrainingPosition(**about["place"])
     stem = f"epoch-{epoch:06d}-step-{step:08d}" if step else f"epoch-{epoch:06d}"
-    return f"{stem}.{about['id']}.{rank}.shard" if rank else f"{stem}.tfdist"
+    if not file.is_frozen:
+        return f"{stem}.{about['id']}.{file.rank}.shard" if file.rank else f"{stem}.tfdist"
+    if shared_id := about["frozen"]["shared_id"]:
+        return f"frozen.{shared_id}.{file.rank}.shard"
+    return f"{stem}.{about['id']}.{file.rank}.frozen.shard"
+
+
+def frozen_arrays(about: About) -> dict[str, str]:
+    """Returns the digests of the arrays that a checkpoint has in frozen files, by name."""
+    return about["frozen"]["digests"] if "frozen" in about else {}
+
+
+def frozen_file_names(about: About) -> dict[int, str]:
+    """Returns the names of a checkpoint's frozen files, by the rank that has written them."""
+    ranks = about["frozen"]["ranks"] if "frozen" in about else []
+    return {rank: file_name(about, File(rank, is_frozen=True)) for rank in ranks}
+
+
+def is_shared_file(name: str) -> bool:
+    """Returns whether a file holds frozen arrays under a name that is no single checkpoint's."""
+    return re.fullmatch(_SHARED, name) is not None
 
 
 def probe_name(checkpoint_id: str, rank: int) -> str:

@@ -24,8 +24,10 @@ from tfdist.state.checkpoint_file import (
     About,
     Block,
     committed,
+    File,
     file_name,
-    FORMAT,
+    FORMAT_WITHOUT_FROZEN_FILES,
+    frozen_arrays,
     READABLE_FORMATS,
     split_shard,
     unpack,
@@ -133,8 +135,9 @@ class _ReadPlan:
 
     def _assign(self, name: str, shard: range, writer: int) -> dict[Block, int]:
         dtype = self._about["arrays"][name]["dtype"]
+        file = File(writer, name in frozen_arrays(self._about))
         readers = {}
-        for block in split_shard(name, shard, writer, dtype, self._about["block_bytes"]):
+        for block in split_shard(name, shard, file, dtype, self._about["block_bytes"]):
             index = block.span.start - shard.start
             if name in self._stripe_offsets:
                 offset = self._stripe_offsets[name] + index * np.dtype(dtype).itemsize
@@ -272,7 +275,7 @@ def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGrou
     )
     if about.get("format") not in READABLE_FORMATS:
         return Checkpoint(about, {})
-    if about["format"] != FORMAT:
+    if about["format"] < FORMAT_WITHOUT_FROZEN_FILES:
         return Checkpoint(about, unpack(_broadcast_file(storage, name, sizes[name], group)))
 
     def verify_own_blocks() -> Archives | None:
@@ -313,11 +316,13 @@ def _broadcast_file(storage: Storage, name: str, size: int, group: ProcessGroup)
 
 
 def _shard_files(about: About) -> list[str]:
-    """Returns the files of a checkpoint that ranks other than 0 have written."""
-    writers: set[int] = set()
-    for entry in about["arrays"].values():
-        writers.update(writer for _, _, writer in entry["shards"])
-    return [file_name(about, writer) for writer in writers - {0}]
+    """Returns the files of a checkpoint besides the one that commits it."""
+    files: set[File] = set()
+    for name, entry in about["arrays"].items():
+        is_frozen = name in frozen_arrays(about)
+        writers = {writer for _, _, writer in entry["shards"]}
+        files.update(File(writer, is_frozen) for writer in writers)
+    return [file_name(about, file) for file in files - {File(0)}]
 
 
 def _from_chief(group: ProcessGroup, compute: Callable[[], _Plain]) -> _Plain:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import json
 import logging
 import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import BinaryIO, NamedTuple, TYPE_CHECKING, TypeVar
 
@@ -21,12 +22,15 @@ from tfdist.state.checkpoint_file import (
     About,
     Block,
     committed,
+    File,
     file_name,
+    frozen_arrays,
     leftovers,
     probe_name,
     Shard,
     write_archive,
 )
+from tfdist.state.frozen_files import FrozenArray, FrozenFiles, unused_shared_files
 from tfdist.state.shard_layout import ShardLayout
 from tfdist.state.storage import AbortedError, Storage, StorageError
 
@@ -100,9 +104,16 @@ class CheckpointWriter:
 
     1. `prepare`: the lowest rank that holds a shard copies it. A rank that cannot reach the folder
        sends its shards to rank 0.
-    2. `start`: a thread writes this rank's file. Rank 0 commits its own once it sees the others,
+    2. `start`: a thread writes this rank's files. Rank 0 commits its own once it sees the others,
        and removes old files.
     3. `wait`: all ranks learn the outcome.
+
+    Args:
+        storage: Where the checkpoints are.
+        group: The ranks that save.
+        keep: How many checkpoints stay.
+        incremental: Whether checkpoints may share files of frozen arrays by name. Otherwise they
+            do so only by hard links, and only if they consist of several files anyway.
 
     Attributes:
         grace_period_s: The time from a preemption's signal until the process is killed. Rank 0
@@ -110,12 +121,16 @@ class CheckpointWriter:
         may_reprobe: Whether a rank that could not reach the folder spends time on trying again.
     """
 
-    def __init__(self, storage: Storage, group: ProcessGroup, keep: int) -> None:
+    def __init__(
+        self, storage: Storage, group: ProcessGroup, keep: int, *, incremental: bool = False
+    ) -> None:
         self.grace_period_s = math.inf
         self.may_reprobe = True
         self._storage = storage
         self._group = group
         self._keep = keep
+        self._incremental = incremental
+        self._frozen_files = FrozenFiles(storage, is_shared=incremental)
         self._write: _Write | None = None
         self._layout: ShardLayout | None = None
         self._layout_key: object = None
@@ -125,6 +140,11 @@ class CheckpointWriter:
         self._has_warned_of_relay = False
         self._id = secrets.token_hex(6)
         self._count = 0
+
+    def continue_from(self, about: About) -> None:
+        """Lets later saves use the frozen files of a checkpoint that has just been verified."""
+        if self._group.rank == 0:
+            self._frozen_files.remember(about)
 
     def check_writable(self) -> None:
         """Raises `StorageError` on all ranks unless rank 0 can save.
@@ -154,14 +174,21 @@ class CheckpointWriter:
             # A killed save may have filled the disk with files that the next one would remove.
             names = storage.names()
             storage.remove_all(leftovers(names, committed(names)))
+            storage.remove_all(unused_shared_files(storage, names, committed(names), {}))
             storage.write_probe(name)
         with contextlib.suppress(StorageError):  # saving works without the right to delete
             storage.remove(name)
 
-    def prepare(self, state: dict[str, Shard], about: About) -> None:
+    def prepare(
+        self,
+        state: dict[str, Shard],
+        about: About,
+        checksum_frozen: Callable[[], Mapping[str, int]] = dict,
+    ) -> None:
         """Takes the snapshot, and empties `state`; rank 0's `about` counts.
 
-        It may be repeated if a rank is lost in it.
+        `checksum_frozen` returns signed 64-bit checksums of this rank's shards of the arrays that
+        training is not expected to change. The call may be repeated if a rank is lost in it.
         """
         group = self._group
         self._write = None
@@ -169,33 +196,31 @@ class CheckpointWriter:
         begun_at_s = time.monotonic()
 
         layout = self._agree_on_layout(state)
-        # Rank 0 also needs the dtypes of the arrays of which it holds nothing.
-        names = set(layout.spans_of(group.rank) if group.rank else state)
-        snapshot = _take_snapshot(state, names)
+        frozen = self._gather_frozen(state, layout, checksum_frozen)
 
         # The other ranks get only what names their files and sizes their blocks.
         header: About = {}
         about_json = ""
         if group.rank == 0:
-            metadata = about | {
-                "id": f"{self._id}-{self._count}",
-                "block_bytes": checkpoint_file.BLOCK_BYTES,
-                "format": checkpoint_file.FORMAT,
-                "ranks": group.size,
-            }
-            about_json = json.dumps(metadata)
-            dtypes = {name: _dtype_name(shard) for name, shard in snapshot.items()}
-            header = {"id": metadata["id"], "place": about["place"], "dtypes": dtypes}
+            dtypes = {name: _dtype_name(shard) for name, shard in state.items()}
+            header = {"id": f"{self._id}-{self._count}", "place": about["place"], "dtypes": dtypes}
+            header |= self._frozen_files.plan(header, frozen)
+            about_json = json.dumps(_metadata(about, header, group.size))
         header = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
 
+        names = set(layout.spans_of(group.rank))
+        if header.get("reuses_frozen"):
+            names -= frozen_arrays(header).keys()
+        snapshot = _take_snapshot(state, names)
+
         contents = _Contents(header, about_json, layout, snapshot, begun_at_s)
-        write = _Write(self._storage, contents, group.rank, self._keep)
+        write = _Write(self._storage, contents, group.rank, self._keep, self._frozen_files)
         if len(layout.writers) > 1:
             is_shared = self._probe(header["id"])
             relayed = [rank for rank in layout.writers[1:] if not is_shared[rank]]
             self._warn_of_relay(relayed)
             for rank in relayed:
-                self._relay(write, rank, layout.blocks_of(rank, header["dtypes"]))
+                self._relay(write, rank, contents.files_of(rank))
         self._write = write
         # An elastic rank may miss the last collective, so nothing depends on it.
         group.barrier(lambda: "write a checkpoint")
@@ -253,6 +278,41 @@ class CheckpointWriter:
             self._layout = ShardLayout(shapes, all_spans)
             self._layout_key = key
         return self._layout
+
+    def _gather_frozen(
+        self,
+        state: dict[str, Shard],
+        layout: ShardLayout,
+        checksum_frozen: Callable[[], Mapping[str, int]],
+    ) -> dict[str, FrozenArray]:
+        """Returns, on rank 0, the arrays that may go to frozen files."""
+        group = self._group
+        # Scripts may rely on a checkpoint of replicated state being one complete file.
+        if len(layout.writers) == 1 and not self._incremental:
+            return {}
+        checksums = checksum_frozen() if self._incremental or self._storage.has_links else {}
+        purpose = "compare frozen weights with the last checkpoint"
+        if not int(group.barrier(lambda: purpose, len(checksums))):
+            return {}
+
+        names = sorted(state)
+        rows = [(name in checksums, checksums.get(name, 0)) for name in names]
+        table = group.all_gather_stacked(np.array(rows, np.int64), purpose)
+        if group.rank:
+            return {}
+        arrays = {}
+        for column in np.flatnonzero(table[:, :, 0].all(axis=0)).tolist():
+            shard = state[names[column]]
+            shards = layout.shards_at(column)
+            writers = shards[:, 2]
+            storage_form = f"{_dtype_name(shard)} {checkpoint_file.BLOCK_BYTES}".encode()
+            identity = storage_form + shards.tobytes() + table[writers, column, 1].tobytes()
+            arrays[names[column]] = FrozenArray(
+                hashlib.blake2b(identity, digest_size=8).hexdigest(),
+                math.prod(shard.shape) * shard.dtype.itemsize,
+                writers.tolist(),
+            )
+        return arrays
 
     def _probe(self, checkpoint_id: str) -> list[bool]:
         """Returns whether each rank sees a file that rank 0 writes, and can write next to it."""
@@ -318,25 +378,31 @@ class CheckpointWriter:
         )
         self.grace_period_s = math.inf
 
-    def _relay(self, write: _Write, rank: int, blocks: list[Block]) -> None:
-        """Has rank 0 write another rank's file, one block at a time."""
+    def _relay(self, write: _Write, rank: int, files: Mapping[File, list[Block]]) -> None:
+        """Has rank 0 write another rank's files."""
         group = self._group
-        lost = list[Exception]()
         is_mine = group.rank == rank
         if is_mine:
             write.outcome = _WRITTEN if write.is_finite() else _NOT_FINITE
         is_refused = is_mine and write.outcome == _NOT_FINITE
         if int(group.barrier(lambda: "send a shard to rank 0", int(is_refused))):
             return
+        for file, blocks in files.items():
+            self._relay_file(write, file, blocks)
+
+    def _relay_file(self, write: _Write, file: File, blocks: list[Block]) -> None:
+        """Sends a file to rank 0, one block at a time."""
+        group = self._group
+        lost = list[Exception]()
 
         def receive() -> Iterator[tuple[Block, np.ndarray]]:
             for block in blocks:
-                if is_mine:
+                if group.rank == file.rank:
                     data = write.values(block).view(np.uint8)
                 else:
                     data = np.empty(block.size, np.uint8)
                 try:
-                    yield block, group.send_to_chief(data, rank)
+                    yield block, group.send_to_chief(data, file.rank)
                 except Exception as error:  # no failure of the storage
                     lost.append(error)
                     raise
@@ -346,8 +412,8 @@ class CheckpointWriter:
         if group.rank == 0:
             try:
                 self._storage.write(
-                    file_name(write.header, rank),
-                    lambda file: write_archive(file, received),
+                    file_name(write.header, file),
+                    lambda stream: write_archive(stream, received),
                     size,
                     retries=False,
                 )
@@ -357,6 +423,19 @@ class CheckpointWriter:
             raise lost[0]
         for _ in received:  # also after a failure, to stay in step with the other ranks
             pass
+
+
+def _metadata(about: About, header: About, num_ranks: int) -> About:
+    """Returns what a checkpoint stores of itself, without "arrays"."""
+    metadata = about | {
+        "id": header["id"],
+        "block_bytes": checkpoint_file.BLOCK_BYTES,
+        "format": checkpoint_file.FORMAT_WITHOUT_FROZEN_FILES,
+        "ranks": num_ranks,
+    }
+    if "frozen" in header:
+        return metadata | {"format": checkpoint_file.FORMAT, "frozen": header["frozen"]}
+    return metadata
 
 
 def _take_snapshot(state: dict[str, Shard], names: set[str]) -> dict[str, Shard]:
@@ -372,24 +451,37 @@ def _take_snapshot(state: dict[str, Shard], names: set[str]) -> dict[str, Shard]
 
 
 def _dtype_name(shard: Shard) -> str:
-    dtype = shard.flat().dtype
+    dtype = shard.dtype
     return dtype.name if checkpoint_file.is_extension_dtype(dtype) else dtype.str
 
 
 class _Contents(NamedTuple):
     """What one rank knows and holds of a checkpoint that is being saved."""
 
-    header: About  # the "id", "place" and "dtypes"
+    header: About  # the "id", "place" and "dtypes", and what `FrozenFiles.plan` has added
     about_json: str  # the metadata without "arrays"; empty except on rank 0
     layout: ShardLayout
     snapshot: dict[str, Shard]
     begun_at_s: float
 
+    def files_of(self, rank: int) -> dict[File, list[Block]]:
+        """Returns the blocks of the files that a rank has to write, in the order of writing.
+
+        The frozen file comes first, so the other one proves that both are complete.
+        """
+        frozen = frozen_arrays(self.header)
+        files = [File(rank)]
+        if frozen and not self.header["reuses_frozen"] and rank in self.header["frozen"]["ranks"]:
+            files.insert(0, File(rank, is_frozen=True))
+        return {file: self.layout.blocks_of(file, self.header["dtypes"], frozen) for file in files}
+
 
 class _Write(threading.Thread):
     """This rank's part in writing one checkpoint."""
 
-    def __init__(self, storage: Storage, contents: _Contents, rank: int, keep: int) -> None:
+    def __init__(
+        self, storage: Storage, contents: _Contents, rank: int, keep: int, frozen_files: FrozenFiles
+    ) -> None:
         super().__init__(name="tfdist-checkpoint", daemon=True)
         self._storage = storage
         self._contents = contents
@@ -397,13 +489,17 @@ class _Write(threading.Thread):
         self.rank = rank
         self._keep = keep
         self.header = contents.header
-        self._blocks = contents.layout.blocks_of(rank, self.header["dtypes"])
-        self._file = file_name(self.header, rank)
+        self._frozen_files = frozen_files
+        files = contents.files_of(rank)
+        self._blocks = files[File(rank)]
+        self._frozen_blocks = files.get(File(rank, is_frozen=True), [])
+        self._file = file_name(self.header, File(rank))
         self.outcome = "" if rank in contents.layout.writers else _WRITTEN
         self.duration_s = 0.0
         self._missing = set[str]()
         if rank == 0:
-            self._missing = {file_name(self.header, other) for other in contents.layout.writers[1:]}
+            others = contents.layout.writers[1:]
+            self._missing = {file_name(self.header, File(other)) for other in others}
         self._reported = set[str]()
         self._is_concluded = threading.Event()
         self._begun_at_s = time.monotonic()
@@ -416,7 +512,8 @@ class _Write(threading.Thread):
         ]
 
     def is_finite(self) -> bool:
-        checked = (block for block in self._blocks if self._snapshot[block.array].must_be_finite)
+        blocks = self._frozen_blocks + self._blocks
+        checked = (block for block in blocks if self._snapshot[block.array].must_be_finite)
         if all(np.isfinite(self.values(block)).all() for block in checked):
             return True
         _log.warning(
@@ -461,25 +558,39 @@ class _Write(threading.Thread):
                 name for name in self._storage.names() if f".{self.header['id']}." not in name
             ]
         stale = leftovers(before, committed(before))
+        stale += unused_shared_files(self._storage, before, committed(before), self.header)
         self._remove(stale)
 
+        if self._frozen_blocks:
+            self._storage.write(
+                file_name(self.header, File(self.rank, is_frozen=True)),
+                lambda file: self._write_blocks(file, self._frozen_blocks),
+                sum(block.size for block in self._frozen_blocks),
+            )
         self._storage.write(self._file, self._fill, sum(block.size for block in self._blocks))
         if self.rank == 0:
+            self._frozen_files.remember(self.header)
             names = committed({*before, self._file})
             # Checkpoints later than this one are damaged, and do not count as kept.
             old = names[: names.index(self._file) + 1][: -self._keep]
-            shards = leftovers(set(before) - set(stale), set(names) - {*old, self._file})
+            remaining = set(before) - set(stale)
+            others = committed(set(names) - {*old, self._file})
+            shards = leftovers(remaining, others)
+            shards += unused_shared_files(self._storage, remaining, others, self.header)
             # A checkpoint that is still committed must keep its shards.
             self._remove(old, shards)
         self.duration_s = time.monotonic() - self._contents.begun_at_s
         return _WRITTEN
+
+    def _write_blocks(self, file: BinaryIO, blocks: list[Block], metadata: str = "") -> None:
+        write_archive(file, ((block, self.values(block)) for block in blocks), metadata)
 
     def _fill(self, file: BinaryIO) -> None:
         metadata = ""
         if self.rank == 0:
             contents = self._contents
             metadata = contents.layout.describe(contents.about_json, self.header["dtypes"])
-        write_archive(file, ((block, self.values(block)) for block in self._blocks), metadata)
+        self._write_blocks(file, self._blocks, metadata)
 
         written_at_s = time.monotonic()
         delay_s = 0.005

@@ -8,7 +8,8 @@ have at most 32 bits: in longer ones, two flipped sign bits would cancel.
 import collections
 import itertools
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeGuard
 
 import numpy as np
 import tensorflow as tf
@@ -23,28 +24,36 @@ _WORD_DTYPES = {1: tf.uint8, 2: tf.uint16, 4: tf.uint32}
 
 def checksum(variables: Sequence[tf.Variable], max_words: int | None = None) -> int:
     """Returns 32 bits for the first copies of variables in order, or for `max_words` of each."""
-    return zlib.crc32(_checksums(list(map(first_copy, variables)), max_words).tobytes())
+    return zlib.crc32(_checksums(_views(map(first_copy, variables)), max_words).tobytes())
 
 
 def checksums_by_copy(variables: Sequence[tf.Variable]) -> list[list[int]]:
     """Returns for each variable the signed 64-bit checksums of its copies."""
     local = list(map(copies, variables))
-    flat = iter(_checksums(list(itertools.chain(*local)), None).tolist())
+    flat = iter(_checksums(_views(itertools.chain(*local)), None).tolist())
     return [[next(flat) for _ in own] for own in local]
 
 
-def _checksums(local: Sequence[tf.Variable], max_words: int | None) -> np.ndarray:
-    result = np.zeros(len(local), np.int64)
+def checksums_of_values(values: Iterable[tf.Tensor | np.ndarray]) -> list[int]:
+    """Returns the signed 64-bit checksum of each tensor or array of numbers."""
+    return _checksums(values, None).tolist()
+
+
+def _views(local: Iterable[tf.Variable]) -> Iterator[tf.Tensor | np.ndarray]:
+    for copy in local:
+        try:
+            yield view_of(copy)
+        # The first run of a step has yet to initialize it; without values its checksum is 0.
+        except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):
+            yield np.zeros(0, np.uint8)
+
+
+def _checksums(all_values: Iterable[tf.Tensor | np.ndarray], max_words: int | None) -> np.ndarray:
+    result: dict[int, int] = {}
     by_device = collections.defaultdict[str, dict[int, tf.Tensor]](dict)
     keys = _Keys()
-    for index, copy in enumerate(local):
-        try:
-            values = view_of(copy)
-        # Skip a variable that the first run of a step has yet to initialize.
-        except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):
-            continue
-        # A scalar is no larger than its checksum. TensorFlow's int32 kernels use host memory.
-        if "GPU" in values.device and values.shape.num_elements() > 1 and values.dtype != tf.int32:
+    for index, values in enumerate(all_values):
+        if _needs_gpu(values):
             with tf.device(values.device):
                 by_device[values.device][index] = _on_gpu(values, keys, max_words)
         else:
@@ -52,8 +61,15 @@ def _checksums(local: Sequence[tf.Variable], max_words: int | None) -> np.ndarra
     # The host waits once for each GPU, after all have their work.
     for device, totals in by_device.items():
         with tf.device(device):
-            result[list(totals)] = tf.stack(list(totals.values())).numpy()
-    return result
+            result.update(zip(totals, tf.stack(list(totals.values())).numpy(), strict=True))
+    return np.array([result[index] for index in range(len(result))], np.int64)
+
+
+def _needs_gpu(values: tf.Tensor | np.ndarray) -> TypeGuard[tf.Tensor]:
+    if not isinstance(values, tf.Tensor) or "GPU" not in values.device:
+        return False
+    # A scalar is no larger than its checksum. TensorFlow's int32 kernels use host memory.
+    return values.shape.num_elements() > 1 and values.dtype != tf.int32
 
 
 class _Keys:
@@ -81,10 +97,12 @@ def _word_dtype(dtype: tf.DType) -> tf.DType:
     return _WORD_DTYPES[min(dtype.size, 4)]
 
 
-def _on_host(values: tf.Tensor, keys: _Keys, max_words: int | None) -> int:
+def _on_host(values: tf.Tensor | np.ndarray, keys: _Keys, max_words: int | None) -> int:
     # `numpy()` copies, but NumPy cannot convert a scalar tensor of bfloat16 without it.
-    flat = np.asarray(values if values.shape.rank else values.numpy()).ravel()
-    words = flat.view(_word_dtype(values.dtype).as_numpy_dtype)[:max_words]
+    if isinstance(values, tf.Tensor) and not values.shape.rank:
+        values = values.numpy()
+    flat = np.asarray(values).ravel()
+    words = flat.view(_WORD_DTYPES[min(flat.itemsize, 4)].as_numpy_dtype)[:max_words]
     total = np.zeros(1, np.int64)  # A scalar would warn when it wraps around.
     for start in range(0, len(words), _CHUNK_WORDS):
         chunk = words[start : start + _CHUNK_WORDS]

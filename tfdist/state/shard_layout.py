@@ -5,13 +5,13 @@ from __future__ import annotations
 import functools
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 
 from tfdist.errors import StateLostError
 from tfdist.state import checkpoint_file
-from tfdist.state.checkpoint_file import Block, split_shard
+from tfdist.state.checkpoint_file import Block, File, split_shard
 
 
 class ShardLayout:
@@ -55,12 +55,21 @@ class ShardLayout:
         columns = np.flatnonzero(self._is_writer[rank])
         return {names[column]: range(*self._spans[rank, column]) for column in columns}
 
-    def blocks_of(self, rank: int, dtypes: Mapping[str, str]) -> list[Block]:
-        """Returns the blocks in a rank's file."""
+    def blocks_of(
+        self, file: File, dtypes: Mapping[str, str], frozen: Collection[str]
+    ) -> list[Block]:
+        """Returns the blocks in a file, given the names of the frozen arrays."""
         blocks: list[Block] = []
-        for name, span in self.spans_of(rank).items():
-            blocks += split_shard(name, span, rank, dtypes[name], checkpoint_file.BLOCK_BYTES)
+        for name, span in self.spans_of(file.rank).items():
+            if (name in frozen) == file.is_frozen:
+                blocks += split_shard(name, span, file, dtypes[name], checkpoint_file.BLOCK_BYTES)
         return blocks
+
+    def shards_at(self, column: int) -> np.ndarray:
+        """Returns the start, stop and writer of each shard of the array with some index."""
+        ranks = np.flatnonzero(self._is_writer[:, column])
+        shards = np.column_stack([self._spans[ranks, column], ranks])
+        return shards[shards[:, 0].argsort()]
 
     def describe(self, about_json: str, dtypes: Mapping[str, str]) -> str:
         """Returns a checkpoint's metadata: the object `about_json` with the entry "arrays"."""
@@ -75,11 +84,9 @@ class ShardLayout:
         """The shards of each array. One `json.dumps` for all would keep the GIL from training."""
         texts = []
         for column in range(len(self._shapes)):
-            ranks = np.flatnonzero(self._is_writer[:, column])
-            shards = np.column_stack([self._spans[ranks, column], ranks])
-            numbers = shards[shards[:, 0].argsort()].ravel().tolist()
-            template = ",".join(["[{},{},{}]"] * len(ranks))
-            texts.append(f"[{template.format(*numbers)}]")
+            shards = self.shards_at(column)
+            template = ",".join(["[{},{},{}]"] * len(shards))
+            texts.append(f"[{template.format(*shards.ravel().tolist())}]")
         return texts
 
 

@@ -12,8 +12,8 @@ import os
 import pathlib
 import secrets
 import time
-from collections.abc import Callable, Sequence
-from typing import BinaryIO, TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import BinaryIO, TYPE_CHECKING, TypeAlias, TypeVar
 
 from tfdist.errors import CheckpointError, InvalidArgumentError, MissingPackageError
 from tfdist.state.transfers import GcsUpload, map_concurrently, S3Upload
@@ -23,9 +23,11 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
+Stamp: TypeAlias = tuple[int, ...]
+"""What shows, without reading a file, that it has been modified."""
 BUCKETS = {"s3": ("s3fs", "s3"), "gs": ("gcsfs", "gcs")}  # the package and the extra of each scheme
 _MAX_PARTS = 5000  # S3 takes at most 10,000, and a file's size is only estimated
-_CONCURRENT_REMOVALS = 10
+_CONCURRENT_NAME_CHANGES = 10
 # What NFS, Lustre and FUSE mounts report while a server restarts or cannot be reached.
 _TRANSIENT_ERRNOS = (
     errno.EAGAIN,
@@ -57,6 +59,7 @@ class Storage(abc.ABC):
         request_bytes: About how much one request transfers.
         concurrent_transfers: How many of those requests may be in flight, and so in memory.
         is_remote: Whether reading twice downloads twice, since no page cache is in between.
+        has_links: Whether `link_all` may succeed.
     """
 
     location: pathlib.Path | str
@@ -64,6 +67,7 @@ class Storage(abc.ABC):
     request_bytes: int
     concurrent_transfers: int
     is_remote: bool
+    has_links = False
 
     def names(self) -> set[str]:
         """Returns the names of the files. Unlike `sizes`, it needs no request per file on NFS."""
@@ -72,6 +76,14 @@ class Storage(abc.ABC):
     def sizes(self) -> dict[str, int]:
         """Returns the bytes of each file; empty if there is no such folder."""
         return self._retried(self._sizes)
+
+    def stamps(self, names: Collection[str]) -> dict[str, Stamp]:
+        """Returns the stamps of those of some files that exist."""
+        return self._retried(lambda: self._stamps(names))
+
+    def link_all(self, sources: Mapping[str, str]) -> None:
+        """Creates durable hard links, given the existing file for each new name."""
+        raise StorageError("This storage has no hard links.", directory=str(self.location))
 
     def read(self, name: str, start: int, stop: int) -> bytes:
         return self._retried(lambda: self._read(name, start, stop))
@@ -90,7 +102,7 @@ class Storage(abc.ABC):
 
     def remove_all(self, names: Sequence[str]) -> None:
         """Removes files concurrently, in any order."""
-        list(map_concurrently(self.remove, names, _CONCURRENT_REMOVALS))
+        list(map_concurrently(self.remove, names, _CONCURRENT_NAME_CHANGES))
 
     def write_probe(self, name: str) -> None:
         """Writes a small file, to prove that checkpoints can be saved here."""
@@ -118,6 +130,10 @@ class Storage(abc.ABC):
             _log.warning("%s has failed (%s); retrying in %g s.", self.location, text, delays_s[0])
             time.sleep(delays_s.pop(0))
 
+    def _stamps(self, names: Collection[str]) -> dict[str, Stamp]:
+        sizes = self._sizes()
+        return {name: (sizes[name],) for name in names if name in sizes}
+
     @abc.abstractmethod
     def _is_transient(self, error: BaseException) -> bool: ...
 
@@ -144,11 +160,27 @@ class Folder(Storage):
     request_bytes = 2**20
     concurrent_transfers = 2
     is_remote = False
+    has_links = True
 
     def __init__(self, path: pathlib.Path) -> None:
         # The working directory may change during a write.
         self.location = path
         self._path = path.absolute()
+
+    def link_all(self, sources: Mapping[str, str]) -> None:
+        def link(name: str) -> None:
+            self._retried(lambda: os.link(self._path / sources[name], self._path / name))
+
+        list(map_concurrently(link, list(sources), _CONCURRENT_NAME_CHANGES))
+        self._retried(lambda: sync(self._path))
+
+    def _stamps(self, names: Collection[str]) -> dict[str, Stamp]:
+        stamps: dict[str, Stamp] = {}
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                status = (self._path / name).stat()
+                stamps[name] = status.st_size, status.st_mtime_ns
+        return stamps
 
     def _is_transient(self, error: BaseException) -> bool:
         return isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS
