@@ -73,6 +73,7 @@ def test_it_is_called_by_one_process(monkeypatch):
 
 
 NOTEBOOK = """
+from unittest import mock
 import keras, numpy as np, tensorflow as tf, tfdist
 
 keras.mixed_precision.set_global_policy("mixed_bfloat16")
@@ -105,7 +106,11 @@ def train():
     return model, draw
 
 keras.utils.set_random_seed(1)
-model, draw = tfdist.run(train)[0]
+with mock.patch.object(keras.models, "load_model", wraps=keras.models.load_model) as load:
+    results = tfdist.run(train)
+    model, draw = results[0]
+    assert load.call_count == 1
+assert type(results[1][0].layers[1]) is Double and results[1][0] is not model
 assert [draw, np.random.rand()] == list(np.random.RandomState(1).rand(2))
 assert model.layers[0].dtype_policy.name == "mixed_bfloat16"
 assert type(model.layers[1]) is Double and Double.call.__globals__ is globals()

@@ -41,6 +41,8 @@ class _Model(Protocol):
 
 
 class _Pickler(cloudpickle.Pickler):
+    has_model = False
+
     def reducer_override(self, value: object) -> object:
         if inspect.iscode(value):
             # cloudpickle may drop the file name, by which AutoGraph finds the source.
@@ -48,6 +50,7 @@ class _Pickler(cloudpickle.Pickler):
         for package in KERAS_PACKAGES:
             keras = sys.modules.get(package)
             if keras is not None and isinstance(value, keras.Model):
+                self.has_model = True
                 archive, custom_objects = _archive(value, keras)
                 layers = _with_shadowed_activation(value, custom_objects, keras)
                 activations = [layer.activation for layer in layers]
@@ -57,9 +60,15 @@ class _Pickler(cloudpickle.Pickler):
 
 def dumps(value: object) -> bytes:
     """Pickles as `cloudpickle.dumps` does, and any Keras model in the value as a `.keras` file."""
+    return dumps_noting_models(value)[0]
+
+
+def dumps_noting_models(value: object) -> tuple[bytes, bool]:
+    """Returns what `dumps` does, and whether the value holds a Keras model."""
     stream = io.BytesIO()
-    _Pickler(stream).dump(value)
-    return stream.getvalue()
+    pickler = _Pickler(stream)
+    pickler.dump(value)
+    return stream.getvalue(), pickler.has_model
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from typing import cast, TypeVar
 
 from tfdist.cluster.launch import read_launch
 from tfdist.cluster.platforms import INDEPENDENT
@@ -22,6 +22,7 @@ from tfdist.errors import (
 
 _FUNCTION_FILE = "function"
 _RESULT_FILE = "rank-{}"
+_HAS_MODEL_SUFFIX = ".has-model"  # of an empty file beside the result
 _Result = TypeVar("_Result")
 _COMMAND = "from tfdist.cli import main; main()"
 
@@ -46,7 +47,8 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         np: The number of ranks. Defaults to 2.
 
     Returns:
-        The result of each rank.
+        The result of each rank. Except for rank 0's, one that holds a Keras model is loaded when
+        it is first read from the list.
 
     Raises:
         ImportError: If the command line is not installed.
@@ -66,6 +68,7 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     except ImportError as error:
         raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
     from tfdist.cluster.model_pickling import dumps, keeping_classes
+    from tfdist.cluster.results import Deferred, Results
     from tfdist.cluster.session import Session
 
     if np < 1 or not callable(function):
@@ -100,12 +103,19 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         if code or not all(file.exists() for file in files):
             raise LaunchError("A rank has failed; see its output above.", np=np, exit_code=code)
         with keeping_classes():
-            outcomes = [cloudpickle.loads(file.read_bytes()) for file in files]
+            first, generators = cloudpickle.loads(files[0].read_bytes())
+            others = [
+                Deferred(file)
+                if file.with_suffix(_HAS_MODEL_SUFFIX).exists()
+                else cloudpickle.loads(file.read_bytes())[0]
+                for file in files[1:]
+            ]
     if session.generators is not None:
         # Otherwise a second call would draw the same numbers, unlike a second plain one.
-        _, generators = outcomes[0]
         generators.restore()
-    return [result for result, _ in outcomes]
+    if any(isinstance(result, Deferred) for result in others):
+        return cast(list[_Result], Results([first, *others]))
+    return [first, *others]
 
 
 def _unpicklable(
@@ -149,7 +159,7 @@ def main() -> None:
     """Calls the function on one rank, and writes its result."""
     import cloudpickle
 
-    from tfdist.cluster.model_pickling import dumps
+    from tfdist.cluster.model_pickling import dumps_noting_models
     from tfdist.cluster.session import Generators
 
     folder = pathlib.Path(sys.argv[1])
@@ -161,13 +171,16 @@ def main() -> None:
         session.generators.restore()
     result = function(*arguments)
     try:
-        pickled = dumps((result, Generators.read()))
+        pickled, has_model = dumps_noting_models((result, Generators.read()))
     except Exception as error:
         raise ArgumentTypeError(
             f"The function's result cannot be pickled ({error}).", result=type(result).__name__
         ) from error
     launch = read_launch(os.environ)
-    (folder / _RESULT_FILE.format(launch.rank if launch else 0)).write_bytes(pickled)
+    file = folder / _RESULT_FILE.format(launch.rank if launch else 0)
+    file.write_bytes(pickled)
+    if has_model:
+        file.with_suffix(_HAS_MODEL_SUFFIX).touch()
 
 
 if __name__ == "__main__":
