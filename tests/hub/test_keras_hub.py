@@ -35,6 +35,10 @@ def test_the_guide():
     run_case("scripts.guide", ranks=1)
 
 
+def test_a_rematerialized_model_trains_and_its_preset_is_written_once():
+    run_case("saving.save_once")
+
+
 def test_files_are_replaced_whole():
     run_case("saving.save_over_files", ranks=1)
 

@@ -39,6 +39,7 @@ _STOPPING = 2**21
 _INTERRUPTED = 2**42
 # The value of the last barrier counts the ranks that send a checksum, and sums their checksums.
 _CHECKSUM = 2**21
+_ANNOUNCED = "announce: "  # begins the text of a request that needs no serving
 # Process-wide: `sys.excepthook` reports an uncaught exception to all of these.
 _coordinators: list["Coordinator"] = []
 
@@ -113,6 +114,7 @@ class Coordinator:
             ),
         )
         self.monitor = Monitor(control, self._release, is_elastic=is_elastic)
+        self._requests: Sequence[str] = ()  # the last ones, by rank
         self._lacks_mailbox = True
         self._lock = threading.RLock()
         self._releaser: threading.Thread | None = None
@@ -186,6 +188,16 @@ class Coordinator:
             )
         self.monitor.stop_vote.begin_request()
         self._exchange(text, is_request=True)
+
+    def announce(self, text: str) -> list[str]:
+        """Returns the text of each rank that calls this too; an empty one for those in a barrier.
+
+        The others need not expect it. It serves those that make a `request`, until they are done.
+        """
+        while True:
+            self.request(_ANNOUNCED + text)
+            if not any(_to_serve(self._requests)):
+                return [request.removeprefix(_ANNOUNCED) for request in self._requests]
 
     def compare(self, purpose: str, settings: dict[str, object]) -> None:
         """Raises unless the settings are equal on all ranks.
@@ -333,7 +345,10 @@ class Coordinator:
                 ).tolist()
                 if all_asks < _REQUEST or present >= _FAILED:
                     break
-                self.serve(self.gather_texts(text if is_request else ""))
+                requests = self.gather_texts(text if is_request else "")
+                if any(_to_serve(requests)):
+                    self.serve(_to_serve(requests))
+                self._requests = requests
                 self.monitor.stop_vote.end_request()
                 if is_request:
                     return 0
@@ -468,6 +483,10 @@ class Coordinator:
                 self._failure,
             )
             self._control.abort()
+
+
+def _to_serve(requests: Sequence[str]) -> list[str]:
+    return ["" if request.startswith(_ANNOUNCED) else request for request in requests]
 
 
 @patch(

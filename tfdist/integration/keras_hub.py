@@ -1,5 +1,6 @@
 """Makes KerasHub's saving methods safe to call on all ranks."""
 
+import contextvars
 import functools
 import importlib
 import operator
@@ -8,7 +9,9 @@ import pathlib
 import tempfile
 from collections.abc import Callable
 
+from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
+from tfdist.integration.presets import write_once
 from tfdist.integration.saving import is_local, write_and_move
 from tfdist.state.storage import sync
 
@@ -24,6 +27,8 @@ _CLASSES = (
     "tokenizers.Tokenizer",
 )
 _Write = Callable[[str], object]
+# A task saves its backbone and its preprocessor by their own methods, into its temporary folder.
+_is_saving = contextvars.ContextVar("tfdist_saving_preset", default=False)
 
 
 @patch(
@@ -51,18 +56,16 @@ def patch_keras_hub(patch: Patch) -> None:
             owner = operator.attrgetter(path)(keras_hub)
         except AttributeError:  # another version of KerasHub
             continue
-        for name, keyword, save in (
-            ("save_to_preset", "preset_dir", _write_folder),
-            ("export_to_transformers", "path", _write_folder),
-            ("save_lora_weights", "filepath", write_and_move),
+        for name, keyword in (
+            ("save_to_preset", "preset_dir"),
+            ("export_to_transformers", "path"),
+            ("save_lora_weights", "filepath"),
         ):
             if name in vars(owner):
-                patch.set(owner, name, _atomic(getattr(owner, name), keyword, save))
+                patch.set(owner, name, _atomic(getattr(owner, name), keyword))
 
 
-def _atomic(
-    method: Callable[..., object], keyword: str, save: Callable[[str, _Write], object]
-) -> Callable[..., object]:
+def _atomic(method: Callable[..., object], keyword: str) -> Callable[..., object]:
     @functools.wraps(method)
     def save_atomically(self: object, *args: object, **kwargs: object) -> object:
         target = args[0] if args else kwargs.get(keyword)
@@ -70,22 +73,40 @@ def _atomic(
             return method(self, *args, **kwargs)
         if not args:
             del kwargs[keyword]
-        return save(str(target), lambda path: method(self, path, *args[1:], **kwargs))
+        path = str(target)
+
+        def write(temporary: str) -> object:
+            return method(self, temporary, *args[1:], **kwargs)
+
+        if keyword == "filepath":
+            return write_and_move(path, write)
+        if isinstance(self, keras.Model) and not _is_saving.get():
+            call = f"{method.__name__} {args[1:]} {kwargs}"
+            write_once(self, path, call, lambda: _write_folder(path, write))
+        else:
+            _write_folder(path, write)
+        return None
 
     return save_atomically
 
 
-def _write_folder(folder: str, write: _Write) -> object:
+def _write_folder(folder: str, write: _Write) -> list[pathlib.Path]:
+    """Calls `write` with a temporary folder, moves its files into `folder`, and returns them."""
     os.makedirs(folder, exist_ok=True)
+    files = []
     # Write inside the folder, since it may be a mount point.
     with tempfile.TemporaryDirectory(prefix=".saving.", dir=folder) as temporary:
-        result = write(temporary)
+        token = _is_saving.set(True)
+        try:
+            write(temporary)
+        finally:
+            _is_saving.reset(token)
         for source in sorted(pathlib.Path(temporary).rglob("*")):
             target = folder / source.relative_to(temporary)
             if source.is_dir():
                 target.mkdir(exist_ok=True)
             else:
                 sync(str(source))
-                source.replace(target)
+                files.append(source.replace(target))
     sync(folder)
-    return result
+    return files
