@@ -12,7 +12,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.compat import cases, feature_cases
+from tests.compat import cases, feature_cases, format_cases
 from tests.compat.releases import archive, RELEASES, unpack
 from tests.support.harness import Layout, on_ranks
 from tfdist.errors import CheckpointError
@@ -101,10 +101,12 @@ def assert_two_ranks_resume(releases, strategy):
 def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
     strategy = tfdist.HierarchicalStrategy()
     assert_two_ranks_resume(RELEASES[:1], strategy)
-    for number in range(4, FORMAT + 1):
-        assert_resumes(
-            f"formats/{number}", "dgc", strategy, pathlib.Path(f"{number}-{strategy.rank}")
-        )
+    assert_resumes("formats/4", "dgc", strategy, pathlib.Path(f"4-{strategy.rank}"))
+    for number in range(5, FORMAT + 1):
+        folder = unpack(f"formats/{number}", f"{number}-{strategy.rank}")
+        for name in format_cases.INCREMENTAL:
+            actual = format_cases.train(name, strategy, folder / name, resumes=True)
+            assert_close(actual, json.loads((folder / f"{name}.json").read_text()), name)
 
 
 @pytest.mark.slow

@@ -18,10 +18,10 @@ It needs mpirun. Each run writes fixtures/VERSION-kerasN.zip:
 Since 1.0.0 it also writes fixtures/features/VERSION-kerasN.zip, with such a folder and outcome for
 each of feature_cases.py.
 
-A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with a
-training whose ranks have shards:
+A new checkpoint format gets fixtures/formats/N-kerasN.zip at once, from the working tree, with the
+trainings of format_cases.py:
 
-    mpirun -np 2 python tests/compat/write_fixtures.py --format EMPTY_FOLDER
+    mpirun -np 2 python -m tests.compat.write_fixtures --format EMPTY_FOLDER
 """
 
 import importlib.metadata
@@ -51,7 +51,7 @@ def store(folder, name):
     shutil.make_archive(str(path.with_suffix("")), "zip", folder)
 
 
-def write_checkpoints(out, ranks, only=None):
+def write_checkpoints(out, ranks):
     import cases
     import tensorflow as tf
 
@@ -59,7 +59,7 @@ def write_checkpoints(out, ranks, only=None):
 
     shared = tfdist.HierarchicalStrategy()
     for name, case in cases.TRAININGS.items():
-        if case.ranks != ranks or only not in (None, name):
+        if case.ranks != ranks:
             continue
         strategy = tf.distribute.get_strategy() if name == "pipeline" else shared
         folder = out / "checkpoints" / name
@@ -97,9 +97,20 @@ def write_features(out, is_chief):
 
 
 def write_format(out):
+    import tfdist
+    from tests.compat import format_cases
     from tfdist.state.checkpoint_file import FORMAT
 
-    if write_checkpoints(out, 2, only="dgc"):
+    strategy = tfdist.HierarchicalStrategy()
+    for name in format_cases.INCREMENTAL:
+        format_cases.train(name, strategy, out / name, resumes=False)
+        copy = out.parent / "resumed" / name
+        if strategy.is_chief:
+            shutil.copytree(out / name, copy)
+        outcome = format_cases.train(name, strategy, copy, resumes=True)
+        if strategy.is_chief:
+            (out / f"{name}.json").write_text(json.dumps(outcome))
+    if strategy.is_chief:
         store(out, f"formats/{FORMAT}")
 
 

@@ -253,6 +253,20 @@ def test_a_keras_distribution_is_warned_of_once(monkeypatch, caplog):
     assert caplog.text.count("shard_weights=True") == 1
 
 
+@pytest.mark.parametrize("is_set_first", [True, False])
+def test_a_keras_distribution_is_warned_of_before_any_method_runs(is_set_first, caplog):
+    checks._warn_of_distribution.cache_clear()
+    distribution = type("ModelParallel", (), {})()
+    calls = [tfdist.HierarchicalStrategy, lambda: keras.distribution.set_distribution(distribution)]
+    try:
+        for call in reversed(calls) if is_set_first else calls:
+            call()
+    finally:
+        keras.distribution.set_distribution(None)
+        checks._warn_of_distribution.cache_clear()
+    assert caplog.text.count("shard_weights=True") == 1
+
+
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_only_a_large_gather_is_logged_and_once_for_all_methods():

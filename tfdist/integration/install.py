@@ -4,6 +4,7 @@ from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.older_keras import patch_older_keras
 from tfdist._compat.registration import after_import
 from tfdist.integration.archives import patch_archives
+from tfdist.integration.custom_gradients import patch_gradient_registry
 from tfdist.integration.fit.direct_calls import patch_direct_calls
 from tfdist.integration.fit.jit_compile import patch_jit_compile
 from tfdist.integration.fit.model_methods import patch_model_methods
@@ -14,6 +15,7 @@ from tfdist.integration.layers.batch_normalization import patch_batch_normalizat
 from tfdist.integration.layers.batch_shapes import patch_batch_shapes
 from tfdist.integration.layers.batched_gather import patch_batched_gather
 from tfdist.integration.layers.per_sample_functions import patch_per_sample_functions
+from tfdist.integration.layers.rematerialization import patch_rematerialization
 from tfdist.integration.losses.gradients import patch_gradients
 from tfdist.integration.losses.losses import patch_losses
 from tfdist.integration.losses.metrics import patch_metrics
@@ -40,6 +42,7 @@ def patch_keras() -> None:
     patch_losses()
     patch_loss_reductions()
     patch_gradients()
+    patch_gradient_registry()
     patch_average_loss()
     patch_metrics()
 
@@ -48,6 +51,7 @@ def patch_keras() -> None:
     patch_per_sample_functions()
     patch_batch_normalization()
     patch_layer_build()
+    patch_rematerialization()
 
     patch_undistributed_updates()
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from typing import cast, TextIO, TypeAlias, TypeVar
 
 import tensorflow as tf
@@ -35,6 +36,7 @@ from tfdist.step.logs import global_metrics
 from tfdist.step.mode import Reason
 from tfdist.step.step import Batch
 from tfdist.strategy.assembly import assemble
+from tfdist.strategy.keras_distribution import watch_keras_distribution
 from tfdist.strategy.object_collectives import check_eager, ObjectCollectives
 from tfdist.strategy.options import method_with_arguments_of, Options
 from tfdist.strategy.preflight import Preflight
@@ -141,7 +143,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         self.loss_reduction = options.loss_reduction
         communicator = options.communicator
         self._cluster_resolver = communicator if hasattr(communicator, "cluster_spec") else None
-        self._final_results: dict[int, tf.Tensor] = {}
+        self._final_results: Mapping[int, object] = {}
         self.preflight = Preflight(self, runner, self._coordinator, self._settings)
         self._objects = ObjectCollectives(runner, self._coordinator)
         register_group(runner.group)
@@ -151,6 +153,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         # TensorFlow's cluster.
         tf.distribute.Strategy.__init__(self, HierarchicalExtended(self, assigned.replicas, runner))
         choice.when_chosen(patch_keras)
+        choice.when_chosen(watch_keras_distribution)
 
     @property
     def _world(self) -> World:
@@ -386,13 +389,15 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         outputs = super().run(fn, args, kwargs, options)
         if not self._world.has_other_replicas:
             return outputs
-        final = dict(self.extended.means)
+        means = self.extended.means
+        self.extended.means = {}  # A tensor keeps its graph alive, and that the model.
+        final = dict(means)
         if not (runner.has_global_outputs or runner.has_global_metrics):
-            final |= global_metrics(current_call(), outputs, self.extended.means)
+            final |= global_metrics(current_call(), outputs, means)
         if final:
             outputs = {**outputs, **final}
             # Keras will now reduce these over the ranks, although they are global already.
-            self._final_results = {id(value): value for value in tf.nest.flatten(final)}
+            self._final_results = _by_id(tf.nest.flatten(final))
         return outputs
 
     @tf.autograph.experimental.do_not_convert
@@ -534,3 +539,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         """Feeds the replicas of each process from its own dataset; see `tf.distribute.Strategy`."""
         self.preflight.before_dataset(None)
         return super().distribute_datasets_from_function(dataset_fn, options)
+
+
+def _by_id(values: list[object]) -> Mapping[int, object]:
+    """Indexes the results of a step, without keeping its graph alive."""
+    if tf.executing_eagerly():
+        return {id(value): value for value in values}
+    tensors = filter(tf.is_tensor, values)
+    return weakref.WeakValueDictionary({id(tensor): tensor for tensor in tensors})

@@ -59,13 +59,17 @@ class Preflight:
         for component in self._runner.components:
             component.on_fit_end(model, completed=completed)
         if completed:
-            # The dataset may hold large arrays, and strategies live as long as the process, so drop
-            # it.
-            self._runner.inputs.dataset = None
             # Elastic jobs skip the comparison, since losing a rank in it would fail a finished
             # training.
             if not self._runner.group.global_world.is_elastic:
                 self._runner.compare_weights(model)
+
+    def after_outermost_call(self) -> None:
+        """Drops the dataset, which may hold large arrays or a method of the model.
+
+        Strategies live as long as the process.
+        """
+        self._runner.inputs.dataset = None
 
     def before_train_on_batch(self, call: Call) -> None:
         """Prepares a step that reads no dataset."""

@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable
 
-from tfdist._compat.calls import Call, METHODS, within
+from tfdist._compat.calls import Call, is_running, METHODS, within
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
@@ -80,7 +80,12 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
             # The arguments are read late, since features replace the data and the callbacks.
             return method(*bound.args, **bound.kwargs)
 
-        return Fit(call).run(run_keras) if name == "fit" else _run(call, run_keras)
+        try:
+            return Fit(call).run(run_keras) if name == "fit" else _run(call, run_keras)
+        finally:
+            # A custom loop may call the `_on_batch` methods while it reads a dataset.
+            if is_ours(strategy) and not is_running() and not name.endswith("_on_batch"):
+                strategy.preflight.after_outermost_call()
 
     return filter_traceback(run)
 
