@@ -89,6 +89,17 @@ def test_gradients_and_state_are_those_without_it(mode, policy, strategy):
     assert_close(model.variables, plain.variables)
 
 
+def test_a_stateless_call_has_the_gradients_of_its_arguments(strategy):
+    def differentiate(model):
+        values = [tf.constant(variable.numpy() + 1) for variable in model.trainable_variables]
+        with tf.GradientTape() as tape:
+            tape.watch(values)
+            outputs, _ = model.stateless_call(values, model.non_trainable_variables, TOKENS)
+        return map(tf.convert_to_tensor, tape.gradient(outputs, values))
+
+    assert_close(differentiate(build("list_of_layers")), differentiate(build()))
+
+
 def test_a_graph_computes_the_block_twice(strategy):
     def count(mode):
         model = build(mode)

@@ -57,7 +57,7 @@ class Results(list[object]):
         return NotImplemented
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[type, tuple[list[object]]]:
-        return list, (self[:],)
+        return list, (list(self),)
 
 
 def _loading_all(method: Callable[..., object]) -> Callable[..., object]:

@@ -113,9 +113,10 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
     if session.generators is not None:
         # Otherwise a second call would draw the same numbers, unlike a second plain one.
         generators.restore()
+    results = [first, *others]
     if any(isinstance(result, Deferred) for result in others):
-        return cast(list[_Result], Results([first, *others]))
-    return [first, *others]
+        results = Results(results)
+    return cast(list[_Result], results)
 
 
 def _unpicklable(

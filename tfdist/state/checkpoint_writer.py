@@ -298,7 +298,7 @@ class CheckpointWriter:
         names = sorted(state)
         rows = [(name in checksums, checksums.get(name, 0)) for name in names]
         table = group.all_gather_stacked(np.array(rows, np.int64), purpose)
-        if group.rank:
+        if group.rank or len(table) != layout.num_ranks:  # an elastic job may have lost a rank
             return {}
         arrays = {}
         for column in np.flatnonzero(table[:, :, 0].all(axis=0)).tolist():

@@ -25,6 +25,7 @@ class ShardLayout:
         spans: The start and stop of what each rank holds, with the shape (ranks, arrays, 2).
 
     Attributes:
+        num_ranks: How many ranks hold the shards.
         writers: The ranks that have a file, in ascending order. Rank 0 always has one.
 
     Raises:
@@ -34,6 +35,7 @@ class ShardLayout:
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], spans: np.ndarray) -> None:
         self._shapes = shapes
         self._spans = spans
+        self.num_ranks = len(spans)
         self._is_writer = np.zeros(spans.shape[:2], bool)
         for column, (name, shape) in enumerate(shapes.items()):
             starts, stops = np.ascontiguousarray(spans[:, column].T)

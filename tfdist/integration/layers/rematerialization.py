@@ -20,6 +20,7 @@ from tensorflow.python.eager import record
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.older_keras import keras_3_before
 from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
 from tfdist.errors import UnsupportedError
 from tfdist.graph.traversal import with_nested
 from tfdist.spmd.effects import is_random, is_stateful
@@ -31,6 +32,12 @@ _INHERITED = ("current_call_ctx", "autocast_scope")
 _running: contextvars.ContextVar[tuple[_Call, ...]] = contextvars.ContextVar(
     "tfdist_rematerialized", default=()
 )
+
+
+class _ScopeInfo(Record):
+    """The purpose of a `StatelessScope`."""
+
+    is_recomputation = Field[bool](False)
 
 
 def patch_rematerialization() -> None:
@@ -56,10 +63,11 @@ def _patch_remat(patch: Patch) -> None:
     def remat(f: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(f)
         def rematerialized(*args: object, **kwargs: object) -> object:
-            if not record.could_possibly_record():
+            if not record.could_possibly_record() or _is_in_stateless_call():
                 return f(*args, **kwargs)
             return _Call(f, args, kwargs).run()
 
+        rematerialized.autograph_info__ = None  # type: ignore[attr-defined]
         return rematerialized
 
     @functools.wraps(original_assign)
@@ -125,6 +133,7 @@ class _Call:
     def _recompute(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Repeats the call on the earlier state, and discards what it assigns."""
         scope = keras.StatelessScope(collect_losses=True, initialize_variables=False)
+        _ScopeInfo(scope).is_recomputation = True
         for update in self._earlier_values.values():
             scope.add_update(update)
         version = tf.compat.v1.get_default_graph().version
@@ -150,6 +159,12 @@ class _Call:
             "Leave it out, as with RematScope(mode='list_of_layers').",
             rematerialized=getattr(owner, "name", None) or getattr(owner, "__name__", repr(owner)),
         )
+
+
+def _is_in_stateless_call() -> bool:
+    """Returns whether tensors stand in for the weights; a recomputation would not reach those."""
+    scope = keras_module("src.backend.common.stateless_scope").get_stateless_scope()
+    return scope is not None and not _ScopeInfo(scope).is_recomputation
 
 
 def _read_inherited() -> dict[str, object]:
