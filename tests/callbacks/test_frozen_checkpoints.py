@@ -1,14 +1,18 @@
 """`CheckpointAndResume` stores the frozen weights of a LoRA run once."""
 
+import os
 import pathlib
 import shutil
+import signal
 
 import keras
 import numpy as np
 import pytest
 
 import tfdist
+from tests.state.stored import load
 from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
 from tests.support.references import plain_reference
 from tests.support.steps import KERAS_3
 from tfdist.callbacks import CheckpointAndResume
@@ -57,6 +61,23 @@ def test_a_sharded_run_stores_them_once_and_notices_a_change():
         shutil.copytree("run", "copy", ignore=shutil.ignore_patterns("epoch-000003.*"))
     strategy.barrier()
     assert_as_plain_keras(train(5, CheckpointAndResume("copy")), 5)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0,)))
+def test_an_elastic_job_replaces_the_files_of_a_lost_chief():
+    def kill(epoch, logs):
+        if epoch == 1 and this_rank() == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    tfdist.distribute(shard_weights=True)
+    killing = keras.callbacks.LambdaCallback(on_epoch_begin=kill)
+    weights = train(3, CheckpointAndResume("run", incremental=True), killing)
+    assert_as_plain_keras(weights, 3)
+    about, arrays = load("run")
+    (name,) = about["frozen"]["digests"]
+    assert any(np.array_equal(arrays[name], weight) for weight in weights)
+    assert copies_in("run") == 1
 
 
 def test_an_incremental_run_stores_them_once(tmp_path):

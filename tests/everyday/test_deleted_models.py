@@ -51,7 +51,7 @@ METHODS = {
 def survivors(method, *layers):
     """Returns the names of a model's parts that outlive it."""
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(4), *(new() for new in layers)])
-    model.compile("sgd", "mse")
+    model.compile(keras.optimizers.SGD(momentum=0.9), "mse")
     METHODS[method](model)
     parts = {"model": weakref.ref(model), "kernel": weakref.ref(unwrap(model.weights[0]))}
     del model
@@ -71,6 +71,13 @@ def test_after_fit():
 def test_after_each_method():
     tfdist.distribute()
     assert not [method for method in METHODS if survivors(method)]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_with_a_sharded_optimizer():
+    tfdist.distribute(shard_optimizer=True)
+    assert not survivors("fit")
 
 
 @pytest.mark.slow
