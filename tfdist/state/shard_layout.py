@@ -5,13 +5,13 @@ from __future__ import annotations
 import functools
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 
 from tfdist.errors import StateLostError
 from tfdist.state import checkpoint_file
-from tfdist.state.checkpoint_file import Block, split_shard
+from tfdist.state.checkpoint_file import Block, File, split_shard
 
 
 class ShardLayout:
@@ -25,6 +25,7 @@ class ShardLayout:
         spans: The start and stop of what each rank holds, with the shape (ranks, arrays, 2).
 
     Attributes:
+        num_ranks: How many ranks hold the shards.
         writers: The ranks that have a file, in ascending order. Rank 0 always has one.
 
     Raises:
@@ -34,6 +35,7 @@ class ShardLayout:
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], spans: np.ndarray) -> None:
         self._shapes = shapes
         self._spans = spans
+        self.num_ranks = len(spans)
         self._is_writer = np.zeros(spans.shape[:2], bool)
         for column, (name, shape) in enumerate(shapes.items()):
             starts, stops = np.ascontiguousarray(spans[:, column].T)
@@ -55,12 +57,21 @@ class ShardLayout:
         columns = np.flatnonzero(self._is_writer[rank])
         return {names[column]: range(*self._spans[rank, column]) for column in columns}
 
-    def blocks_of(self, rank: int, dtypes: Mapping[str, str]) -> list[Block]:
-        """Returns the blocks in a rank's file."""
+    def blocks_of(
+        self, file: File, dtypes: Mapping[str, str], frozen: Collection[str]
+    ) -> list[Block]:
+        """Returns the blocks in a file, given the names of the frozen arrays."""
         blocks: list[Block] = []
-        for name, span in self.spans_of(rank).items():
-            blocks += split_shard(name, span, rank, dtypes[name], checkpoint_file.BLOCK_BYTES)
+        for name, span in self.spans_of(file.rank).items():
+            if (name in frozen) == file.is_frozen:
+                blocks += split_shard(name, span, file, dtypes[name], checkpoint_file.BLOCK_BYTES)
         return blocks
+
+    def shards_at(self, column: int) -> np.ndarray:
+        """Returns the start, stop and writer of each shard of the array with some index."""
+        ranks = np.flatnonzero(self._is_writer[:, column])
+        shards = np.column_stack([self._spans[ranks, column], ranks])
+        return shards[shards[:, 0].argsort()]
 
     def describe(self, about_json: str, dtypes: Mapping[str, str]) -> str:
         """Returns a checkpoint's metadata: the object `about_json` with the entry "arrays"."""
@@ -75,11 +86,9 @@ class ShardLayout:
         """The shards of each array. One `json.dumps` for all would keep the GIL from training."""
         texts = []
         for column in range(len(self._shapes)):
-            ranks = np.flatnonzero(self._is_writer[:, column])
-            shards = np.column_stack([self._spans[ranks, column], ranks])
-            numbers = shards[shards[:, 0].argsort()].ravel().tolist()
-            template = ",".join(["[{},{},{}]"] * len(ranks))
-            texts.append(f"[{template.format(*numbers)}]")
+            shards = self.shards_at(column)
+            template = ",".join(["[{},{},{}]"] * len(shards))
+            texts.append(f"[{template.format(*shards.ravel().tolist())}]")
         return texts
 
 
