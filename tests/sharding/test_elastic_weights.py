@@ -29,7 +29,7 @@ from tfdist import HierarchicalStrategy
 from tfdist._compat.variables import read_copy, training_variables_of
 from tfdist.callbacks import CheckpointAndResume, RollbackOnDivergence, StepDecay
 from tfdist.errors import StateLostError
-from tfdist.sharding.weights.weight_sharding import sharded_among
+from tfdist.sharding.weights.variable import sharded_among
 
 pytestmark = pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
 

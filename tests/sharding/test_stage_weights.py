@@ -18,7 +18,7 @@ from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import IncompatibleFeaturesError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.pipeline import PipelineModel
-from tfdist.sharding.weights.weight_sharding import sharded_among
+from tfdist.sharding.weights.variable import sharded_among
 
 
 class Shares(keras.callbacks.Callback):

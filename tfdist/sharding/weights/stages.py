@@ -17,8 +17,8 @@ from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.operations import mark_with_shape, Stash, Unstash
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.variable import ShardedPlacement
-from tfdist.sharding.weights.weight_sharding import sharded_among, WeightSharding
+from tfdist.sharding.weights.variable import sharded_among, ShardedPlacement
+from tfdist.sharding.weights.weight_sharding import WeightSharding
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.step.runner import StepRunner
 from tfdist.step.step import Step

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import itertools
-import tempfile
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import cast, Protocol
 
 import numpy as np
@@ -15,12 +16,14 @@ from tensorflow.python.ops.resource_variable_ops import ResourceVariable, Uninit
 from tensorflow.python.saved_model.save_context import in_save_context
 
 from tfdist._compat.variable_info import VariableInfo
-from tfdist._compat.variables import fill, first_copy, read_copy
+from tfdist._compat.variables import fill, first_copy, read_copy, unwrap
 from tfdist.attached import Field, Record
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.shards import RowLayout
-from tfdist.state.placement import Placement, set_placement
+from tfdist.sharding.weights.operations import writes
+from tfdist.sharding.weights.spill import Spill
+from tfdist.state.placement import Placement, placement_of, set_placement
 from tfdist.xla.scopes import is_compiled
 
 
@@ -44,6 +47,7 @@ class Store(Protocol):
     is_fixed: bool
     is_idle: bool
     is_in_step: bool
+    spill: Spill
 
     def back_up(self, variables: Sequence[ShardedPlacement]) -> None: ...
     def gather(self, sharded: ShardedPlacement) -> np.ndarray: ...
@@ -54,11 +58,17 @@ class Store(Protocol):
 class ShardedPlacement(Placement):
     """Takes over the values of a variable, and leaves it empty. They are in one of three places.
 
-    - In host memory, after it was created or assigned.
+    - On the host, after it was created or assigned: in memory, or in a temporary file.
     - In the variable, after code outside of a step needed it on the device, such as `generate` or
       an eager tape.
     - Otherwise in the ranks' shards. A step first moves rank 0's full value there, and reading
       gathers a temporary copy.
+
+    Args:
+        variable: A variable that has one copy.
+        store: The store of its shards.
+        spills: Whether the values of a weight wait in a file. Those of optimizer state always do,
+            since it is several times as large.
 
     Attributes:
         shard: This rank's rows.
@@ -76,7 +86,7 @@ class ShardedPlacement(Placement):
     is_released = False
     _created = itertools.count()
 
-    def __init__(self, variable: tf.Variable, store: Store) -> None:
+    def __init__(self, variable: tf.Variable, store: Store, *, spills: bool) -> None:
         copy = first_copy(variable)
         self.store = store
         self.variable = weakref.ref(variable)
@@ -86,6 +96,7 @@ class ShardedPlacement(Placement):
         self.dtype = variable.dtype
         self.is_slot = VariableInfo(variable).slot_of is not None
         self.device = copy.device
+        self._spills = spills or self.is_slot
 
         self.arrange(store.num_shards, store.shard_index)
         with tf.device(self.device):
@@ -99,6 +110,7 @@ class ShardedPlacement(Placement):
         self.number: int | None = None
         self.constant: float | None = None
         self._on_host: Callable[[], tf.Tensor] | None = None
+        self._version = 0  # rises whenever the full value may have changed
         self.is_on_device = True
         self.is_changed = True
         self.assign(read_copy(copy))
@@ -163,8 +175,8 @@ class ShardedPlacement(Placement):
         read = None
         if constant is not None:
             read = _filled(self.shape, constant, self.dtype)
-        elif self.is_slot:
-            read = _spilled(value)
+        elif self._spills:
+            read = self.store.spill.keep(value)
         self.drop_whole()
         self._on_host = read or (lambda: value)
         self.constant = constant
@@ -172,19 +184,35 @@ class ShardedPlacement(Placement):
 
     def keep(self, value: np.ndarray, *, is_changed: bool = False) -> None:
         """Keeps the full value in a temporary file, so that reading it needs no other rank."""
-        read = _spilled(tf.convert_to_tensor(value.reshape(self.shape)))
+        with tf.device("CPU:0"):
+            read = self.store.spill.keep(tf.convert_to_tensor(value.reshape(self.shape)))
         self.drop_whole()
         self._on_host = read
         self.is_changed = is_changed
 
-    def materialize(self) -> None:
+    def materialize(self, *, is_read_only: bool = False) -> None:
         """Puts the whole value into the variable until the next step."""
+        if not is_read_only:
+            self._version += 1
         if not self.is_on_device:
             tf.raw_ops.AssignVariableOp(resource=self.handle, value=self.read())
         self._on_host = None
         self.constant = None
         self.is_on_device = True
         self.is_changed = True
+
+    @contextlib.contextmanager
+    def temporarily_on_device(self) -> Iterator[None]:
+        """Returns a context that undoes `materialize` at its end, if the value was only read."""
+        was_on_device = self.is_on_device
+        version = self._version
+        full_state = self._on_host, self.constant, self.is_changed
+        try:
+            yield
+        finally:
+            if self.is_on_device and not was_on_device and self._version == version:
+                self.drop_whole()
+                self._on_host, self.constant, self.is_changed = full_state
 
     def gather_to_host(self) -> None:
         """Keeps the whole value until the next step, without taking memory on a GPU."""
@@ -203,6 +231,7 @@ class ShardedPlacement(Placement):
             )
         self._on_host = None
         self.constant = None
+        self._version += 1
         self.is_on_device = False
         self.is_changed = False
 
@@ -296,26 +325,15 @@ class ShardedPlacement(Placement):
             )
 
 
+def sharded_among(variables: Iterable[tf.Variable]) -> list[ShardedPlacement]:
+    """Returns the placements of the sharded variables, without duplicates."""
+    placements = (placement_of(unwrap(variable)) for variable in variables)
+    sharded = [placement for placement in placements if isinstance(placement, ShardedPlacement)]
+    return list(dict.fromkeys(sharded))
+
+
 def _filled(shape: tuple[int, ...], constant: float, dtype: tf.DType) -> Callable[[], tf.Tensor]:
     return lambda: tf.fill(shape, tf.constant(constant, dtype))
-
-
-def _spilled(value: tf.Tensor) -> Callable[[], tf.Tensor]:
-    """Writes a value to a temporary file, and returns a function that reads it.
-
-    Loaded optimizer state is several times the size of the weights, and might not fit in memory.
-    """
-    shape = value.shape
-    dtype = value.dtype.as_numpy_dtype
-    folder = tempfile.TemporaryDirectory(prefix="tfdist-state-")
-    path = f"{folder.name}/values"
-
-    def read() -> tf.Tensor:
-        return tf.convert_to_tensor(np.fromfile(path, np.uint8).view(dtype).reshape(shape))
-
-    weakref.finalize(read, folder.cleanup)
-    np.asarray(value).reshape(-1).view(np.uint8).tofile(path)
-    return read
 
 
 class _Mirrored(MirroredVariable):
@@ -409,11 +427,27 @@ def _materialize_in_each_call(sharded: ShardedPlacement) -> None:
     with tf.init_scope():
         unused = tf.zeros([])
 
+    @functools.cache
+    def is_read_only() -> bool:  # The graph is complete by the time that it is called.
+        return _only_reads(graph, sharded.handle)
+
     def materialize() -> tf.Tensor:
-        sharded.materialize()
+        sharded.materialize(is_read_only=is_read_only())
         return unused
 
+    # A function that calls several others keeps one closure for each key.
+    key = f"tfdist_sharded_{sharded.order}_{id(graph)}"
     with graph.as_default():
-        graph.capture_call_time_value(
-            materialize, tf.TensorSpec([]), f"tfdist_sharded_{sharded.order}", default_value=unused
-        )
+        graph.capture_call_time_value(materialize, tf.TensorSpec([]), key, default_value=unused)
+
+
+def _only_reads(graph: tf.Graph, handle: tf.Tensor) -> bool:
+    """Returns whether a function has captured a variable, and cannot change it."""
+    for external, internal in graph.captures:
+        if external is handle:
+            return not any(
+                tensor is internal and writes(op, index)
+                for op in internal.consumers()
+                for index, tensor in enumerate(op.inputs)
+            )
+    return False

@@ -7,7 +7,7 @@ import functools
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TypeVar
 
 import tensorflow as tf
@@ -15,12 +15,12 @@ from tensorflow.python.framework import func_graph
 
 from tfdist._compat.calls import Call, current_call, is_running
 from tfdist._compat.keras_version import keras
+from tfdist._compat.registration import after_import
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     first_copy,
     model_variables,
     training_variables_of,
-    unwrap,
     variable_path,
 )
 from tfdist.attached import Field, Record
@@ -34,10 +34,12 @@ from tfdist.integration.variables import MirroredVariable
 from tfdist.plans import shards
 from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.collectives import ShardCollectives
+from tfdist.sharding.weights.generation import patch_generate
+from tfdist.sharding.weights.heap import trim_heap
 from tfdist.sharding.weights.operations import mark_gradient
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
-from tfdist.sharding.weights.variable import HandleInfo, ShardedPlacement
+from tfdist.sharding.weights.variable import HandleInfo, sharded_among, ShardedPlacement
 from tfdist.state.placement import placement_of, REPLICATED, set_placement
 from tfdist.state.store import Recoverable
 from tfdist.step.features import optimizer_features
@@ -80,6 +82,8 @@ class WeightSharding(Weights, Recoverable):
         self._sharded = weakref.WeakSet[ShardedPlacement]()
         self._is_chief = runner.group.rank == 0
         runner.state.register_recoverable(self)
+        if not self._keeps_full:
+            after_import("keras_hub.models", lambda _: patch_generate())
 
     @functools.cached_property
     def _collectives(self) -> ShardCollectives:
@@ -119,7 +123,9 @@ class WeightSharding(Weights, Recoverable):
             with tf.init_scope():
                 # Skip a variable that the first run of a traced step has yet to initialize.
                 if first_copy(variable).is_initialized():
-                    self._sharded.add(ShardedPlacement(variable, self._store))
+                    # Only rank 0's values are sent, so the others rarely read theirs.
+                    spills = not (self._is_chief or self._keeps_full)
+                    self._sharded.add(ShardedPlacement(variable, self._store, spills=spills))
 
     def on_call_begin(self, call: Call, *, trains: bool) -> None:
         in_use = optimizer_features(getattr(call.model, "optimizer", None) if trains else None)
@@ -130,6 +136,7 @@ class WeightSharding(Weights, Recoverable):
             if self._store.redundancy > 1 and not self._store.is_idle:
                 self._store.free_unused()
             self._store.synchronize(weights)
+            trim_heap()
             if self._is_chief:
                 mib = sum(size_bytes(sharded.variable()) for sharded in weights) / 2**20
                 notice(
@@ -371,10 +378,3 @@ class TableSharding(WeightSharding):
             # Afterwards no rank needs the others to save.
             for sharded in sharded_among(training_variables_of(model)):
                 sharded.gather_to_host()
-
-
-def sharded_among(variables: Iterable[tf.Variable]) -> list[ShardedPlacement]:
-    """Returns the placements of the sharded variables, without duplicates."""
-    placements = (placement_of(unwrap(variable)) for variable in variables)
-    sharded = [placement for placement in placements if isinstance(placement, ShardedPlacement)]
-    return list(dict.fromkeys(sharded))

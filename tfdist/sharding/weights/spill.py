@@ -1,0 +1,87 @@
+"""Keeps full values in a temporary file, so that they take no host memory."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import logging
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable
+
+import numpy as np
+import tensorflow as tf
+
+_log = logging.getLogger(__name__)
+
+
+class Spill:
+    """The values that a process keeps in `TMPDIR`.
+
+    They share one file without a name, so a process that is killed leaves nothing behind. The file
+    is deleted with its last value.
+    """
+
+    def __init__(self) -> None:
+        self._file: Callable[[], _File | None] = lambda: None
+
+    def keep(self, value: tf.Tensor) -> Callable[[], tf.Tensor]:
+        """Returns a function that reads the value, which stays in memory if the disk is short."""
+        try:
+            file = self._file() or _File()
+            self._file = weakref.ref(file)
+            return file.write(value)
+        except OSError as error:
+            _warn_once(error.strerror or str(error))
+            return lambda: value
+
+
+class _File:
+    """A temporary file, in which a value takes the place of a dropped one of the same size."""
+
+    def __init__(self) -> None:
+        self._file = tempfile.TemporaryFile(prefix="tfdist-state-", buffering=0)
+        self._size = 0
+        self._free_offsets = collections.defaultdict[int, list[int]](list)  # by size
+        self._lock = threading.Lock()
+        weakref.finalize(self, self._file.close)
+
+    def write(self, value: tf.Tensor) -> Callable[[], tf.Tensor]:
+        shape = tuple(value.shape)
+        dtype = value.dtype.as_numpy_dtype
+        data = np.asarray(value).reshape(-1).view(np.uint8)
+        size = data.size
+        with self._lock:
+            offset = self._allocate(size)
+            self._file.seek(offset)
+            while data.size:  # One call writes at most 2 GiB.
+                data = data[self._file.write(data.data) :]
+
+        def read() -> tf.Tensor:
+            with self._lock:
+                self._file.seek(offset)
+                stored = np.fromfile(self._file, np.uint8, size)
+            return tf.convert_to_tensor(stored.view(dtype).reshape(shape))
+
+        weakref.finalize(read, self._free_offsets[size].append, offset)
+        return read
+
+    def _allocate(self, size: int) -> int:
+        if self._free_offsets[size]:
+            return self._free_offsets[size].pop()
+        # The script may need the disk too, for example to download the values that it loads.
+        if shutil.disk_usage(tempfile.gettempdir()).free - size < self._size + size:
+            raise OSError("they would take more than half of its free space")
+        self._size += size
+        return self._size - size
+
+
+@functools.cache
+def _warn_once(reason: str) -> None:
+    _log.warning(
+        "Some sharded variables stay in host memory until the next step, since the temporary "
+        "folder cannot hold them (%s). Set TMPDIR to a larger disk.",
+        reason,
+    )
