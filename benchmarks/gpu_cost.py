@@ -5,7 +5,10 @@
 
 It needs no GPU: it uses the dry-run mode of tests/gpu/emulator, in which XLA and TensorFlow's
 allocator are real and large kernels are skipped. Since no values are computed, tfdist's start-up
-check is stubbed, gradients count as finite, and the comparison of weights reads zeros.
+check is stubbed, gradients count as finite, and the comparison of weights reads zeros. Each token
+looks up another row of a sharded table.
+
+The sides `shard_optimizer` and `shard_weights` are 2x1 with that option.
 
 Memory and counts are those of the busiest GPU in a step. Kernel bytes are the mean of rank 0's
 GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HLO dumps) and bytes

@@ -33,7 +33,7 @@ class Side:
     gpus_per_process: int = 1
     uses_horovod: bool = False
     hosts: int = 1  # pretended
-    options: dict[str, str] = dataclasses.field(default_factory=dict)  # of `distribute`
+    options: dict[str, str | bool] = dataclasses.field(default_factory=dict)  # of `distribute`
     baseline: str = "plain"  # the side whose steps alternate with this one's
 
     @property
@@ -61,11 +61,13 @@ WORKLOADS = {
     "bert": Workload("mixed_bfloat16", 32),
     "llama": Workload("mixed_bfloat16", 4, needs_hub=True),
     "llama_lora": Workload("mixed_bfloat16", 4, needs_hub=True),
+    "llama_remat": Workload("mixed_bfloat16", 4, needs_hub=True),
     # Held out: do not tune on these two.
     "mobilenet": Workload("mixed_float16", 64),
     "vit": Workload("mixed_bfloat16", 64),
     "small_conv": Workload("mixed_float16", 64),
     "small_transformer": Workload("mixed_bfloat16", 32),
+    "small_llama": Workload("mixed_bfloat16", 4, needs_hub=True),
     "small_llama_lora": Workload("mixed_bfloat16", 4, needs_hub=True),
 }
 SIDES = {
@@ -73,6 +75,8 @@ SIDES = {
     "1x2": Side(1, 2),
     "2x1": Side(2, 1),
     "horovodrun": Side(2, 1, uses_horovod=True),
+    "shard_optimizer": Side(2, 1, options={"shard_optimizer": True}),
+    "shard_weights": Side(2, 1, options={"shard_weights": True}),
     "flat": Side(4, hosts=2, baseline="flat"),
     "hierarchical": Side(4, hosts=2, options={"algorithm": "hierarchical"}, baseline="flat"),
     "hierarchical_fp16": Side(

@@ -88,6 +88,13 @@ def llama(batch_size: int, *, depth: int = 16, lora_rank: int = 0) -> Training:
     )
 
 
+def llama_remat(batch_size: int, *, depth: int = 16) -> Training:
+    """The same, with each layer's activations recomputed in the backward pass."""
+    names = [f"transformer_layer_{index}" for index in range(depth)]
+    with keras.RematScope(mode="list_of_layers", layer_names=names):
+        return llama(batch_size, depth=depth)
+
+
 def _image_input(size: int) -> tuple[keras.KerasTensor, keras.KerasTensor]:
     """Returns a pixel and the image that the GPU pads it to, so that input costs no host time."""
     pixel = keras.Input((1, 1, 3))
@@ -117,9 +124,11 @@ MODELS: dict[str, Callable[[int], Training]] = {
     "bert": functools.partial(bert, depth=4, width=768, length=512, vocabulary=30522),
     "llama": llama,
     "llama_lora": functools.partial(llama, lora_rank=8),
+    "llama_remat": llama_remat,
     "mobilenet": functools.partial(application, keras.applications.MobileNet),
     "vit": vit,
     "small_conv": small_conv,
     "small_transformer": functools.partial(bert, depth=2, width=256, length=256, vocabulary=8192),
+    "small_llama": functools.partial(llama, depth=4),
     "small_llama_lora": functools.partial(llama, depth=1, lora_rank=8),
 }

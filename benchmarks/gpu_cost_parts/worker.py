@@ -65,6 +65,8 @@ def distribute(side: Side, rank: int) -> None:
     set_limits = LossScaleOptimizer._set_limits
     LossScaleOptimizer._set_limits = lambda self, scale, _: set_limits(self, scale, tf.int64.max)
 
+    look_up_distinct_rows(rank)
+
     if side.hosts > 1:
         host = rank * side.gpus_per_process // side.gpus_per_host
         socket = mock.patch("tfdist.comm.backends.control_plane.socket").start()
@@ -72,6 +74,30 @@ def distribute(side: Side, rank: int) -> None:
         gpus = tf.config.list_physical_devices("GPU")[host * side.gpus_per_host :]
         tf.config.set_visible_devices(gpus[: side.gpus_per_host], "GPU")
     tfdist.distribute(**side.options)
+
+
+def look_up_distinct_rows(rank: int) -> None:
+    """Replaces the indices of sharded tables, which skipped kernels have left as leftover bytes.
+
+    They are still copied to the host. Each token gets a row of its own, which is the most traffic.
+    """
+    import tensorflow as tf
+
+    from tfdist.sharding.weights.collectives import ShardCollectives
+    from tfdist.xla.scopes import outside_xla
+
+    look_up = ShardCollectives.look_up
+
+    def in_range(self, read_rows, layout, indices):
+        with outside_xla(), tf.device("CPU:0"):
+            zeros = indices % 1
+            count = tf.size(zeros, indices.dtype)
+            rows = tf.range(rank * count, (rank + 1) * count) % layout.rows
+            replaced = zeros + tf.reshape(rows, tf.shape(zeros))
+        replaced.set_shape(indices.shape)
+        return look_up(self, read_rows, layout, replaced)
+
+    ShardCollectives.look_up = in_range
 
 
 if __name__ == "__main__":

@@ -97,6 +97,11 @@ def embeddings():
     return [layers.Embedding(12, 32), AddPositions(), layers.Flatten()]
 
 
+def narrow_layers():
+    """About three share a block of weights, and their shards need padding."""
+    return [layers.Dense(19, "tanh") for _ in range(9)]
+
+
 def convolutions():
     return [
         layers.Reshape((4, 4, 2, 2)),
@@ -277,6 +282,12 @@ CASES = {
         adam,
         first_layers=embeddings,
         has_tokens=True,
+        layouts=("2x1",),
+    ),
+    "shard_weights_packed": Case(
+        options(shard_weights=True, fusion_bytes=2048),
+        first_layers=narrow_layers,
+        evaluates=True,
         layouts=("2x1",),
     ),
     "shard_optimizer_int8": between_hosts(

@@ -29,6 +29,7 @@ HOROVOD_CASES = (
     "powersgd",
     "shard_optimizer",
     "shard_weights",
+    "shard_weights_packed",
     "local_sgd",
 )
 ENVIRONS = {"capability_90": {"MOCKGPU_CAPABILITY": "90"}}

@@ -11,6 +11,7 @@ from tests.hub.cases import distribute, fine_tune, for_one_process
 from tests.hub.launch import this_case
 from tests.support.references import plain_reference
 from tfdist.comm.process_group import group_of
+from tfdist.sharding.weights.variable import sharded_among
 
 
 def causal_lm():
@@ -32,7 +33,15 @@ def train(build, data, features):
     if build is tiny.causal_lm and set(features) <= {"plain", "shard_weights", "xla"}:
         model.sampler = keras_hub.samplers.GreedySampler()
         results["generated"] = model.generate(tiny.inputs(), stop_token_ids=None)["token_ids"]
+        if "shard_weights" in features:
+            assert not any(sharded.is_whole for sharded in sharded_weights(model))
     return model, results | {"logits": logits(model)}
+
+
+def sharded_weights(model):
+    sharded = sharded_among(model.weights)
+    assert sharded
+    return sharded
 
 
 def logits(model):

@@ -58,6 +58,30 @@ def example():
     assert np.abs(expected - weights_of(preset)).max() > 1e-3
 
 
+def token_loop():
+    """The guide's loop gives the tokens of `generate`, and neither leaves weights on the device."""
+    import tfdist
+    from tfdist.sharding.weights.variable import sharded_among
+
+    page = (ROOT / "docs/scaling/large_models.md").read_text()
+    names = {}
+    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[1], names)
+    tfdist.distribute(shard_weights=True, fusion_bytes=0)
+    model = tiny.causal_lm(takes_text=True)
+    random = np.random.default_rng(0)
+    model.set_weights([random.normal(size=weight.shape) for weight in model.weights])
+    model.compile(sampler="greedy", jit_compile=False)
+    sharded = sharded_among(model.weights)
+
+    expected = model.generate("the", max_length=8)
+    assert len(set(expected.removeprefix("the"))) > 1
+    assert all(weight.is_whole and not weight.is_on_device for weight in sharded)
+    assert names["complete"](model, "the", 8) == expected
+    assert not any(weight.is_whole for weight in sharded)
+    assert model.generate("the", max_length=8) == expected
+    assert not any(weight.is_whole or weight.is_changed for weight in sharded)
+
+
 def guide():
     preset = tiny_preset()
     (block,) = re.findall(

@@ -35,6 +35,10 @@ def test_the_guide():
     run_case("scripts.guide", ranks=1)
 
 
+def test_generating_leaves_weights_sharded():
+    run_case("scripts.token_loop")
+
+
 def test_files_are_replaced_whole():
     run_case("saving.save_over_files", ranks=1)
 

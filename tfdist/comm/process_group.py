@@ -434,6 +434,10 @@ class ProcessGroup:
         """Runs a subgroup's collective after earlier ones, under the same name on all ranks."""
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
+    def once_queued(self, awaited: list[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns what exists about when a collective is queued that waits for some tensors."""
+        return self._global_executor._backend.once_queued(awaited)
+
     def in_program_order(self, communicate: Callable[[], _Result]) -> _Result:
         """Orders operations that send to or wait for other ranks, also in a local step."""
         return self._global_executor.in_program_order(communicate)

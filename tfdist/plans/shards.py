@@ -13,6 +13,19 @@ def min_sharded_bytes(fusion_bytes: int) -> int:
     return fusion_bytes // 256
 
 
+def packed_block_bytes(largest_bytes: int, fusion_bytes: int) -> int:
+    """Returns how many bytes of weights a GPU gathers in one message, given the largest weight.
+
+    That weight needs a buffer of its size anyway. The upper bound keeps a large table from
+    enlarging all blocks; by default it is 128 MiB, beside which a call's latency is small.
+
+    Example:
+        >>> [packed_block_bytes(largest, fusion_bytes=16) for largest in (4, 100, 1000)]
+        [32, 100, 128]
+    """
+    return min(max(largest_bytes, 2 * fusion_bytes), 8 * fusion_bytes)
+
+
 def split_rows(rows: int, holders: int) -> list[slice]:
     """Returns the rows that each holder has of a variable that is split by rows."""
     return [

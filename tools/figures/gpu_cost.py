@@ -11,6 +11,7 @@ MODELS = {
     "bert": "BERT, 4 layers",
     "llama": "Llama 1B",
     "llama_lora": "Llama 1B, LoRA",
+    "llama_remat": "Llama 1B, `RematScope`",
     "mobilenet": "MobileNet (held out)",
     "vit": "ViT, 6 layers (held out)",
 }

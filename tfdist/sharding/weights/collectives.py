@@ -13,7 +13,7 @@ from tfdist.comm.tensors import with_lengths
 from tfdist.plans.buckets import message_spans
 from tfdist.plans.shards import RowLayout
 from tfdist.step.context import StepContext
-from tfdist.xla.scopes import Outside, outside_xla
+from tfdist.xla.scopes import Outside, outside_xla, without_gpu_wait
 
 
 class _GraphInfo(Record):
@@ -23,7 +23,7 @@ class _GraphInfo(Record):
 
 
 class ShardCollectives:
-    """One message for each tensor, which therefore needs no packing; all ranks must create it.
+    """Sends one tensor in each message; all ranks must create it.
 
     A tensor that is too large for one message takes several, each with a span of every shard.
 
@@ -35,6 +35,7 @@ class ShardCollectives:
 
     Attributes:
         is_global: Whether all ranks send the same messages, which `look_up` needs.
+        device: The device that sends; empty if messages pass through host memory.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class ShardCollectives:
         self.size = self._inside.size
         self.group_rank = self._inside.rank
         self.is_global = bool(self._holders)
+        self.device = self._group.device
         self._compressed = None if inside else self._group.reducers.reduce_scatter(groups)
         # The reducer state of each gradient of the traced step; None for an exact sum.
         self.states: list[ReducerState | None] = []
@@ -74,10 +76,15 @@ class ShardCollectives:
         """Returns the result of the current graph's latest collective, if there is one."""
         return _GraphInfo(tf.compat.v1.get_default_graph()).last_message
 
+    def once_next_is_queued(self, awaited: Sequence[tf.Operation]) -> list[tf.Tensor]:
+        """Returns what kernels wait for, to overlap with the message that follows `awaited`."""
+        return self._group.once_queued([*self.last_message(), *awaited])
+
     def all_gather(self, shard: tf.Tensor, layout: RowLayout, shape: Sequence[int]) -> tf.Tensor:
         """Returns the full tensor, of which each rank passes its shard."""
-        with tf.device(self._group.device), outside_xla():
-            flat = _padded(shard, layout.padded_rows * layout.width)
+        # If the host waited for the GPU, it would queue the next segment before this message.
+        with tf.device(self._group.device), outside_xla(), without_gpu_wait():
+            flat = padded(shard, layout.padded_rows * layout.width)
             message = flat
             if flat.dtype.size < 4:  # 16-bit floats travel in pairs.
                 message = tf.bitcast(tf.reshape(flat, [-1, 2]), tf.float32)
@@ -106,7 +113,7 @@ class ShardCollectives:
         state = self.states[number]
         with tf.device(self._group.device):
             wide = tensor if tensor.dtype.size >= 4 else tf.cast(tensor, tf.float32)
-            flat = _padded(wide, length * self.size)
+            flat = padded(wide, length * self.size)
             spans = self._spans(length, flat.dtype)
             if len(spans) == 1:
                 total = self._reduce_scatter_flat(flat, state)
@@ -217,7 +224,8 @@ def _state_of(span: range, state: ReducerState) -> ReducerState:
     return state.within(f"from {span.start}") if span.start else state
 
 
-def _padded(tensor: tf.Tensor, length: int) -> tf.Tensor:
+def padded(tensor: tf.Tensor, length: int) -> tf.Tensor:
+    """Returns the flattened tensor, with zeros up to `length`."""
     flat = tf.reshape(tensor, [-1])
     if flat.shape[0] == length:
         return flat

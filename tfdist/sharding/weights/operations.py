@@ -123,6 +123,14 @@ def is_weight(tensor: tf.Tensor) -> bool:
     return tensor.op.type == "ReadVariableOp"
 
 
+def is_float_cast(op: tf.Operation) -> bool:
+    """Returns whether it rounds to a dtype in which shards can be gathered."""
+    if op.type != "Cast" or op.get_attr("Truncate"):
+        return False
+    dtype = op.outputs[0].dtype
+    return dtype.is_floating and dtype.size > 1
+
+
 def static_shape(tensor: tf.Tensor) -> tuple[int, ...] | None:
     """Returns the shape of a tensor; None unless it is fully known."""
     return tuple(tensor.shape) if tensor.shape.is_fully_defined() else None

@@ -18,10 +18,11 @@ from tfdist.graph.op_types import (
     UNARY_IDENTITIES,
 )
 from tfdist.graph.traversal import body_of, sources_of
-from tfdist.plans.shards import RowLayout
+from tfdist.plans.shards import packed_block_bytes, RowLayout
 from tfdist.sharding.weights import operations
+from tfdist.sharding.weights.lookahead import Lookahead
 from tfdist.sharding.weights.operations import writes
-from tfdist.sharding.weights.schedule import Lazy, Schedule
+from tfdist.sharding.weights.schedule import Lazy, Packing, Schedule
 from tfdist.sharding.weights.tensor_rules import is_lookup, PartialReduction, TensorRules
 from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.xla.scopes import Outside, outside_xla
@@ -71,9 +72,26 @@ class Partitioner:
         self._rules = TensorRules(schedule, shapes)
         self._unsharded = unsharded
         self._reads: dict[ShardedPlacement, Lazy] = {}
+        self._casts: dict[tuple[Lazy, tf.DType], Lazy] = {}
+        self._lookahead: Lookahead | None = None
         self.written: set[ShardedPlacement] = set()
         self._barrier: list[tf.Operation] = []
         self._at_end = contextlib.ExitStack()
+
+    def pack_messages(self, graph: tf.Graph, inputs: Sequence[Value]) -> None:
+        """Makes `run` send each block's weights in one message, and its gradients in another."""
+        lookahead = self._lookahead = Lookahead(graph, inputs)
+
+        def upcoming() -> Iterator[Lazy]:
+            for variable, casts in lookahead.upcoming():
+                value = self._read(variable)
+                for op in casts:
+                    value = self._cast(op, value)
+                yield value
+
+        largest_bytes = max((weight.size_bytes for weight in lookahead.upcoming()), default=0)
+        max_bytes = packed_block_bytes(largest_bytes, self._schedule.block_bytes)
+        self._schedule.packing = Packing(max_bytes, upcoming)
 
     def run(
         self, graph: tf.Graph, inputs: Sequence[Value], *, compiles_only_passes: bool = False
@@ -105,6 +123,8 @@ class Partitioner:
                 )
                 with outside_xla() if is_outside else contextlib.nullcontext():
                     results, effects[op] = self._copy(op, operands, after)
+                if self._lookahead is not None:
+                    self._lookahead.pass_over(op)
                 for tensor, result in zip(op.outputs, results, strict=False):
                     values[tensor.name] = result
             self._finish_partials(values)
@@ -158,6 +178,8 @@ class Partitioner:
                 return [_size_or_shape(op, value) for value in inputs], after
         if any(isinstance(value, ShardedPlacement) for value in inputs):
             return self._on_variables(op, inputs, [*after, *self._barrier])
+        if operations.is_float_cast(op) and isinstance(inputs[0], Lazy) and inputs[0].is_weight:
+            return [self._cast(op, inputs[0])], after
         with tf.device(op.device) if any(are_special) else contextlib.nullcontext():
             result = self._rules.apply(op, inputs)
         if result is None:
@@ -252,9 +274,27 @@ class Partitioner:
                     shard = read_copy(variable.shard)
             shard.set_shape(variable.shard_shape)
             self._reads[variable] = Lazy(
-                variable.shape, variable.layout, lambda: shard, is_update=variable.is_slot
+                variable.shape,
+                variable.layout,
+                lambda: shard,
+                is_update=variable.is_slot,
+                weight_dtype=None if variable.is_slot else variable.dtype,
             )
         return self._reads[variable]
+
+    def _cast(self, op: tf.Operation, weight: Lazy) -> Lazy:
+        """Returns the same object for equal casts, so that they share their gathers."""
+        dtype = op.outputs[0].dtype
+        if (weight, dtype) not in self._casts:
+
+            def shard() -> tf.Tensor:
+                operand = self._schedule.shard(weight, weight.layout)
+                return copy_operation(op, [operand], on_shards=True).outputs[0]
+
+            self._casts[weight, dtype] = Lazy(
+                weight.shape, weight.layout, shard, weight_dtype=dtype
+            )
+        return self._casts[weight, dtype]
 
     def _scatter(
         self,

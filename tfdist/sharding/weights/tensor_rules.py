@@ -69,6 +69,7 @@ class TensorRules:
                 shape=shape,
                 compute_shard=lambda: self._schedule.shard(first, first.layout),
                 compute_full=self._again(op, inputs),
+                weight_dtype=None,
             )
         if op.type == "Transpose" and shape is not None:
             return self._deferred(op, inputs, shape)

@@ -290,6 +290,10 @@ class WeightSharding(Weights, Recoverable):
             {sharded.shape for sharded in used},
             unsharded,
         )
+        # On a CPU, packing would copy all weights twice more, to save calls that cost little. The
+        # messages of pipelines and elastic jobs are not ordered with the segments of a GPU.
+        if self._collectives.device and self._store.is_fixed and self._fusion_bytes:
+            partitioner.pack_messages(graph, inputs)
         return partitioner.run(graph, inputs), partitioner.written
 
     def _preparation(

@@ -1,0 +1,119 @@
+"""Where the full values of sharded variables wait, before the first step and after a function."""
+
+import logging
+import os
+import pathlib
+import shutil
+import tempfile
+import types
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.support.harness import Layout, on_ranks
+from tests.support.sharding.weight_sharding import sharding
+from tfdist.sharding.weights import spill
+from tfdist.sharding.weights.heap import trim_heap
+from tfdist.sharding.weights.variable import sharded_among
+
+MIB = 2**20
+
+
+def temporary_bytes():
+    """Returns the size of this process's open files of spilled values, which have no name."""
+    size = 0
+    for link in pathlib.Path("/proc/self/fd").iterdir():
+        if link.exists() and os.readlink(link).startswith(tempfile.gettempdir()):
+            status = link.stat()
+            size += status.st_size if status.st_nlink == 0 else 0
+    return size
+
+
+def resident_bytes():
+    trim_heap()
+    lines = pathlib.Path("/proc/self/status").read_text().splitlines()
+    return next(1024 * int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
+
+
+def test_a_spill_reuses_its_file_and_deletes_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    values = spill.Spill()
+    tensors = [tf.cast(tf.reshape(tf.range(6) + i, [2, 3]), tf.bfloat16) for i in range(50)]
+    first = values.keep(tensors[0])
+    for tensor in tensors[1:]:
+        latest = values.keep(tensor)
+        np.testing.assert_array_equal(latest(), tensor)
+    np.testing.assert_array_equal(first(), tensors[0])
+    assert first().dtype == tf.bfloat16
+    assert temporary_bytes() == 3 * 12
+    assert not list(tmp_path.iterdir())
+    del first, latest
+    assert temporary_bytes() == 0
+
+
+def test_values_stay_in_memory_if_the_disk_is_short(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: types.SimpleNamespace(free=100 - temporary_bytes())
+    )
+    spill._warn_once.cache_clear()
+    values = spill.Spill()
+    with caplog.at_level(logging.WARNING):
+        readers = [values.keep(tf.fill([5], float(index))) for index in range(4)]
+    assert [read().numpy().tolist() for read in readers] == [[index] * 5 for index in range(4)]
+    assert temporary_bytes() == 40
+    assert caplog.text.count("TMPDIR") == 1
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_only_rank_0_keeps_a_loaded_model_in_memory():
+    strategy = sharding()
+    before = resident_bytes()
+    with strategy.scope():
+        layers = [keras.layers.Dense(1024, use_bias=False) for _ in range(48)]
+        model = keras.Sequential([keras.Input((1024,)), *layers])
+    for index, weight in enumerate(model.weights):
+        weight.assign(tf.fill(weight.shape, float(index + 100 * strategy.rank)))
+    assert round((resident_bytes() - before) / (48 * 4 * MIB)) == strategy.is_chief
+
+    with mock.patch.object(strategy._coordinator, "request", side_effect=AssertionError):
+        for index, weight in enumerate(model.weights):
+            assert (weight.numpy() == index + 100 * strategy.rank).all()
+    strategy.broadcast(model)
+    assert temporary_bytes() < MIB
+    assert (model.weights[7].numpy() == 7).all()
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_only_what_a_function_has_not_changed_leaves_the_device():
+    strategy = sharding()
+    with strategy.scope():
+        variables = [tf.Variable(tf.fill([4, 2], 1.0)) for _ in range(3)]
+    read, written, looped = variables
+    placements = sharded_among(variables)
+    inner = tf.function(lambda: tf.reduce_sum(written))
+
+    @tf.function
+    def run():
+        total = inner() + tf.reduce_sum(tf.gather(read, [0]))
+        written.assign_add(tf.ones([4, 2]))
+        for _ in tf.range(2):
+            total += tf.reduce_sum(read)
+            looped.assign_add(tf.ones([4, 2]))
+        return total
+
+    for calls in (1, 2):  # before they are sharded, and after
+        with (
+            placements[0].temporarily_on_device(),
+            placements[1].temporarily_on_device(),
+            placements[2].temporarily_on_device(),
+        ):
+            assert run() == 8 * calls + 2 + 16
+        assert [placement.is_on_device for placement in placements] == [False, True, True]
+        assert placements[0].is_whole == (calls == 1)
+        strategy.extended.runner.weights.reshard(variables)
+        assert [variable.numpy()[3, 1] for variable in variables] == [1, 1 + calls, 1 + 2 * calls]
