@@ -2,9 +2,9 @@
 
     .venv-hub/bin/python benchmarks/fine_tuning.py      downloads GPT-2; Linux only
 
-One plain Keras process, and then a job on CPUs, load the task by `from_preset` and train it with
+One plain Keras process and a job on CPUs each load the task by `from_preset` and train it with
 LoRA on the same global batches of text. Memory is resident, without mapped files, and counted above
-a process that has imported KerasHub and created its strategy. This process samples it every 5 ms.
+a process that has imported KerasHub and created its strategy. This process samples it every 20 ms.
 """
 
 import argparse
@@ -14,12 +14,13 @@ import select
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import common
 
 MIB = 2**20
 PHASES = ("loading", "fit")
-SAMPLE_S = 0.005
+SAMPLE_S = 0.02
 TEXTS = [
     "A function returns a value to its caller.",
     "Every object has a type.",
@@ -46,10 +47,12 @@ def main() -> None:
 
     worker = [__file__, *sys.argv[1:], "--worker"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    plain = measure([subprocess.Popen([sys.executable, *worker, "plain"], **pipes)])
-    print("plain", json.dumps(plain), flush=True)
-    sharded = measure(common.start_ranks(options.ranks, *worker, "sharded"))
-    print("sharded", json.dumps(sharded), flush=True)
+    jobs = (
+        [subprocess.Popen([sys.executable, *worker, "plain"], **pipes)],
+        common.start_ranks(options.ranks, *worker, "sharded"),
+    )
+    with ThreadPoolExecutor(len(jobs)) as pool:
+        plain, sharded = pool.map(measure, jobs)
     results = {"preset": options.preset, "plain": plain, "sharded": sharded}
     if options.output:
         options.output.write_text(json.dumps(results, indent=1) + "\n")
@@ -76,6 +79,7 @@ def measure(ranks: list[subprocess.Popen]) -> dict[str, Figures]:
                 "peak_mib": list(map(max, zip(*used, strict=True))),
                 "end_mib": used[-1],
             }
+            print(f"{phase}, {len(ranks)} processes: {figures[phase]}", flush=True)
         for rank in ranks:
             rank.stdin.close()
         if any(rank.wait() for rank in ranks):

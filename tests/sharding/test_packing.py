@@ -32,10 +32,10 @@ def momentum():
     return keras.optimizers.SGD(0.1, 0.9, global_clipnorm=0.5)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow"))
 def test_a_block_takes_one_message_in_each_direction():
     _, messages = check(on_devices(), stack, momentum, some_data(16), fit={"batch_size": 8})
-    print(messages)
     # Four blocks, of which the last two are still there for the backward pass.
     assert len(messages["all_gather"]) == 4 + 2
     assert len(messages["reduce_scatter"]) == 3

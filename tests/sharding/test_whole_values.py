@@ -16,7 +16,7 @@ import tensorflow as tf
 from tests.support.harness import Layout, on_ranks
 from tests.support.sharding.weight_sharding import sharding
 from tfdist.sharding.weights import spill
-from tfdist.sharding.weights.heap import trim_heap
+from tfdist.sharding.weights.heap import release_freed_memory
 from tfdist.sharding.weights.variable import sharded_among
 
 MIB = 2**20
@@ -33,7 +33,6 @@ def temporary_bytes():
 
 
 def resident_bytes():
-    trim_heap()
     lines = pathlib.Path("/proc/self/status").read_text().splitlines()
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
 
@@ -66,6 +65,18 @@ def test_values_stay_in_memory_if_the_disk_is_short(tmp_path, monkeypatch, caplo
     assert [read().numpy().tolist() for read in readers] == [[index] * 5 for index in range(4)]
     assert temporary_bytes() == 40
     assert caplog.text.count("TMPDIR") == 1
+
+
+@on_ranks(Layout(1, 1, "none"))
+def test_freed_tensors_return_to_the_system_and_live_ones_keep_their_values():
+    sharding()
+    tensors = [tf.fill([10 * MIB + 3], float(index)) for index in range(8)]
+    del tensors[::2]
+    before = resident_bytes()
+    release_freed_memory(400 * MIB)
+    assert before - resident_bytes() > 120 * MIB
+    for value, tensor in zip((1, 3, 5, 7), tensors, strict=True):
+        assert tf.reduce_all(tensor == value)
 
 
 @on_ranks(Layout(2, 1, "mpi"))

@@ -22,6 +22,7 @@ from tfdist.errors import StateLostError, UsageError
 from tfdist.plans.assignment import assign_holders, assign_within_hosts
 from tfdist.plans.shards import backup_ranks
 from tfdist.sharding.held_slots import is_filled, Redundant, role_of, set_holders, Slots
+from tfdist.sharding.weights.heap import FreedValues
 from tfdist.sharding.weights.spill import Spill
 from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.state.chunks import chunk_indices, read_chunk, view_of
@@ -115,6 +116,7 @@ class ShardStore:
         is_needed_at_exit: Whether others may read this rank's shards after its script has ended.
         fit_thread: The thread in which `fit` runs, if it does.
         spill: Keeps full values on disk.
+        freed_values: Releases the host memory of dropped values.
     """
 
     def __init__(
@@ -142,6 +144,7 @@ class ShardStore:
         self.is_needed_at_exit = False
         self.fit_thread: threading.Thread | None = None
         self.spill = Spill()
+        self.freed_values = FreedValues()
 
         self._registered: dict[int, ShardedPlacement] = {}
         # During a replayable step: how to restore each variable that the step has registered.

@@ -1,16 +1,57 @@
 """Returns freed host memory to the operating system."""
 
 import ctypes
+import mmap
 import sys
 
+import numpy as np
+import tensorflow as tf
 
-def trim_heap() -> None:
-    """Releases the free pages of glibc's heaps; with another C library, it does nothing.
+_PIECE_BYTES = 8 * 2**20  # Smaller free blocks are left to TensorFlow.
+_INITIALIZER_COPIES = 3  # A random initializer makes two temporary tensors.
+_OUTLIER_RATIO = 8
 
-    glibc keeps freed blocks below 32 MiB for the thread that had them, so the threads of a step
-    would not reuse the memory of the weights that the script has loaded.
+
+class FreedValues:
+    """Releases the host memory that creating and loading variables leaves behind."""
+
+    def __init__(self) -> None:
+        self._largest_bytes = 0  # since the last release
+
+    def note_value(self, size_bytes: int) -> None:
+        """Releases the copies of a much larger value than this one, such as a table's.
+
+        Those of similar values are reused, which is faster than getting new pages.
+        """
+        if self._largest_bytes > _OUTLIER_RATIO * size_bytes:
+            self.release()
+        self._largest_bytes = max(self._largest_bytes, size_bytes)
+
+    def release(self, dropped_bytes: int = 0) -> None:
+        """Releases the copies of the largest value, and the memory of values that were dropped."""
+        release_freed_memory(dropped_bytes + _INITIALIZER_COPIES * self._largest_bytes)
+        self._largest_bytes = 0
+
+
+def release_freed_memory(size_bytes: int) -> None:
+    """Releases the pages of up to `size_bytes` of freed tensors, and those of glibc's heaps.
+
+    The BFC allocator, which `prepare_tensorflow` selects, keeps freed memory for later tensors, and
+    has no call to release it. So this takes that memory as uninitialized tensors, and tells Linux
+    to discard their contents.
     """
-    if sys.platform == "linux":
-        library = ctypes.CDLL(None)
-        if hasattr(library, "malloc_trim"):
-            library.malloc_trim(0)
+    if sys.platform != "linux" or size_bytes < _PIECE_BYTES:
+        return
+    library = ctypes.CDLL(None)
+    with tf.init_scope(), tf.device("CPU:0"):
+        pieces = [
+            tf.raw_ops.Empty(shape=[_PIECE_BYTES], dtype=tf.uint8, init=False)
+            for _ in range(size_bytes // _PIECE_BYTES)
+        ]
+    for piece in pieces:
+        address = np.asarray(memoryview(piece)).ctypes.data
+        first_page = address + -address % mmap.PAGESIZE
+        length = (address + _PIECE_BYTES - first_page) // mmap.PAGESIZE * mmap.PAGESIZE
+        library.madvise(ctypes.c_void_p(first_page), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
+    if hasattr(library, "malloc_trim"):
+        library.malloc_trim(0)

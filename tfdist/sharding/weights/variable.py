@@ -18,9 +18,11 @@ from tensorflow.python.saved_model.save_context import in_save_context
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import fill, first_copy, read_copy, unwrap
 from tfdist.attached import Field, Record
+from tfdist.comm.tensors import size_bytes
 from tfdist.errors import InvalidArgumentError, UnsupportedStepError
 from tfdist.integration.variables import MirroredVariable
 from tfdist.plans.shards import RowLayout
+from tfdist.sharding.weights.heap import FreedValues
 from tfdist.sharding.weights.operations import writes
 from tfdist.sharding.weights.spill import Spill
 from tfdist.state.placement import Placement, placement_of, set_placement
@@ -48,6 +50,7 @@ class Store(Protocol):
     is_idle: bool
     is_in_step: bool
     spill: Spill
+    freed_values: FreedValues
 
     def back_up(self, variables: Sequence[ShardedPlacement]) -> None: ...
     def gather(self, sharded: ShardedPlacement) -> np.ndarray: ...
@@ -181,6 +184,7 @@ class ShardedPlacement(Placement):
         self._on_host = read or (lambda: value)
         self.constant = constant
         self.is_changed = True
+        self.store.freed_values.note_value(size_bytes(value))
 
     def keep(self, value: np.ndarray, *, is_changed: bool = False) -> None:
         """Keeps the full value in a temporary file, so that reading it needs no other rank."""

@@ -35,7 +35,6 @@ from tfdist.plans import shards
 from tfdist.sharding.store import ShardStore
 from tfdist.sharding.weights.collectives import ShardCollectives
 from tfdist.sharding.weights.generation import patch_generate
-from tfdist.sharding.weights.heap import trim_heap
 from tfdist.sharding.weights.operations import mark_gradient
 from tfdist.sharding.weights.partitioner import Partitioner, Value
 from tfdist.sharding.weights.schedule import Schedule
@@ -136,14 +135,14 @@ class WeightSharding(Weights, Recoverable):
             if self._store.redundancy > 1 and not self._store.is_idle:
                 self._store.free_unused()
             self._store.synchronize(weights)
-            trim_heap()
+            total_bytes = sum(size_bytes(sharded.variable()) for sharded in weights)
+            self._store.freed_values.release(total_bytes)
             if self._is_chief:
-                mib = sum(size_bytes(sharded.variable()) for sharded in weights) / 2**20
                 notice(
                     _log,
                     "Sharded %d variables (%.1f MiB) over %d ranks.",
                     len(weights),
-                    mib,
+                    total_bytes / 2**20,
                     self._store.num_shards,
                 )
 
