@@ -164,6 +164,20 @@ def memory(results: dict) -> Rows:
         ]
 
 
+def fine_tuning(results: dict) -> Rows:
+    yield ["MiB", "Plain Keras", "Rank 0", "Highest other rank", "All ranks together"]
+    for title, phase, name in (
+        ("Peak while loading", "loading", "peak_mib"),
+        ("After loading", "loading", "end_mib"),
+        ("Peak in `fit`", "fit", "peak_mib"),
+    ):
+        sharded = results["sharded"][phase]
+        chief, *others = sharded[name]
+        total = sharded["peak_of_all_mib"] if name == "peak_mib" else sum(sharded[name])
+        cells = (*results["plain"][phase][name], chief, max(others), total)
+        yield [title, *(f"{mib:,}" for mib in cells)]
+
+
 def sharded_steps(results: dict) -> Rows:
     yield ["Model", "Baseline", "Sharding", "Ratio (range)"]
     times = "\N{MULTIPLICATION SIGN}"
@@ -238,6 +252,7 @@ TABLES = (
     storage,
     simulated_world,
     memory,
+    fine_tuning,
     sharded_steps,
     pipeline,
 )
