@@ -69,12 +69,18 @@ def token_loop():
     tfdist.distribute(shard_weights=True, fusion_bytes=0)
     model = tiny.causal_lm(takes_text=True)
     random = np.random.default_rng(0)
-    model.set_weights([random.normal(size=weight.shape) for weight in model.weights])
+    for weight in model.weights:
+        if weight.ndim > 1 and weight.name != "bias":
+            # Large position embeddings keep the model from repeating one token.
+            scale = 10 if "position" in weight.path else 1
+            values = random.normal(0, scale, weight.shape)
+            values[0] = 0  # nor does it choose token 0, which ends the text
+            weight.assign(values)
     model.compile(sampler="greedy", jit_compile=False)
     sharded = sharded_among(model.weights)
 
     expected = model.generate("the", max_length=8)
-    assert len(set(expected.removeprefix("the"))) > 1
+    assert len(set(expected.removeprefix("the"))) > 1, expected
     assert all(weight.is_whole and not weight.is_on_device for weight in sharded)
     assert names["complete"](model, "the", 8) == expected
     assert not any(weight.is_whole for weight in sharded)

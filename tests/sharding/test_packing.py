@@ -36,9 +36,12 @@ def momentum():
 @on_ranks(Layout(3, 1, "tensorflow"))
 def test_a_block_takes_one_message_in_each_direction():
     _, messages = check(on_devices(), stack, momentum, some_data(16), fit={"batch_size": 8})
-    # Four blocks, of which the last two are still there for the backward pass.
-    assert len(messages["all_gather"]) == 4 + 2
-    assert len(messages["reduce_scatter"]) == 3
+    # A rank sends 28 elements of a kernel and 4 of a bias, with padding; 14 and 4 of the first and
+    # last kernels. The backward pass needs no biases, and still has the third block.
+    lengths = [18 + 2 * 32, 3 * 32, 3 * 32, 4 + 3 * 28, 2 * 28]
+    assert messages["all_gather"][:5] == [(3, length) for length in lengths], messages
+    before_update = messages["order"][: messages["order"].index("all_gather_numbers")]
+    assert sorted(before_update) == ["all_gather"] * 5 + ["reduce_scatter"] * 3, messages
 
 
 class Shared(keras.Model):
