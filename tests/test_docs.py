@@ -43,7 +43,7 @@ def first_block(page):
     return next(block for name, block in BLOCKS if name == page)
 
 
-@pytest.mark.slow(except_for=["large_models.md"])
+@pytest.mark.slow(except_for=["large_models.md0"])
 @pytest.mark.parametrize(("page", "block"), BLOCKS, ids=[page for page, _ in BLOCKS])
 def test_block_runs(page, block, tmp_path, monkeypatch):
     if "PyDataset" in block and not hasattr(keras.utils, "PyDataset"):

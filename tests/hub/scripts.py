@@ -79,12 +79,12 @@ def token_loop():
     model.compile(sampler="greedy", jit_compile=False)
     sharded = sharded_among(model.weights)
 
-    expected = model.generate("the", max_length=8)
+    expected = model.generate("the", max_length=8, stop_token_ids=None)
     assert len(set(expected.removeprefix("the"))) > 1, expected
     assert all(weight.is_whole and not weight.is_on_device for weight in sharded)
     assert names["complete"](model, "the", 8) == expected
     assert not any(weight.is_whole for weight in sharded)
-    assert model.generate("the", max_length=8) == expected
+    assert model.generate("the", max_length=8, stop_token_ids=None) == expected
     assert not any(weight.is_whole or weight.is_changed for weight in sharded)
 
 
