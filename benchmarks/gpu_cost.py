@@ -88,6 +88,8 @@ def measure(
     """
     python = pathlib.Path(options.hub if WORKLOADS[model].needs_hub else sys.executable).absolute()
     sides = [side for side in options.sides if SIDES[side].baseline == baseline_side]
+    if WORKLOADS[model].needs_tfdist and "plain" in sides:
+        sides.remove("plain")
     others = [side for side in sides if side != baseline_side]
     if "horovodrun" in others and not python.with_name("horovodrun").exists():
         print(f"Skipping {model} on horovodrun: {python} has no Horovod.", flush=True)

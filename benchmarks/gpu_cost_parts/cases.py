@@ -18,6 +18,7 @@ class Workload:
     policy: str
     batch_per_gpu: int
     needs_hub: bool = False
+    needs_tfdist: bool = False  # Plain Keras fails on it.
 
     @property
     def capability(self) -> int:
@@ -61,7 +62,7 @@ WORKLOADS = {
     "bert": Workload("mixed_bfloat16", 32),
     "llama": Workload("mixed_bfloat16", 4, needs_hub=True),
     "llama_lora": Workload("mixed_bfloat16", 4, needs_hub=True),
-    "llama_remat": Workload("mixed_bfloat16", 4, needs_hub=True),
+    "llama_remat": Workload("mixed_bfloat16", 4, needs_hub=True, needs_tfdist=True),
     # Held out: do not tune on these two.
     "mobilenet": Workload("mixed_float16", 64),
     "vit": Workload("mixed_bfloat16", 64),

@@ -1,11 +1,14 @@
 """Returns freed host memory to the operating system."""
 
+import contextlib
 import ctypes
 import mmap
+import os
 import sys
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 _PIECE_BYTES = 8 * 2**20  # Smaller free blocks are left to TensorFlow.
 _INITIALIZER_COPIES = 3  # A random initializer makes two temporary tensors.
@@ -42,16 +45,25 @@ def release_freed_memory(size_bytes: int) -> None:
     """
     if sys.platform != "linux" or size_bytes < _PIECE_BYTES:
         return
+    # Page-locked memory must keep its pages.
+    if context.context().config.gpu_options.force_gpu_compatible:
+        return
     library = ctypes.CDLL(None)
-    with tf.init_scope(), tf.device("CPU:0"):
-        pieces = [
-            tf.raw_ops.Empty(shape=[_PIECE_BYTES], dtype=tf.uint8, init=False)
-            for _ in range(size_bytes // _PIECE_BYTES)
-        ]
-    for piece in pieces:
-        address = np.asarray(memoryview(piece)).ctypes.data
+    for piece in _uninitialized_pieces(size_bytes):
+        array = np.asarray(memoryview(piece))
+        address = array.ctypes.data
         first_page = address + -address % mmap.PAGESIZE
-        length = (address + _PIECE_BYTES - first_page) // mmap.PAGESIZE * mmap.PAGESIZE
+        length = (address + array.size - first_page) // mmap.PAGESIZE * mmap.PAGESIZE
         library.madvise(ctypes.c_void_p(first_page), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
     if hasattr(library, "malloc_trim"):
         library.malloc_trim(0)
+
+
+def _uninitialized_pieces(size_bytes: int) -> list[tf.Tensor]:
+    """Allocates up to that much. It takes no pages, but counts towards the allocator's limit."""
+    size_bytes = min(size_bytes, os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE // 2)
+    pieces: list[tf.Tensor] = []
+    with tf.init_scope(), tf.device("CPU:0"), contextlib.suppress(tf.errors.ResourceExhaustedError):
+        while len(pieces) < size_bytes // _PIECE_BYTES:
+            pieces.append(tf.raw_ops.Empty(shape=[_PIECE_BYTES], dtype=tf.uint8, init=False))
+    return pieces

@@ -291,7 +291,8 @@ class WeightSharding(Weights, Recoverable):
         )
         # On a CPU, packing would copy all weights twice more, to save calls that cost little. The
         # messages of pipelines and elastic jobs are not ordered with the segments of a GPU.
-        if self._collectives.device and self._store.is_fixed and self._fusion_bytes:
+        can_pack = bool(self._collectives.device) and self._store.is_fixed
+        if can_pack and self._fusion_bytes and not self._keeps_full:
             partitioner.pack_messages(graph, inputs)
         return partitioner.run(graph, inputs), partitioner.written
 
