@@ -39,6 +39,10 @@ def test_a_rematerialized_model_trains_and_its_preset_is_written_once():
     run_case("saving.save_once")
 
 
+def test_generating_leaves_weights_sharded():
+    run_case("scripts.token_loop")
+
+
 def test_files_are_replaced_whole():
     run_case("saving.save_over_files", ranks=1)
 
