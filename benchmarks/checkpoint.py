@@ -28,7 +28,7 @@ import numpy as np
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent))
 
-from tests.state import faults
+from tests.support.state import faults
 
 WIDTH, LAYERS = 1054, (3, 12, 30)  # 40, 160 and 400 MB with Adam's state
 SAVES = 7

@@ -11,7 +11,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import logged_lines
+from tests.support.data.counting import logged_lines
 from tests.support.harness import Layout, on_ranks, ROOT
 
 

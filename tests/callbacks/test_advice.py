@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.probes import build, fit, push, samples, X
-from tests.data.counting import text_files
+from tests.support.callbacks.probes import build, fit, push, samples, X
+from tests.support.data.counting import text_files
 from tests.support.harness import Layout, on_ranks
 from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy

@@ -15,8 +15,6 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.state import faults
-from tests.state.stored import at_epoch, files, load
 from tests.support.callbacks.background_checkpoints import preempted
 from tests.support.callbacks.checkpoint_and_resume import (
     assert_same_weights,
@@ -28,7 +26,9 @@ from tests.support.callbacks.checkpoint_and_resume import (
 )
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.state import faults
 from tests.support.state.checkpoint_storage import part_of
+from tests.support.state.stored import at_epoch, files, load
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import CheckpointAndResume

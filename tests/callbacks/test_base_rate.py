@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.probes import (
+from tests.support.callbacks.probes import (
     build,
     fit,
     interrupt,

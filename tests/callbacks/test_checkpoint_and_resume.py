@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.state.stored import files, flip_a_bit, load, pack, save
 from tests.support.callbacks.checkpoint_and_resume import (
     assert_same_weights,
     crashed,
@@ -21,6 +20,7 @@ from tests.support.callbacks.checkpoint_and_resume import (
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks, skip_unless_installed
 from tests.support.killing import start, weights_differ
+from tests.support.state.stored import files, flip_a_bit, load, pack, save
 from tests.support.training import assert_equal_on_all_ranks, some_data
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3

@@ -11,9 +11,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.state.stored import at_epoch, load, save
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.state.stored import at_epoch, load, save
 from tests.support.training import some_data
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.state.stored import load
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tests.support.references import plain_reference
+from tests.support.state.stored import load
 from tests.support.steps import KERAS_3
 from tfdist.callbacks import CheckpointAndResume
 

@@ -11,7 +11,7 @@ import keras
 import numpy as np
 import pytest
 
-from tests.callbacks.probes import build, interrupt_at, Interrupted, Moves, X
+from tests.support.callbacks.probes import build, interrupt_at, Interrupted, Moves, X
 from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3

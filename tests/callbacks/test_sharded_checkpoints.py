@@ -6,9 +6,9 @@ import keras
 import numpy as np
 import pytest
 
-from tests.callbacks.snapshot import snapshot
 from tests.support.callbacks.background_checkpoints import preempted
 from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run, sgd, shuffled
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.harness import Layout, on_ranks
 from tests.support.pipeline.over_ranks import over
 from tests.support.training import some_data

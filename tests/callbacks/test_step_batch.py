@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.probes import build, fit, interrupt_at, Interrupted, moves, samples, X
+from tests.support.callbacks.probes import build, fit, interrupt_at, Interrupted, moves, samples, X
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference

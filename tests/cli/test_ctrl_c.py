@@ -12,10 +12,10 @@ import time
 import psutil
 import pytest
 
-from tests.preemption.jobs import started
 from tests.support.cli.run import TFDIST
 from tests.support.cli.signals import is_alive, JOBS, logs, wait_until
 from tests.support.harness import launch_environ, skip_elastic_on_keras_2, skip_unless_installed
+from tests.support.preemption.jobs import started
 
 SCRIPT = """
 import os, sys, time

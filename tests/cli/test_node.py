@@ -7,7 +7,13 @@ from unittest import mock
 import pytest
 from typer.testing import CliRunner
 
-from tests.cluster.platform_variables import generic, LOOPBACK_HOSTS, PLATFORMS, srun_pmix, tfjob
+from tests.support.cluster.platform_variables import (
+    generic,
+    LOOPBACK_HOSTS,
+    PLATFORMS,
+    srun_pmix,
+    tfjob,
+)
 from tests.support.errors import refused
 from tfdist.cli.app import app
 from tfdist.cli.node import as_node, read_node

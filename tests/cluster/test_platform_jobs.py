@@ -12,8 +12,8 @@ import sys
 import numpy as np
 import pytest
 
-from tests.cluster import platform_variables as variables
-from tests.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS
+from tests.support.cluster import platform_variables as variables
+from tests.support.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS
 from tests.support.forked import forked
 from tests.support.harness import launch_environ
 from tests.support.netlab import Lab, why_not

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from tests.cluster import platform_variables as variables
-from tests.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS, WITH_MASTER
+from tests.support.cluster import platform_variables as variables
+from tests.support.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS, WITH_MASTER
 from tests.support.errors import refused
 from tfdist.cluster import platforms
 from tfdist.cluster.launch import MIN_RANKS, read_launch, START_TIMEOUT, start_timeout_s

@@ -8,10 +8,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.step.lookup_programs import batches, build, clipped_sgd, fit
 from tests.step.plain_keras import assert_matches_plain_keras
 from tests.support.harness import Layout, on_ranks
-from tests.xla.programs import recording
+from tests.support.step.lookup_programs import batches, build, clipped_sgd, fit
+from tests.support.xla.programs import recording
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.comm.executor import Executor
 

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.compat.write_fixtures import store
-from tests.data.counting import counting_model, features, fit, Interrupt, Interrupted
+from tests.support.data.counting import counting_model, features, fit, Interrupt, Interrupted
 
 SAMPLES = 48
 

@@ -7,7 +7,7 @@ import pytest
 import tfdist
 from tests.compat.releases import unpack
 from tests.compat.split_input import SAMPLES, train
-from tests.data.counting import logged_lines
+from tests.support.data.counting import logged_lines
 from tests.support.harness import Layout, on_ranks
 from tfdist._compat.keras_version import KERAS_3
 

@@ -10,8 +10,8 @@ import keras
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import parse, text_files
 from tests.data.shards import tiny_model, with_targets
+from tests.support.data.counting import parse, text_files
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting

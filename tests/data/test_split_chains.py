@@ -12,7 +12,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import (
+from tests.support.data.counting import (
     Batches,
     counting_model,
     features,

@@ -13,7 +13,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import (
+from tests.support.data.counting import (
     counting_model,
     features,
     fit,

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.data.counting import parse
+from tests.support.data.counting import parse
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.causes import Unsplit

@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import Interrupt, Interrupted, logged_lines
 from tests.data.shards import samples_of, shards_by_epoch, tiny_model, with_targets
+from tests.support.data.counting import Interrupt, Interrupted, logged_lines
 from tests.support.harness import Layout, on_ranks
 from tfdist.data.datasets import unseeded
 

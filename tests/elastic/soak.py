@@ -270,7 +270,7 @@ class Job:
         """What is not as if it had been left alone."""
         import numpy as np
 
-        from tests.state.stored import load
+        from tests.support.state.stored import load
 
         weights = [np.load(file) for file in self.folder.glob("weights*.npz")]
         lines = list(csv.DictReader(open(self.folder / "log.csv")))

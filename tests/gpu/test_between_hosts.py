@@ -9,7 +9,7 @@ from tests.gpu.cases import Case, options
 from tests.gpu.launch import needs_emulator, on_gpus
 from tests.gpu.training import distribute
 from tests.support.harness import Layout
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 
 pytestmark = needs_emulator
 WIDTH = 64  # a smaller layer is not compressed

@@ -14,7 +14,7 @@ from tests.gpu.launch import needs_emulator, on_gpus
 from tests.support.gpu.features import assert_compiled
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.errors import RankMismatchError
 
 TWO_RANKS = Layout(2, 1, "tensorflow")

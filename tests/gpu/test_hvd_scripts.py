@@ -8,7 +8,7 @@ import pytest
 from tests.gpu.launch import on_gpus, TIMEOUT_S, visible_gpus
 from tests.horovod_api import oracle
 from tests.support.harness import launch_command, launch_environ, Layout, skip_unless_installed
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.horovod.job import current_job
 
 TWO = Layout(2, 1, "tensorflow")

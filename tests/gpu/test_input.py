@@ -11,9 +11,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import counting_model, features, fit, MAX_DRAW, parse, text_files
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
+from tests.support.data.counting import counting_model, features, fit, MAX_DRAW, parse, text_files
 from tests.support.harness import Layout, ROOT
 from tfdist.data.split import dataset as split_dataset
 from tfdist.step.runner import StepRunner

@@ -23,7 +23,7 @@ from tests.gpu.launch import needs_emulator, on_gpus
 from tests.horovod_api.parts import pin_gpu
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.cluster.launch import NCCL_OVERLAP
 from tfdist.graph.traversal import needed_operations
 from tfdist.xla import rewriting

@@ -11,7 +11,7 @@ from tests.support.gpu.features import layout_of
 
 def check_on_rank(layout):
     from tests.support.xla import fallback as programs
-    from tests.xla.programs import recording
+    from tests.support.xla.programs import recording
 
     distribute(CASES["plain"], layout)
     for build, steps in ((programs.failing_update, 1), (programs.failing_forward, 2)):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.probes import build, fit, interrupt_at, Interrupted, weight
+from tests.support.callbacks.probes import build, fit, interrupt_at, Interrupted, weight
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import compute_without_tfdist
 from tfdist import HierarchicalStrategy

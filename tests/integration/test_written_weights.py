@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.per_replica.per_replica import without_partitioning
 from tests.support.harness import Layout, on_ranks
+from tests.support.per_replica.per_replica import without_partitioning
 from tests.support.references import plain_reference
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy

@@ -8,10 +8,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.per_replica.per_replica import logged, train_heads
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.per_replica.losses import contrastive, mixed_in_a_branch, Towers
+from tests.support.per_replica.per_replica import logged, train_heads
 from tests.support.steps import (
     assert_as_one_process,
     BATCH,

@@ -4,13 +4,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.per_replica.per_replica import logged, train_heads
 from tests.support.harness import Layout, on_ranks
 from tests.support.per_replica.operations import (
     ASSUMED,
     DIFFERENT,
     EXACT,
 )
+from tests.support.per_replica.per_replica import logged, train_heads
 from tests.support.steps import assert_as_one_process, BATCH, count, errors
 
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.snapshot import snapshot
 from tests.step.feature_sets import before_batch, interrupt, Interrupted
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.pipeline.combinations import (

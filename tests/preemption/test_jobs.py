@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.preemption.jobs import run_job
+from tests.support.preemption.jobs import run_job
 
 ELASTIC = ["tensorflow -np 2 --min-np 1", "mpirun -np 2 --min-np 1"]
 SIGNALLED = """

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.callbacks.snapshot import snapshot
 from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run, shuffled
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.comm.reducers.reducers import place_ranks
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks

@@ -10,10 +10,10 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from tests.state import faults
-from tests.state.stored import at_epoch, files, flip_a_bit, Group, load, on_threads, save
 from tests.support.errors import refused
+from tests.support.state import faults
 from tests.support.state.checkpoint_storage import part_of, save_parts, WHOLE
+from tests.support.state.stored import at_epoch, files, flip_a_bit, Group, load, on_threads, save
 from tfdist.errors import MissingPackageError
 from tfdist.state import checkpoint_file, checkpoint_writer, storage
 from tfdist.state.checkpoint_file import Shard

@@ -10,10 +10,10 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from tests.state import faults
-from tests.state.stored import at_epoch, files, Group, load, on_threads, pack, save
 from tests.support.errors import refused
+from tests.support.state import faults
 from tests.support.state.checkpoint_storage import part_of, save_parts, WHOLE
+from tests.support.state.stored import at_epoch, files, Group, load, on_threads, pack, save
 from tfdist.errors import CheckpointError, StateLostError
 from tfdist.state import archives, checkpoint_file, checkpoint_reader, checkpoint_writer
 from tfdist.state.checkpoint_file import Shard

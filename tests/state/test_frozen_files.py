@@ -7,9 +7,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from tests.state import faults
-from tests.state.stored import at_epoch, checksums_of, flip_a_bit, load, on_threads
+from tests.support.state import faults
 from tests.support.state.checkpoint_storage import part_of, WHOLE
+from tests.support.state.stored import at_epoch, checksums_of, flip_a_bit, load, on_threads
 from tfdist.state import frozen_files
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter

@@ -6,10 +6,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.per_replica.per_replica import without_partitioning
-from tests.step import lookup_programs
 from tests.step.plain_keras import assert_matches_plain_keras
 from tests.support.harness import Layout, on_ranks
+from tests.support.per_replica.per_replica import without_partitioning
+from tests.support.step import lookup_programs
 from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 

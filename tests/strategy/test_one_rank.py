@@ -9,8 +9,8 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.data.counting import logged_lines
 from tests.data.shards import tiny_model
+from tests.support.data.counting import logged_lines
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest.growth import measure_growth

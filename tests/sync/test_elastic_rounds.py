@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.callbacks.snapshot import snapshot
 from tests.step.feature_sets import before_batch
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.elastic.features import Churn, distribute, JOB
 from tests.support.elastic.fit import Slow, some_rows
 from tests.support.harness import Layout, on_ranks

@@ -10,7 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.callbacks.snapshot import snapshot
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.harness import Layout, on_ranks
 from tests.support.sync.local_sgd import some_rows, train
 from tests.support.training import assert_equal_on_all_ranks

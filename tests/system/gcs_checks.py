@@ -10,9 +10,9 @@ import pytest
 from gcp_storage_emulator.server import create_server
 from gcsfs.extended_gcsfs import BucketLayout, ExtendedGcsFileSystem
 
-from tests.state import faults
-from tests.state.stored import Group, on_threads
 from tests.support.errors import refused
+from tests.support.state import faults
+from tests.support.state.stored import Group, on_threads
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.storage import Bucket, storage_at, StorageError

@@ -12,7 +12,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.xla.compiled_steps import on_two_hosts
-from tests.xla.programs import (
+from tests.support.xla.programs import (
     assert_compiled_and_equal,
     BATCH,
     dense,

@@ -18,7 +18,7 @@ from tests.support.xla.fallback import (
     growing_loop,
     train,
 )
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.pipeline import PipelineModel
 from tfdist.xla import fallback

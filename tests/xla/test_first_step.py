@@ -12,7 +12,7 @@ import pytest
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.xla.rewriting import SEGMENT
 
 if keras.__version__ < "3":

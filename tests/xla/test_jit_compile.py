@@ -12,7 +12,7 @@ import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.xla.jit_compile import CallsPython
-from tests.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
+from tests.support.xla.programs import assert_compiled_and_equal, dense, LOSS, recording, X, Y
 from tfdist.errors import CompilationError
 from tfdist.integration.fit import jit_compile
 from tfdist.step.runner import StepRunner

@@ -8,7 +8,7 @@ import pytest
 from tests.support.harness import Layout, on_ranks
 from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit
 from tests.support.training import some_data
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.integration.fit import jit_compile
 from tfdist.pipeline import PipelineModel
 from tfdist.step import notices

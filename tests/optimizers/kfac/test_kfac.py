@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.optimizers.kfac import reference
 from tests.support.comm.reducers.reducers import place_ranks
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.optimizers.kfac import reference
 from tests.support.references import tfdist_reference
 from tests.support.steps import logged
 from tests.support.sync import combinations as local

@@ -26,7 +26,7 @@ def layout_of(name, launcher="tensorflow"):
 
 
 def train_on_rank(name, layout, mode):
-    from tests.xla.programs import recording  # it imports tfdist, which references must not
+    from tests.support.xla.programs import recording  # it imports tfdist, which references must not
 
     tfdist = distribute(CASES[name], layout)
     with recording() as traces:

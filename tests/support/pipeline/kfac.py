@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from tests.optimizers.kfac import reference
+from tests.support.optimizers.kfac import reference
 from tests.support.pipeline.microbatches import Accumulating
 from tfdist.optimizers import KFAC
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from tests.state.stored import at_epoch, on_threads, save
+from tests.support.state.stored import at_epoch, on_threads, save
 from tfdist.state.checkpoint_file import Shard
 
 WHOLE = np.arange(77, dtype=np.float32)

@@ -4,7 +4,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.callbacks.snapshot import snapshot
+from tests.support.callbacks.snapshot import snapshot
 from tests.support.sync.local_sgd import some_rows
 from tests.support.training import assert_equal_on_all_ranks, mlp
 from tfdist import HierarchicalStrategy

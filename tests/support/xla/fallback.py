@@ -8,7 +8,7 @@ from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 from tests.support.pipeline.pipeline_model import assert_close, compiled, fit
 from tests.support.references import plain_reference
 from tests.support.training import dense, some_data
-from tests.xla.programs import recording
+from tests.support.xla.programs import recording
 from tfdist.xla.compiler import run_compiled
 
 

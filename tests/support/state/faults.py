@@ -17,7 +17,7 @@ from unittest import mock
 
 import numpy as np
 
-from tests.state.stored import at_epoch, load, on_threads, save
+from tests.support.state.stored import at_epoch, load, on_threads, save
 from tfdist.state import storage
 from tfdist.state.checkpoint_file import Shard
 
@@ -79,9 +79,16 @@ def kill(folder, moments, frozen=""):
     """
     epoch = interrupted = 0
     for share in np.random.default_rng(0).random(moments):
-        command = [sys.executable, "-m", "tests.state.faults", str(folder), str(epoch + 1), frozen]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.state.faults",
+            str(folder),
+            str(epoch + 1),
+            frozen,
+        ]
         with subprocess.Popen(
-            command, cwd=pathlib.Path(__file__).parents[2], stdout=subprocess.PIPE, text=True
+            command, cwd=pathlib.Path(__file__).parents[3], stdout=subprocess.PIPE, text=True
         ) as process:
             try:
                 first = process.stdout.readline()
