@@ -32,8 +32,8 @@ import psutil
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent))
 
-from tests.state.faults import s3_environ
-from tests.state.stored import at_epoch, Group, save
+from tests.support.state.faults import s3_environ
+from tests.support.state.stored import at_epoch, Group, save
 from tfdist.state import checkpoint_writer
 from tfdist.state.checkpoint_file import Shard
 from tfdist.state.checkpoint_reader import newest
