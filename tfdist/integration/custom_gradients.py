@@ -33,7 +33,9 @@ def patch_gradient_registry(patch: Patch) -> None:
     @functools.wraps(original)
     def register(self: tf.RegisterGradient, f: _Gradient) -> _Gradient:
         is_custom = self._op_type.startswith("CustomGradient-")
-        if not (is_custom and tf.inside_function() and is_ours(tf.distribute.get_strategy())):
+        # A SavedModel registers its gradients in `tf.init_scope`, and outlives any running trace.
+        is_traced = tf.inside_function() and not tf.executing_eagerly()
+        if not (is_custom and is_traced and is_ours(tf.distribute.get_strategy())):
             return original(self, f)
         # An outer graph may keep only the definition of a branch, and differentiate that.
         graph = tf.compat.v1.get_default_graph()
@@ -47,7 +49,6 @@ def patch_gradient_registry(patch: Patch) -> None:
 
 
 def _forwarding_to(reference: Callable[[], _Gradient | None]) -> _Gradient:
-    @tf.autograph.experimental.do_not_convert
     def gradient(op: tf.Operation, *upstream: object) -> object:
         function = reference()
         if function is None:
@@ -58,4 +59,6 @@ def _forwarding_to(reference: Callable[[], _Gradient | None]) -> _Gradient:
             )
         return function(op, *upstream)
 
+    # `do_not_convert` would also turn AutoGraph off for the layers that the function calls.
+    gradient.autograph_info__ = None  # type: ignore[attr-defined]
     return gradient
