@@ -2,6 +2,8 @@
 
 import copy
 import json
+import os
+import pathlib
 import pickle
 import random
 from unittest import mock
@@ -12,6 +14,15 @@ import pytest
 from tfdist.cluster.results import Deferred, Results
 
 
+def defer(tmp_path, pickled):
+    folder = tmp_path / "run"
+    folder.mkdir()
+    (folder / "rank").write_bytes(pickled)
+    deferred = Deferred(folder / "rank")
+    folder.rmdir()
+    return deferred
+
+
 @pytest.fixture
 def results(tmp_path):
     """Returns a function that creates the results [0, 1, 2], whose files are already removed."""
@@ -19,10 +30,7 @@ def results(tmp_path):
     def create():
         items = [0]
         for rank in (1, 2):
-            path = tmp_path / str(rank)
-            path.write_bytes(pickle.dumps((rank, None)))
-            items.append(Deferred(path))
-            path.unlink()
+            items.append(defer(tmp_path, pickle.dumps((rank, None))))
         return Results(items)
 
     return create
@@ -65,9 +73,16 @@ def test_no_operation_shows_a_placeholder(results):
 
 
 def test_loading_leaves_the_random_generators(tmp_path):
-    path = tmp_path / "1"
-    path.touch()
     state = random.getstate()
     with mock.patch("cloudpickle.load", side_effect=lambda file: (random.random(), None)):
-        Deferred(path).load()
+        defer(tmp_path, b"").load()
     assert random.getstate() == state
+
+
+def test_no_open_file_is_left_in_the_folder_of_the_run(tmp_path):
+    """NFS would keep such a file under another name, and then refuse to remove the folder."""
+    deferred = defer(tmp_path, pickle.dumps((1, None)))
+    opened = [os.path.realpath(link) for link in pathlib.Path("/proc/self/fd").iterdir()]
+    assert not [path for path in opened if path.startswith(f"{tmp_path}/run/")]
+    assert not list(tmp_path.iterdir())
+    assert deferred.load() == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import tempfile
 import weakref
 from collections.abc import Callable, Iterator
 from typing import SupportsIndex
@@ -15,10 +16,12 @@ from tfdist.cluster.session import Generators
 
 
 class Deferred:
-    """The pickled outcome of a rank. It stays on disk until it is loaded, even if unlinked."""
+    """The pickled outcome of a rank. It stays on disk, without a name, until it is loaded."""
 
     def __init__(self, path: pathlib.Path) -> None:
-        self._file = path.open("rb")
+        # NFS cannot remove a folder with an open file, so the file leaves that of the run.
+        with tempfile.NamedTemporaryFile(prefix="tfdist-", dir=path.parent.parent) as outside:
+            self._file = path.replace(outside.name).open("rb")
         weakref.finalize(self, self._file.close)
 
     def load(self) -> object:
