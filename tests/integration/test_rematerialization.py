@@ -89,6 +89,32 @@ def test_gradients_and_state_are_those_without_it(mode, policy, strategy):
     assert_close(model.variables, plain.variables)
 
 
+@pytest.mark.parametrize("mode", ["activations", "full"])
+@pytest.mark.parametrize("activation", ["softmax", "sigmoid"])
+def test_a_crossentropy_still_uses_the_logits(activation, mode, strategy):
+    """From probabilities it would be clipped, and a confident mistake would have no gradient."""
+    is_softmax = activation == "softmax"
+    loss = keras.losses.categorical_crossentropy if is_softmax else keras.losses.binary_crossentropy
+
+    def differentiate(mode, wrap):
+        with keras.RematScope(mode):
+            inputs = keras.Input((1,))
+            kernel = keras.initializers.Constant([[30.0, -30.0]])
+            outputs = keras.layers.Dense(2, activation, kernel_initializer=kernel)(inputs)
+            model = keras.Model(inputs, keras.layers.Dropout(0.0)(outputs))
+
+        def step():
+            with tf.GradientTape() as tape:
+                value = loss(tf.constant([[0.0, 1.0]]), model(tf.ones((1, 1))))
+            return [value, *tape.gradient(value, model.trainable_weights)]
+
+        return wrap(step)()
+
+    expected = differentiate(None, lambda step: step)
+    assert_close(differentiate(mode, lambda step: step), expected)
+    assert_close(differentiate(mode, lambda step: tf.function(step, autograph=False)), expected)
+
+
 def test_a_stateless_call_has_the_gradients_of_its_arguments(strategy):
     def differentiate(model):
         values = [tf.constant(variable.numpy() + 1) for variable in model.trainable_variables]
@@ -125,6 +151,24 @@ def test_replicas_with_their_own_seeds_and_statistics_train_as_without_it():
     assert_close(train("full"), train())
     tfdist.distribute(partition_steps=False)
     assert_close(train("list_of_layers"), train())
+
+
+def classify(mode=None):
+    keras.utils.set_random_seed(0)
+    with keras.RematScope(mode):
+        layers = [keras.layers.Dense(4, "sigmoid"), keras.layers.Dense(5, "softmax")]
+        model = keras.Sequential([keras.Input((4,)), *layers])
+    model.set_weights([50 * weight for weight in model.get_weights()])  # confident mistakes
+    model.compile(keras.optimizers.SGD(0.1), "sparse_categorical_crossentropy")
+    model.fit(TARGETS[:, 0], TOKENS[:, 0], batch_size=4, shuffle=False, verbose=0)
+    return model.get_weights()
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 2))
+def test_a_classifier_trains_on_its_logits():
+    tfdist.distribute()
+    assert_close(classify("full"), plain_reference("classifier without remat", classify))
 
 
 class Noisy(keras.layers.Layer):

@@ -191,9 +191,10 @@ def _is_differentiable(value: object) -> bool:
 
 
 def _distinct_tensors(structure: object) -> dict[int, tf.Tensor]:
-    """Returns the differentiable tensors by id, also those within ragged and sparse ones."""
+    """Returns the differentiable tensors by id, with their logits and those within composites."""
     leaves = tf.nest.flatten(structure)
     parts = [part for leaf in leaves for part in _parts_of(leaf)]
+    parts += map(_logits_of, leaves)
     return {id(part): part for part in parts if _is_differentiable(part)}
 
 
@@ -202,12 +203,17 @@ def _parts_of(leaf: object) -> list[object]:
     return tf.nest.flatten(leaf, expand_composites=is_composite)
 
 
+def _logits_of(leaf: object) -> object:
+    """Returns the input of a softmax or sigmoid, without which a crossentropy would be clipped."""
+    return getattr(leaf, "_keras_logits", None) if _is_differentiable(leaf) else None
+
+
 def _differentiable_in(structure: object) -> list[tf.Tensor]:
     return list(_distinct_tensors(structure).values())
 
 
 def _with_differentiable(structure: _Structure, tensors: Sequence[tf.Tensor]) -> _Structure:
-    """Replaces what `_differentiable_in` returns by other tensors, which get the same masks."""
+    """Replaces what `_differentiable_in` returns by other tensors, keeping masks and logits."""
     masking = keras_module("src.backend.common.masking")
     replacements = dict(zip(_distinct_tensors(structure), tensors, strict=True))
 
@@ -219,6 +225,8 @@ def _with_differentiable(structure: _Structure, tensors: Sequence[tf.Tensor]) ->
         new = tf.nest.pack_sequence_as(leaf, parts, expand_composites=True)
         if (mask := masking.get_keras_mask(leaf)) is not None:
             masking.set_keras_mask(new, mask)
+        if (logits := replacements.get(id(_logits_of(leaf)))) is not None:
+            new._keras_logits = logits
         return new
 
     return tf.nest.map_structure(replace, structure)
