@@ -34,7 +34,7 @@ def train(build, data, features):
         model.sampler = keras_hub.samplers.GreedySampler()
         results["generated"] = model.generate(tiny.inputs(), stop_token_ids=None)["token_ids"]
         if "shard_weights" in features:
-            assert not any(sharded.is_whole for sharded in sharded_weights(model))
+            assert not any(sharded.is_on_device for sharded in sharded_weights(model))
     return model, results | {"logits": logits(model)}
 
 

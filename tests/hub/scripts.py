@@ -85,7 +85,11 @@ def token_loop():
     assert names["complete"](model, "the", 8) == expected
     assert not any(weight.is_whole for weight in sharded)
     assert model.generate("the", max_length=8, stop_token_ids=None) == expected
-    assert not any(weight.is_whole or weight.is_changed for weight in sharded)
+    assert not any(weight.is_on_device or weight.is_changed for weight in sharded)
+    with mock.patch.object(sharded[0].store, "gather", side_effect=AssertionError):
+        assert model.generate("the", max_length=8, stop_token_ids=None) == expected
+    model.predict_on_batch(["the"])
+    assert not any(weight.is_whole for weight in sharded)
 
 
 def guide():

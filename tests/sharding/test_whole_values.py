@@ -1,5 +1,6 @@
 """Where the full values of sharded variables wait, before the first step and after a function."""
 
+import contextlib
 import logging
 import os
 import pathlib
@@ -14,7 +15,10 @@ import pytest
 import tensorflow as tf
 
 from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tests.support.sharding.weight_sharding import sharding
+from tests.support.training import mlp, some_data
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.sharding.weights import spill
 from tfdist.sharding.weights.heap import release_freed_memory
 from tfdist.sharding.weights.variable import sharded_among
@@ -65,6 +69,24 @@ def test_values_stay_in_memory_if_the_disk_is_short(tmp_path, monkeypatch, caplo
     assert [read().numpy().tolist() for read in readers] == [[index] * 5 for index in range(4)]
     assert temporary_bytes() == 40
     assert caplog.text.count("TMPDIR") == 1
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1, "none"))
+def test_a_forked_child_does_not_overwrite_the_values_of_its_parent():
+    values = spill.Spill()
+    ones, twos = tf.fill([4], 1.0), tf.fill([4], 2.0)
+    readers = [values.keep(ones), values.keep(ones)]
+    child = os.fork()
+    if not child:
+        try:
+            del readers[0]
+            values.keep(twos)
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0
+    np.testing.assert_array_equal(readers[0](), ones)
 
 
 @on_ranks(Layout(1, 1, "none"))
@@ -125,6 +147,79 @@ def test_only_what_a_function_has_not_changed_leaves_the_device():
         ):
             assert run() == 8 * calls + 2 + 16
         assert [placement.is_on_device for placement in placements] == [False, True, True]
-        assert placements[0].is_whole == (calls == 1)
+        assert placements[0].is_whole
+        assert placements[0].is_changed == (calls == 1)
         strategy.extended.runner.weights.reshard(variables)
         assert [variable.numpy()[3, 1] for variable in variables] == [1, 1 + calls, 1 + 2 * calls]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_value_stays_on_the_device_until_overlapping_calls_have_ended():
+    with sharding().scope():
+        variable = tf.Variable(tf.fill([4, 2], 1.0))
+    (placement,) = sharded_among([variable])
+    read = tf.function(lambda: tf.reduce_sum(variable))
+    with contextlib.ExitStack() as first_call:
+        first_call.enter_context(placement.temporarily_on_device())
+        assert read() == 8
+        with placement.temporarily_on_device():  # as in a second thread
+            first_call.close()
+            assert placement.is_on_device
+    assert not placement.is_on_device
+    assert read() == 8
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_gathered_values_can_be_read_alone_until_the_next_step():
+    """Rank 1 gathers weights as `generate` does."""
+    strategy = sharding()
+    x, y = some_data(8)
+    with strategy.scope():
+        model = mlp()
+        model.compile("sgd", "mse")
+    placements = sharded_among(model.weights)
+    forward = tf.function(model)
+    for _ in range(2):
+        model.train_on_batch(x, y)
+        if strategy.rank == 1:
+            assert not any(placement.is_whole for placement in placements)
+            with contextlib.ExitStack() as stack:
+                for placement in placements:
+                    stack.enter_context(placement.temporarily_on_device())
+                gathered = forward(x)
+            assert not any(placement.is_on_device for placement in placements)
+            with mock.patch.object(strategy._coordinator, "request", side_effect=AssertionError):
+                np.testing.assert_allclose(model(x), gathered, atol=1e-6)
+        predicted = model.predict_on_batch(x)
+        if strategy.rank == 1:
+            np.testing.assert_allclose(predicted, gathered, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no `quantize`")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_loaded_model_is_quantized_as_in_one_process():
+    x, _ = some_data(8)
+
+    def quantized():
+        source = mlp()
+        source.set_weights([2 * weight + 0.1 for weight in source.get_weights()])
+        model = mlp()
+        with tempfile.TemporaryDirectory() as folder:
+            source.save_weights(f"{folder}/model.weights.h5")
+            model.load_weights(f"{folder}/model.weights.h5")
+        model.quantize("int8")
+        return [*model.get_weights(), model.predict(x, verbose=0), *model.get_weights()]
+
+    strategy = sharding()
+    values = strategy.extended.runner.weights._store.spill
+    with strategy.scope(), mock.patch.object(values, "keep", wraps=values.keep) as keep:
+        actual = quantized()
+    assert keep.called != strategy.is_chief
+    assert any(weight.dtype == np.int8 for weight in actual)
+    for ours, theirs in zip(
+        actual, plain_reference("loaded and quantized", quantized), strict=True
+    ):
+        np.testing.assert_allclose(ours, theirs, atol=1e-6)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import functools
 import logging
+import os
 import shutil
 import tempfile
 import threading
@@ -25,6 +26,11 @@ class Spill:
     """
 
     def __init__(self) -> None:
+        self._start_new_file()
+        # A forked child reads the same file, so neither process may overwrite a dropped value.
+        os.register_at_fork(before=self._start_new_file)
+
+    def _start_new_file(self) -> None:
         self._file: Callable[[], _File | None] = lambda: None
 
     def keep(self, value: tf.Tensor) -> Callable[[], tf.Tensor]:
@@ -39,7 +45,10 @@ class Spill:
 
 
 class _File:
-    """A temporary file, in which a value takes the place of a dropped one of the same size."""
+    """A temporary file, in which a value takes the place of a dropped one of the same size.
+
+    It does not use the file's position, which threads and forked children share.
+    """
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile(prefix="tfdist-state-", buffering=0)
@@ -55,18 +64,26 @@ class _File:
         size = data.size
         with self._lock:
             offset = self._allocate(size)
-            self._file.seek(offset)
-            while data.size:  # One call writes at most 2 GiB.
-                data = data[self._file.write(data.data) :]
+        self._transfer(os.pwritev, data, offset)
 
         def read() -> tf.Tensor:
-            with self._lock:
-                self._file.seek(offset)
-                stored = np.fromfile(self._file, np.uint8, size)
+            stored = np.empty(size, np.uint8)
+            self._transfer(os.preadv, stored, offset)
             return tf.convert_to_tensor(stored.view(dtype).reshape(shape))
 
         weakref.finalize(read, self._free_offsets[size].append, offset)
         return read
+
+    def _transfer(
+        self, call: Callable[[int, list[memoryview], int], int], data: np.ndarray, offset: int
+    ) -> None:
+        """Reads or writes all of `data`; one call transfers at most 2 GiB."""
+        done = 0
+        while done < data.size:
+            count = call(self._file.fileno(), [data[done:].data], offset + done)
+            if not count:
+                raise OSError("the temporary file has been truncated")
+            done += count
 
     def _allocate(self, size: int) -> int:
         if self._free_offsets[size]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import cast, Protocol
@@ -88,6 +89,7 @@ class ShardedPlacement(Placement):
     is_sharded = True
     is_released = False
     _created = itertools.count()
+    _contexts_lock = threading.Lock()
 
     def __init__(self, variable: tf.Variable, store: Store, *, spills: bool) -> None:
         copy = first_copy(variable)
@@ -114,6 +116,7 @@ class ShardedPlacement(Placement):
         self.constant: float | None = None
         self._on_host: Callable[[], tf.Tensor] | None = None
         self._version = 0  # rises whenever the full value may have changed
+        self._num_contexts = 0  # of `temporarily_on_device`
         self.is_on_device = True
         self.is_changed = True
         self.assign(read_copy(copy))
@@ -207,16 +210,43 @@ class ShardedPlacement(Placement):
 
     @contextlib.contextmanager
     def temporarily_on_device(self) -> Iterator[None]:
-        """Returns a context that undoes `materialize` at its end, if the value was only read."""
-        was_on_device = self.is_on_device
-        version = self._version
-        full_state = self._on_host, self.constant, self.is_changed
+        """Returns a context that frees the device's value at its end, if that was only read.
+
+        If the contexts of several threads overlap, the last one to end frees it.
+        """
+        with self._contexts_lock:
+            if not self._num_contexts:
+                self._leave_device = self._prepare_to_leave_device()
+            self._num_contexts += 1
         try:
             yield
         finally:
-            if self.is_on_device and not was_on_device and self._version == version:
+            with self._contexts_lock:
+                self._num_contexts -= 1
+                if not self._num_contexts:
+                    leave_device = self._leave_device
+                    del self._leave_device  # which refers to the value on the host
+                    leave_device()
+
+    def _prepare_to_leave_device(self) -> Callable[[], None]:
+        """Returns a function that moves the value to the host, if it has since been only read."""
+        was_on_device = self.is_on_device
+        version = self._version
+        full_state = self._on_host, self.constant, self.is_changed
+        was_whole = self.is_whole
+
+        def leave_device() -> None:
+            if was_on_device or not self.is_on_device or self._version != version:
+                return
+            if was_whole:
                 self.drop_whole()
                 self._on_host, self.constant, self.is_changed = full_state
+            else:
+                # Until the next step, a script may read it again while other ranks cannot answer.
+                # The steps of a pipeline drop only those full values that count as changed.
+                self.keep(self.read().numpy(), is_changed=not self.store.is_fixed)
+
+        return leave_device
 
     def gather_to_host(self) -> None:
         """Keeps the whole value until the next step, without taking memory on a GPU."""
