@@ -23,6 +23,7 @@ from tests.support.sync.asynchronous import (
 )
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks.rate_factor import RateFactor
+from tfdist.comm.backends.p2p.buffer_pool import BufferPool
 from tfdist.errors import InvalidArgumentError
 from tfdist.sync import Asynchronous
 from tfdist.sync.policies.parameter_server.compensator import Compensator
@@ -178,6 +179,21 @@ def test_stale_moving_statistics_count_as_if_their_batch_came_last():
     # The batch has a variance of 0.02. Adding the step's change of -0.49 would end below 0.
     merged = layout.merge_statistics(np.array([0.1]), np.array([1.0]), np.array([0.51]))
     np.testing.assert_allclose(merged, [0.5 * 0.1 + 0.5 * 0.02])
+
+
+def test_a_write_to_loaded_weights_leaves_the_array_of_the_server_as_it_is():
+    """Weight decay writes in a worker's step. These sizes let TensorFlow split without a copy."""
+    model = keras.Sequential([keras.Input((16,)), keras.layers.Dense(16)])
+    model.compile("sgd", "mse")
+    variables = [weight.value for weight in model.trainable_weights]
+    layout = VariableLayout(model, Trained(variables, []), [])
+    weights = BufferPool().take(17 * 16, np.dtype("float32"))
+    weights[:] = 1
+    layout.load(np.zeros(0), weights)
+    for variable in variables:
+        variable.assign_sub(tf.ones_like(variable))
+    np.testing.assert_array_equal(layout.pack_weights(), 0)
+    np.testing.assert_array_equal(weights, 1)
 
 
 @pytest.mark.parametrize(

@@ -96,6 +96,24 @@ def test_a_stop_or_an_error_within_an_epoch_ends_fit_on_all_ranks():
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))
+def test_workers_leave_the_update_to_the_server_except_in_train_on_batch():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    model = linear_model(strategy, SGD)
+    momentums = []
+    watch = after_batch(STEPS - 1, lambda: momentums.append(model.optimizer.momentums[0].numpy()))
+    fit(model, [watch], epochs=1)
+    assert not momentums[0].any()
+
+    (before,) = model.get_weights()
+    velocity = model.optimizer.momentums[0].numpy()
+    assert velocity.any()
+    model.train_on_batch(X, Y)
+    gradient = 2 * X.T @ (X @ before - Y) / len(X)
+    expected = before + 0.5 * velocity - RATE * gradient
+    np.testing.assert_allclose(model.get_weights()[0], expected, rtol=1e-4, atol=1e-6)
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
 def test_what_would_train_wrongly_is_refused():
     strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
     model = linear_model(strategy, SGD)

@@ -78,6 +78,11 @@ def pack_gradients(
     return trained, packed
 
 
+def as_tensor(array: np.ndarray) -> tf.Tensor:
+    """Wraps an array that nothing changes any more; `tf.convert_to_tensor` would copy it."""
+    return tf.__internal__.EagerTensor(array, "")
+
+
 class Layout:
     """The variables that travel between a worker and the server.
 
@@ -105,6 +110,7 @@ class Layout:
         self.statistics = [variable for key, variable in others.items() if key not in updated]
         self.state = [*updated.values(), *self.statistics]
         self._decays = _decays_of(self.statistics, model)
+        self._loaded_weights: tf.Tensor | None = None
 
         specs = [tf.TensorSpec([None], tf.float64), tf.TensorSpec([None], trained.dtype)]
         self._load = tf.function(self._assign, autograph=False).get_concrete_function(*specs)
@@ -113,7 +119,10 @@ class Layout:
 
     def load(self, statistics: np.ndarray, weights: np.ndarray) -> None:
         """Gives this rank's model the server's values, for a step."""
-        self._load(tf.convert_to_tensor(statistics), tf.convert_to_tensor(weights))
+        # Variables may become slices of this tensor. While it is held, a write copies them first,
+        # and leaves the array, which on rank 0 is the server's, as it is.
+        self._loaded_weights = as_tensor(weights)
+        self._load(tf.convert_to_tensor(statistics), self._loaded_weights)
 
     def checksum(self) -> bytes:
         """Returns a value that changes with the trained weights."""

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from tfdist.comm.backends.p2p.buffer_pool import BufferPool
-from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.backends.p2p.transport import MAX_SLEEP_S, Transport
 
 
 class Request(NamedTuple):
@@ -55,10 +55,15 @@ class Connection:
     """Messages between the two ranks of a transport; used by one thread at a time.
 
     A message is the length of its header, the header as JSON, and its arrays without a copy.
+
+    Args:
+        transport: Connects the two ranks.
+        idle_sleep_s: The longest sleep between two polls, until a message begins to arrive.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, idle_sleep_s: float = MAX_SLEEP_S) -> None:
         self._transport = transport
+        self._idle_sleep_s = idle_sleep_s
         self._peer = 1 - transport.rank
         self._pool = BufferPool()
 
@@ -71,7 +76,9 @@ class Connection:
         self._transport.wait_all([self._transport.send(part, self._peer) for part in parts])
 
     def receive(self, kind: type[_Message]) -> _Message:
+        self._transport.max_sleep_s = self._idle_sleep_s
         (length,) = self._fill([np.empty(1, np.int64)])
+        self._transport.max_sleep_s = MAX_SLEEP_S  # MPI may transfer only while it is polled
         (header,) = self._fill([np.empty(length[0], np.uint8)])
         fields: list[object]
         fields, specs = json.loads(header.tobytes())

@@ -27,6 +27,7 @@ from tfdist.errors import (
     UnsupportedError,
     UnsupportedStepError,
 )
+from tfdist.integration.optimizers.update_hook import hook_updates
 from tfdist.state.training_state import build_optimizer, training_variables
 from tfdist.step.runner import StepRunner
 from tfdist.sync.asynchronous import Asynchronous
@@ -37,6 +38,7 @@ from tfdist.sync.policies.parameter_server.layout import Layout, pack_gradients,
 from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
 from tfdist.sync.policies.parameter_server.server import Server
 from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer
+from tfdist.sync.policies.parameter_server.updater import WorkerUpdater
 from tfdist.sync.policies.parameter_server.worker import Worker
 from tfdist.xla.scopes import outside_xla
 
@@ -60,8 +62,7 @@ class ParameterServerPolicy(LocalStepPolicy):
 
     ```
     the first batch    ranks trace the step, compare their data, and meet; the server starts
-    a rank's batch     its step hands the gradient to `exchange`; the server's reply replaces what
-                       the rank's own optimizer has made of it
+    a rank's batch     its step hands the gradient to `exchange`; only the server applies it
     a rank is lost     the others meet and reconnect; the server hands out unfinished batches again
     the epoch ends     ranks meet, and rank 0 broadcasts the server's state
     ```
@@ -78,6 +79,7 @@ class ParameterServerPolicy(LocalStepPolicy):
         super().__init__(sync, runner)
         check_job(sync, runner.group)
         runner.inputs.trains_on_whole_batches = True
+        runner.updater = WorkerUpdater(runner.group)
         self._name = self._group.rank
         self._num_workers = self._group.size
         self._connect()
@@ -131,6 +133,7 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._model = model
         with model.distribute_strategy.scope():
             build_optimizer(model)
+        hook_updates(model.optimizer, reduces_to_owners=False)
         self._runner.initial_values.broadcast_new()
 
     def wrap_step(self, model: keras.Model) -> None:
@@ -241,7 +244,7 @@ class ParameterServerPolicy(LocalStepPolicy):
         return gradient
 
     def _compare_ranks(self, purpose: str) -> None:
-        """Compares the batches that ranks have read, and the constants of their first trace."""
+        """Compares the batch that ranks have read last, and the constants of their first trace."""
         # Only some ranks have traced the step again, as for a short last batch.
         self._group.round_comparison = self._comparison
         self._group.round_barrier(lambda: purpose, 0)

@@ -12,6 +12,8 @@ from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Re
 from tfdist.sync.policies.parameter_server.rates import Rate
 from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer
 
+_IDLE_SLEEP_S = 1e-3
+
 
 class Server:
     """Applies gradients in the order of their arrival, and hands out the next batches.
@@ -55,15 +57,15 @@ class Server:
         self._sent = {}
         self._ended = set()
         self._error = None
+        # A thread waits for a whole step, and each poll takes Python's lock. So together the
+        # threads poll no more often than one transfer does.
+        idle_sleep_s = max(_IDLE_SLEEP_S, MAX_SLEEP_S * len(transports))
+        connections = [Connection(transport, idle_sleep_s) for transport in transports]
         self._threads = [
-            threading.Thread(
-                target=self._serve, args=(Connection(transport),), daemon=True, name="tfdist-server"
-            )
-            for transport in transports
+            threading.Thread(target=self._serve, args=(each,), daemon=True, name="tfdist-server")
+            for each in connections
         ]
-        for transport, thread in zip(transports, self._threads, strict=True):
-            # Together the threads poll as often as one would, since each poll holds Python's lock.
-            transport.max_sleep_s = MAX_SLEEP_S * len(transports)
+        for thread in self._threads:
             thread.start()
 
     def join(self) -> None:

@@ -20,7 +20,7 @@ from tfdist.state.training_state import variables_of_optimizer
 from tfdist.sync.bounded_staleness import Compensation
 from tfdist.sync.policies.averaging import without_strategy
 from tfdist.sync.policies.parameter_server.compensator import Compensator
-from tfdist.sync.policies.parameter_server.layout import Layout
+from tfdist.sync.policies.parameter_server.layout import as_tensor, Layout
 from tfdist.sync.policies.parameter_server.rates import current_rate, Rate, variable_of_rate
 
 
@@ -100,7 +100,7 @@ class ServerOptimizer:
                 write_number(self._copies[id(self._rate_variable)], rate.value)
             self._correct_momentum(rate.in_velocities)
             self._rate = rate
-            weights = self._update(*map(tf.convert_to_tensor, gradient))
+            weights = self._update(*map(as_tensor, gradient))
         self.weights = np.asarray(memoryview(weights) if self._is_on_cpu else weights)  # no copy
 
     def _correct_momentum(self, rate: float) -> None:
