@@ -290,6 +290,12 @@ CASES = {
     ),
     # Sync policies
     "local_sgd": between_hosts(lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)}),
+    "local_sgd_embeddings": between_hosts(
+        lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)},
+        ("2x2",),
+        first_layers=embeddings,
+        has_tokens=True,
+    ),
     "local_sgd_lstm": between_hosts(
         lambda tfdist: {"sync": tfdist.sync.LocalSGD(2)},
         ("2x1",),

@@ -103,6 +103,14 @@ def test_the_indices_of_an_embedding_stay_on_the_gpus():
             np.testing.assert_allclose(value, reference, rtol=1e-4, atol=1e-9)
 
 
+@needs_emulator
+def test_one_gpu_keeps_the_slices_of_an_embedding_apart():
+    ((_, expected),) = on_gpus(Layout(1, 1), train_embedding, False)
+    ((_, values),) = on_gpus(Layout(1, 1), train_embedding, True)
+    for value, reference in zip(values, expected, strict=True):
+        np.testing.assert_allclose(value, reference, rtol=1e-4, atol=1e-9)
+
+
 def check_overflow():
     strategy = tfdist.distribute()
     optimizer = tfdist.mixed_precision.LossScaleOptimizer(
