@@ -341,6 +341,32 @@ def test_what_cannot_be_split_falls_back_with_one_notice():
         fit(model, tf.data.TextLineDataset(files).map(parse).map(features).batch(4))
 
 
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_python_draws_for_each_sample_after_a_fallback():
+    strategy = start()
+    keras.utils.set_random_seed(1)
+
+    def augment(sample):
+        draw = tf.numpy_function(
+            lambda _: np.int64(np.random.randint(MAX_DRAW)), [sample], tf.int64, stateful=False
+        )
+        return features(sample, tf.ensure_shape(draw, []))
+
+    data = Dataset.range(24).ignore_errors().map(augment).batch(4)
+    assert "Despite" in strategy.explain_input(data)
+    lines = logged_lines()
+    model = counting_model()
+    fit(model, data).assert_independent_draws()
+    assert not any("draw the same ones" in line for line in lines)
+
+    generated = Dataset.from_generator(
+        lambda: range(8), output_signature=tf.TensorSpec([], tf.int64)
+    )
+    fit(model, generated.map(augment).batch(4))
+    assert sum("draw the same ones" in line for line in lines) == strategy.is_chief
+
+
 class Slow(Photos):
     def __getitem__(self, index):
         time.sleep(0.3)

@@ -42,7 +42,7 @@ def after_import(name: str, action: Callable[[types.ModuleType], None]) -> None:
         action(module)
         return
     # Before 1.15, wrapt's loader stays in place while a package runs, and cannot read its files.
-    if is_before(wrapt.__version__, "1.15"):
+    if is_before(vars(wrapt)["__version__"], "1.15"):
         loader = importlib.import_module("wrapt.importer")._ImportHookChainedLoader
         loader.__getattr__ = lambda self, name: getattr(self.loader, name)
     # wrapt 1.14, which TensorFlow 2.15 requires, raises for a module that it has seen and that was

@@ -150,8 +150,9 @@ def intercepted(method: Callable[..., object], handle: Interceptor) -> Callable[
 
         return handle(Update(self, gradients, variables, skips_reduction(kwargs), apply_new))
 
-    takes_pairs = not KERAS_3 and method.__name__ != "apply"
-    return functools.wraps(method)(apply_gradients if takes_pairs else apply)
+    if KERAS_3 or method.__name__ == "apply":
+        return functools.wraps(method)(apply)
+    return functools.wraps(method)(apply_gradients)
 
 
 def skips_reduction(arguments: Mapping[str, object]) -> bool:

@@ -22,7 +22,15 @@ from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.batches import count_samples
 from tfdist.data.causes import Reason, Unsplit
-from tfdist.data.datasets.chain import calls_python, kind_of, sources, without_read_ahead
+from tfdist.data.datasets.chain import (
+    calls_python,
+    kind_of,
+    operations,
+    sources,
+    without_read_ahead,
+)
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.split.dataset import SplitDataset, SplitInput
@@ -34,6 +42,10 @@ from tfdist.spmd.rules.keras_losses import is_per_sample_function, is_per_sample
 
 _log = logging.getLogger(__name__)
 _POLICY = tf.data.experimental.AutoShardPolicy
+_SAME_DRAWS = (
+    "If a Python function with `stateful=False` draws random numbers, all ranks draw the same ones "
+    "for their shards of this input. In that case, remove `stateful=False`."
+)
 
 
 def splitting_call(strategy: tf.distribute.Strategy) -> Call | None:
@@ -149,16 +161,39 @@ def input_seeds(dataset: object, call: Call | None) -> contextlib.AbstractContex
 
     This is a collective: every rank must enter it.
     """
-    if call is None or not isinstance(dataset, SplitDataset):
+    if call is None or not isinstance(dataset, RankDataset):
         return contextlib.nullcontext()
     x = call.arguments.get("x")
-    if is_torch_loader(x) or not calls_python(dataset._source.common_dataset):
+    if is_torch_loader(x) or not _augments_by_rank(dataset):
         return contextlib.nullcontext()
     group = group_of(dataset._strategy)
     if call.method == "fit":
         return seeded_by_rank(x, group)
     # A callback may evaluate within an epoch, whose generators must then continue.
     return seeded(x, common_seed(group), group.rank)
+
+
+def _augments_by_rank(dataset: RankDataset) -> bool:
+    """Returns whether ranks call Python for their own samples, and may each draw other numbers."""
+    source = dataset._source
+    if isinstance(dataset, SplitDataset):
+        return calls_python(source.common_dataset)
+    strategy = dataset._strategy
+    if splitting_call(strategy) is None or not isinstance(source, GlobalInput):
+        return False
+
+    # After a fallback, a function with `stateful=False` still maps only this rank's samples.
+    own = [part.node.dataset for part in source.plan.walk() if part.scope == "local"]
+    if not any("PyFunc" in op.type for part in own for op in operations(part)):
+        return False
+    # What all ranks run may shuffle with the same generators.
+    if not any(calls_python(node.dataset) for node in source.plan.global_nodes()):
+        return True
+    notices = strategy.extended.runner.inputs.notices
+    if source.world.rank == 0 and _SAME_DRAWS not in notices:
+        notices.add(_SAME_DRAWS)
+        _log.warning(_SAME_DRAWS)
+    return False
 
 
 def explain_split(dataset: tf.data.Dataset, world: World, default: str) -> str:
