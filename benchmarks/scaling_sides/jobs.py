@@ -117,6 +117,10 @@ class Job:
         self.step_s = self._finish_turn() / steps
         return self.step_s
 
+    def cpu_s(self) -> float:
+        """Returns the mean CPU time of the workers so far."""
+        return sum(sum(worker.cpu_times()[:2]) for worker in self._workers) / len(self._workers)
+
     def memory_gb(self) -> float:
         return sum(worker.memory_info().rss for worker in self._workers) / 1e9
 
@@ -135,6 +139,8 @@ class Job:
         if self._side.is_default:
             return {name: SETTINGS[name] for name in ("PYTHONPATH", "CUDA_VISIBLE_DEVICES")}
         settings = dict(SETTINGS)
+        if not self._side.has_one_thread:
+            del settings["TF_NUM_INTEROP_THREADS"]
         if self._side.framework == "jax":
             settings["KERAS_BACKEND"] = "jax"
         if self._side.method == "data-parallel":

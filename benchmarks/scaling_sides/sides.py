@@ -14,6 +14,7 @@ class Side(NamedTuple):
     is_fused: bool = True  # whether DDP and Horovod send few large messages
     is_pinned: bool = True  # whether the benchmark binds each process to a core
     is_default: bool = False  # whether `tfdist run` starts it, without any setting
+    has_one_thread: bool = True  # or as many inter-op threads as cores, as under `tfdist run`
 
 
 # Sides take turns in this order, which puts them next to their baselines.
@@ -46,6 +47,8 @@ SIDES = {
     # For default_launch.py.
     "default": Side("tensorflow", "tfdist", is_pinned=False, is_default=True),
     "default-xla": Side("tensorflow", "tfdist", xla=True, is_pinned=False, is_default=True),
+    "plain-threads": Side("tensorflow", is_pinned=False, has_one_thread=False),
+    "plain-threads-xla": Side("tensorflow", xla=True, is_pinned=False, has_one_thread=False),
     "by-hand-unpinned": Side("tensorflow", "by-hand", is_pinned=False),
     "by-hand-unpinned-xla": Side("tensorflow", "by-hand", xla=True, is_pinned=False),
 }
