@@ -57,6 +57,8 @@ class ElasticRecovery(ScriptProgress):
     The `Job` of its `Retrier`.
     """
 
+    can_repair = True
+
     def __init__(
         self,
         communicator: Communicator,

@@ -170,7 +170,12 @@ class Recovery(Component):
     """Supplies the commit phase.
 
     By default a lost rank ends the job, so whatever finishes is committed.
+
+    Attributes:
+        can_repair: Whether `repair` drops lost ranks and reconnects the subgroups of the others.
     """
+
+    can_repair = False
 
     @property
     def has_just_joined(self) -> bool:

@@ -256,7 +256,7 @@ class ParameterServerPolicy(LocalStepPolicy):
             try:
                 reply = self._send(request)
             except ConnectionError:
-                if not self._group.global_world.is_elastic:
+                if not self._runner.recovery.can_repair:
                     raise
             else:
                 if request.end is None or reply.batch is not None:
@@ -295,7 +295,7 @@ class ParameterServerPolicy(LocalStepPolicy):
             if server.is_finished:
                 own = _Status.STOPPED if server.has_stopped else _Status.FINISHED
         self._runner.recovery.repair()
-        if not self._group.global_world.is_elastic:
+        if not self._runner.recovery.can_repair:
             self._connect()  # after a `fit` that has failed
 
         status = self._agree_on(own)
@@ -330,7 +330,7 @@ class ParameterServerPolicy(LocalStepPolicy):
     def _abandon_epoch(self) -> None:
         """Lets the other ranks end an epoch in which this one has failed, without waiting."""
         # An elastic job continues without this rank instead.
-        if self._worker is not None and not self._group.global_world.is_elastic:
+        if self._worker is not None and not self._runner.recovery.can_repair:
             if self._server is not None:
                 self._server.accept(self._worker.farewell())
             elif self._connection is not None:
