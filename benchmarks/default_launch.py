@@ -13,6 +13,8 @@ import pathlib
 import statistics
 import sys
 
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
 import common
 from scaling_sides.jobs import Job
 from scaling_sides.workloads import WORKLOADS
