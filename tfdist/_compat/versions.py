@@ -1,5 +1,6 @@
 """The versions of TensorFlow and Keras that tfdist is tested with, and those that it refuses."""
 
+import functools
 import sys
 from collections.abc import Mapping
 
@@ -84,5 +85,6 @@ def _version_error(**versions: str) -> LaunchError:
     )
 
 
+@functools.cache  # hooks of each batch compare versions
 def _minor(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".")[:2])

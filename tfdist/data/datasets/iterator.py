@@ -15,6 +15,7 @@ from tensorflow.python.types import distribute
 from tfdist._compat.calls import current_call, is_running, steps_per_execution
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
+from tfdist.data.datasets.eager_reads import dense_reader
 from tfdist.data.dummy_samples import can_copy
 from tfdist.graph.read_order import read_in_order
 
@@ -34,6 +35,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         padding: Padding,
     ) -> None:
         self._iterator = iterator
+        self._get_next = dense_reader(iterator)
         self._strategy = strategy
         self._elements = elements
         self._padding = padding
@@ -85,7 +87,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def _next_element(self) -> object:
-        return self._ahead() if self._ahead else self._iterator.get_next()
+        return self._ahead() if self._ahead else self._get_next()
 
     def _next_optional(self) -> tf.experimental.Optional:
         runner = self._strategy.extended.runner

@@ -185,14 +185,11 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()
         self.torch_input.share()
+        may_read_ahead = self.steps_per_execution == 1 and not forbids_reading_ahead(call)
         for step in self.with_hooks(self._from_position(super()._enumerate_iterator())):
             if call and wrap_steps:  # a callback may have replaced a step function
                 wrap_steps(call.model)
-            if (
-                self.steps_per_execution == 1
-                and hasattr(self.iterator, "read_ahead")
-                and not forbids_reading_ahead(call)
-            ):
+            if may_read_ahead and hasattr(self.iterator, "read_ahead"):
                 self.iterator.read_ahead()
             yield step
 
