@@ -14,16 +14,21 @@ from tfdist.graph.traversal import (
     interface_of,
 )
 
+# About half of a step's operations. No error names them, and a copied stack takes tens of kB.
+_INFALLIBLE = frozenset(("Cast", "Const", "Identity", "NoOp", "Shape", "StopGradient"))
+
 
 def create_like(
     op: tf.Operation,
     inputs: Sequence[tf.Tensor],
     overrides: Mapping[str, tf.compat.v1.AttrValue] | None = None,
+    *,
+    always_with_stack: bool = False,
 ) -> tf.Operation:
     """Copies an operation into the current graph and device scope, with other inputs.
 
-    The copy keeps the original's marker, and its stack trace, so that a failure at run time names
-    the user's line.
+    The copy keeps the original's marker. If it can fail, or `always_with_stack` is set, it also
+    keeps the stack trace, so that an error names the user's line.
     """
     graph = tf.compat.v1.get_default_graph()
     definition = op.node_def
@@ -46,7 +51,7 @@ def create_like(
     after = graph._control_dependencies_for_inputs({tensor.op for tensor in captured})
     with graph._mutation_lock():
         created = ops._create_c_op(graph, definition, captured, after, extract_traceback=False)
-        stack = op.traceback
+        stack = op.traceback if always_with_stack or op.type not in _INFALLIBLE else None
         if stack is not None:
             # TensorFlow filters again for an error, which empties a filtered trace but not a slice.
             pywrap_tf_session.TF_SetOpStackTrace(created, stack.get_user_frames()[:])

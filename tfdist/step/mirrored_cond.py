@@ -70,7 +70,9 @@ def _copy(branch: PlacedGraph, device: str | None) -> None:
             continue
         controls = [copies[control] for control in op.control_inputs if control in copies]
         with tf.device(device or op.device), tf.control_dependencies(controls):
-            copies[op] = create_like(op, [tensors[tensor.name] for tensor in op.inputs])
+            # The ranks compare the copied constants, and find their lines by their stacks.
+            inputs = [tensors[tensor.name] for tensor in op.inputs]
+            copies[op] = create_like(op, inputs, always_with_stack=True)
         for original, copy in zip(op.outputs, copies[op].outputs, strict=True):
             copy.set_shape(original.shape)
             tensors[original.name] = copy

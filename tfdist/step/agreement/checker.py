@@ -106,7 +106,9 @@ class AgreementChecker:
         for number, array in enumerate(arrays, 1):
             self._constants.append(Constant(summarize_tensor(array), name=f"float array {number}"))
         for source in sources(dataset):
-            self._constants += constants_of(operations(source), with_integers=False)
+            for constant in constants_of(operations(source), with_integers=False):
+                # An unread stack would keep the dataset's functions alive, with their captures.
+                self._constants.append(constant._replace(stack=list(constant.stack)))
         self._num_batches = 0
         self._next_batch = 1
 

@@ -107,7 +107,7 @@ def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> 
     captures = functools.cache(_eager_captures)
     for op in with_nested(operations):
         for attribute in _float_attributes(op.type):
-            constants.append(Constant(summarize(np.array(op.get_attr(attribute))), _stack_of(op)))
+            constants.append(Constant(summarize(np.array(op.get_attr(attribute))), _Stack(op)))
         if op.type not in ("Const", "Placeholder"):
             continue
 
@@ -116,20 +116,24 @@ def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> 
         if not is_compared or not _is_operand(tensor):
             continue
         if op.type == "Const":
-            constants.append(Constant(_summarize_const(op, summaries), _stack_of(op)))
+            constants.append(Constant(_summarize_const(op, summaries), _Stack(op)))
         elif op in captures(op.graph):
-            constants.append(Constant(summarize_tensor(captures(op.graph)[op]), _stack_of(op)))
+            constants.append(Constant(summarize_tensor(captures(op.graph)[op]), _Stack(op)))
     return constants
 
 
-def _stack_of(op: tf.Operation) -> Iterable[FrameSummary]:
-    """Returns a copy of the stack that created an operation.
+class _Stack:
+    """The stack that created an operation, which is read only if ranks differ.
 
-    `op.traceback` does not own its memory. If it outlives the graph, creating any operation fails
-    once TensorFlow reuses that address.
+    Once it has been read, TensorFlow keeps the text of every frame: tens of kB for each operation.
     """
-    stack = op.traceback
-    return () if stack is None else stack[:]
+
+    def __init__(self, op: tf.Operation) -> None:
+        self._op = op
+        self._graph = op.graph  # which owns the stack
+
+    def __iter__(self) -> Iterator[FrameSummary]:
+        return iter(list(self._op.traceback or ()))
 
 
 def _summarize_const(op: tf.Operation, summaries: dict[bytes, Summary]) -> Summary:
