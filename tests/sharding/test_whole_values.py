@@ -122,6 +122,19 @@ def test_only_rank_0_keeps_a_loaded_model_in_memory():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
+def test_the_initializer_of_a_large_table_leaves_no_copy_behind():
+    """The size is GPT-2's, at which the allocator rounds tensors up the most."""
+    strategy = sharding()
+    before = resident_bytes()
+    with strategy.scope():
+        table = keras.layers.Embedding(50257, 768, keras.initializers.RandomNormal())
+        model = keras.Sequential([keras.Input((4,)), table, keras.layers.Dense(768)])
+    copies = (resident_bytes() - before) / (4 * model.count_params())
+    assert round(copies) == strategy.is_chief
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
 def test_only_what_a_function_has_not_changed_leaves_the_device():
     strategy = sharding()
     with strategy.scope():

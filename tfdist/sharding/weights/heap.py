@@ -11,7 +11,8 @@ import tensorflow as tf
 from tensorflow.python.eager import context
 
 _PIECE_BYTES = 8 * 2**20  # Smaller free blocks are left to TensorFlow.
-_INITIALIZER_COPIES = 3  # A random initializer makes two temporary tensors.
+# A random initializer makes three tensors, and the allocator leaves gaps between them.
+_INITIALIZER_COPIES = 5
 _OUTLIER_RATIO = 8
 
 
