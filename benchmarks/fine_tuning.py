@@ -5,14 +5,17 @@
 One plain Keras process and a job on CPUs each load the task by `from_preset` and train it with
 LoRA on the same global batches of text. Memory is resident, without mapped files, and counted above
 a process that has imported KerasHub and created its strategy. This process samples it every 20 ms.
+The job then writes three checkpoints, and counts the bytes of the files that each one adds.
 """
 
 import argparse
 import json
+import math
 import pathlib
 import select
 import subprocess
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -39,6 +42,7 @@ def main() -> None:
     parser.add_argument("--length", type=int, default=16, help="tokens of each of four sequences")
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--output", type=pathlib.Path, help="instead of the stored results")
+    parser.add_argument("--checkpoints", type=pathlib.Path, help=argparse.SUPPRESS)
     parser.add_argument("--worker", choices=("plain", "sharded"), help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
@@ -47,12 +51,12 @@ def main() -> None:
 
     worker = [__file__, *sys.argv[1:], "--worker"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    jobs = (
-        [subprocess.Popen([sys.executable, *worker, "plain"], **pipes)],
-        common.start_ranks(options.ranks, *worker, "sharded"),
-    )
-    with ThreadPoolExecutor(len(jobs)) as pool:
-        plain, sharded = pool.map(measure, jobs)
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as pool:
+        jobs = (
+            [subprocess.Popen([sys.executable, *worker, "plain"], **pipes)],
+            common.start_ranks(options.ranks, *worker, "sharded", "--checkpoints", folder),
+        )
+        plain, sharded = pool.map(measure, jobs, (PHASES, (*PHASES, "checkpoints")))
     results = {"preset": options.preset, "plain": plain, "sharded": sharded}
     if options.output:
         options.output.write_text(json.dumps(results, indent=1) + "\n")
@@ -60,13 +64,13 @@ def main() -> None:
         common.write("fine_tuning", results)
 
 
-def measure(ranks: list[subprocess.Popen]) -> dict[str, Figures]:
+def measure(ranks: list[subprocess.Popen], phases: tuple[str, ...]) -> dict[str, Figures]:
     """Returns each phase's memory in MiB, with what rank 0 has reported at its end."""
     try:
         _, samples = follow_phase(ranks)
         empty = samples[-1]
         figures = {}
-        for phase in PHASES:
+        for phase in phases:
             for rank in ranks:
                 print(file=rank.stdin, flush=True)
             report, samples = follow_phase(ranks)
@@ -138,6 +142,28 @@ def work(options: argparse.Namespace) -> None:
     model.compile(keras.optimizers.AdamW(1e-4))
     model.fit(TEXTS * options.steps, batch_size=len(TEXTS), shuffle=False, verbose=0)
     end_phase()
+
+    if options.checkpoints:
+        trained = [*model.trainable_weights, *model.optimizer.variables]
+        trained_bytes = 4 * sum(math.prod(variable.shape) for variable in trained)
+        end_phase(trained_bytes=trained_bytes, new_bytes=save(model, options.checkpoints))
+
+
+def save(model, folder: pathlib.Path) -> list[int]:
+    """Returns the bytes that each of three checkpoints adds; a hard link adds none."""
+    import tfdist
+
+    seen = set()
+    new_bytes = []
+    for epochs in (1, 2, 3):
+        # `fit` returns when the checkpoint is complete, and the next one resumes from it.
+        callback = tfdist.callbacks.CheckpointAndResume(folder)
+        model.fit(TEXTS, batch_size=len(TEXTS), epochs=epochs, verbose=0, callbacks=[callback])
+        stats = [path.stat() for path in folder.rglob("*") if path.is_file()]
+        sizes = {(stat.st_ino, stat.st_mtime_ns): stat.st_size for stat in stats}
+        new_bytes.append(sum(size for file, size in sizes.items() if file not in seen))
+        seen.update(sizes)
+    return new_bytes
 
 
 if __name__ == "__main__":
