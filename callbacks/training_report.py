@@ -321,9 +321,14 @@ def input_advice(row: Mapping[str, float]) -> str:
     if not (share > _INPUT_BOUND_SHARE and input_s > _FETCH_OVERHEAD_S):
         return ""
     where = f", longest on rank {row['input_rank']:.0f}" if "input_rank" in row else ""
+    advice = (
+        "Use strategy.explain_input(dataset) to find unsharded transformations. If the costly "
+        "ones are sharded, check"
+    )
+    if "batch_share_0" in row:
+        advice = "With `Asynchronous`, every rank reads every batch. Check"
     return (
         f"Training waits for its input: {share:.0%} of a step in epoch "
-        f"{row['epoch'] + 1:.0f}{where}. Use strategy.explain_input(dataset) to find unsharded "
-        "transformations. If the costly ones are sharded, check that maps have num_parallel_calls "
+        f"{row['epoch'] + 1:.0f}{where}. {advice} that maps have num_parallel_calls "
         "and that prefetch comes last, or cache the decoded samples (docs/training/input.md)."
     )

@@ -77,18 +77,16 @@ class Conflict(NamedTuple):
 
     features: tuple[Feature, ...]
     reason: str
+    remedy: str
 
     @property
     def message(self) -> str:
         first, *others = (feature.value for feature in self.features)
-        return (
-            f"Cannot combine {first} with {' and '.join(others)}: {self.reason}. Remove one of "
-            "them."
-        )
+        return f"Cannot combine {first} with {' and '.join(others)}: {self.reason}. {self.remedy}."
 
 
-def _conflict(names: str, reason: str) -> Conflict:
-    return Conflict(tuple(Feature[name] for name in names.split()), reason)
+def _conflict(names: str, reason: str, remedy: str = "Remove one of them") -> Conflict:
+    return Conflict(tuple(Feature[name] for name in names.split()), reason, remedy)
 
 
 _MICROBATCHES = "stages see micro-batches, and not the global batch"
@@ -212,7 +210,10 @@ CONFLICTS = (
     _conflict("ASYNCHRONOUS PER_RANK_DATA", _ANY_BATCH),
     _conflict("ASYNCHRONOUS DISTRIBUTED_DATASET", _ANY_BATCH),
     _conflict(
-        "ASYNCHRONOUS STEP_STATE_CALLBACK", "only the server has that state until the epoch ends"
+        "ASYNCHRONOUS STEP_STATE_CALLBACK",
+        "only the server has that state until the epoch ends",
+        "To save at the end of each epoch, omit `every_steps` or `save_freq`; remove any other "
+        "such callback",
     ),
     _conflict("PIPELINE CUSTOM_STEP", "a pipeline runs the forward and backward passes itself"),
     _conflict(
@@ -260,7 +261,7 @@ def check_compatible(*in_use: Features) -> None:
 def markdown_table() -> str:
     """Returns the table for the docs."""
     lines = ["| feature | cannot be combined with | because |\n", "| --- | --- | --- |\n"]
-    for features, reason in CONFLICTS:
+    for features, reason, _ in CONFLICTS:
         first, *others = (feature.value for feature in features)
         lines.append(f"| {first} | {' and '.join(others)} | {reason} |\n")
     return "".join(lines)

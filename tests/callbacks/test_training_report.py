@@ -283,6 +283,12 @@ def test_an_epoch_of_one_step_says_nothing():
     assert not input_advice({"epoch": 0, "step_s": math.nan, "input_s": math.nan})
 
 
+def test_asynchronous_ranks_are_not_advised_to_shard_their_input():
+    row = {"epoch": 0, "step_s": 0.1, "input_s": 0.05}
+    assert "explain_input" in input_advice(row)
+    assert "every rank reads every batch" in input_advice(row | {"batch_share_0": 0.5})
+
+
 def test_fetch_overhead_is_not_reported():
     assert not input_advice({"epoch": 0, "step_s": 0.003, "input_s": 0.001})
     assert input_advice({"epoch": 0, "step_s": 0.03, "input_s": 0.01})

@@ -2,6 +2,7 @@ import keras
 import pytest
 import tensorflow as tf
 
+from tfdist.data.datasets.chain import _why_impure
 from tfdist.data.map_analysis import trace, why_not_pure
 
 VARIABLE = tf.Variable([1.0, 2.0])
@@ -129,3 +130,10 @@ def test_stateless_ops_that_draw_a_seed():
         why_not_pure(trace(pooled, tf.TensorSpec([8, 9, 9, 1])).graph)
         == "draws random numbers (FractionalMaxPool)"
     )
+
+
+def test_a_map_whose_state_is_no_generator_is_not_advised_to_run_in_parallel():
+    cached = NOT_PURE["modifies state (LookupTableInsertV2)"]
+    dataset = tf.data.Dataset.from_tensors(x).map(cached, num_parallel_calls=2)
+    advice = _why_impure(dataset, may_draw=True).with_remedy()
+    assert advice == "its function modifies state (LookupTableInsertV2)"

@@ -122,8 +122,10 @@ def test_what_would_train_wrongly_is_refused():
         keras.callbacks.ModelCheckpoint("model.keras", save_freq=2),
         GradientNoise(),
     ):
-        with refused(IncompatibleFeaturesError, step_state_callback=type(callback).__name__):
+        name = type(callback).__name__
+        with refused(IncompatibleFeaturesError, step_state_callback=name) as caught:
             fit(model, [callback])
+        assert "omit `every_steps` or `save_freq`" in str(caught.value)
     with refused(IncompatibleFeaturesError, accumulation="SGD"):
         fit(linear_model(strategy, lambda: SGD(gradient_accumulation_steps=2)), [])
 

@@ -290,6 +290,9 @@ def _why_impure(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
     impurity = next(impurities(traced(dataset._map_func).graph, may_draw=may_draw), None)
     if impurity is None:
         return None
+    if may_draw and impurity.effect is Effect.MODIFIES_STATE:
+        # The state is no generator's, so `num_parallel_calls` would not help.
+        return Reason(Unsharded.FUNCTION, str(impurity))
     return Reason(_IMPURE.get(impurity.effect, Unsharded.FUNCTION), str(impurity))
 
 
