@@ -6,7 +6,16 @@ this package's modules.
 
 import re
 
-from tools.figures import accuracy, everyday, gpu_cost, input_work, scaling, step_costs, tables
+from tools.figures import (
+    accuracy,
+    asynchronous,
+    everyday,
+    gpu_cost,
+    input_work,
+    scaling,
+    step_costs,
+    tables,
+)
 
 PAGE = tables.ROOT / "docs" / "reference" / "benchmarks.md"
 ACCURACY_PAGE = PAGE.with_name("accuracy.md")
@@ -20,7 +29,8 @@ def refresh(text: str) -> str:
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
     }
-    for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, gpu_cost.gpu_cost):
+    single = (gpu_cost.gpu_cost, asynchronous.asynchronous_throughput)
+    for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, *single):
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))
@@ -33,7 +43,11 @@ def refresh(text: str) -> str:
 def refresh_accuracy(text: str) -> str:
     """Returns the accuracy page's text with its tables regenerated."""
     rows = {table.__name__: table(tables.stored("accuracy")) for table in accuracy.TABLES}
-    for table in (input_work.input_accuracy, tables.pipeline_depth):
+    for table in (
+        input_work.input_accuracy,
+        asynchronous.asynchronous_accuracy,
+        tables.pipeline_depth,
+    ):
         rows[table.__name__] = table(tables.stored(table.__name__))
     return _replace_tables(text, rows)
 

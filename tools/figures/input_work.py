@@ -1,6 +1,6 @@
 """The tables of input_work.json and input_accuracy.json."""
 
-from statistics import mean, median, pstdev
+from statistics import mean, median, stdev
 from typing import Any
 
 from tools.figures.tables import Rows, with_range
@@ -44,7 +44,7 @@ def input_accuracy(results: dict[str, Any]) -> Rows:
     yield ["Accuracy, %", "One process", "`shard_input`, 4 ranks"]
     for name, sides in results["accuracies"].items():
         by_seed = (sides["plain"], sides["shard_input"])
-        yield [name, *(f"{100 * mean(runs):.2f}±{100 * pstdev(runs):.2f}" for runs in by_seed)]
+        yield [name, *(f"{100 * mean(runs):.2f}±{100 * stdev(runs):.2f}" for runs in by_seed)]
 
 
 def input_scaling(results: dict[str, Any]) -> Rows:
