@@ -15,7 +15,7 @@ from tfdist.graph.traversal import (
 )
 
 # About half of a step's operations. No error names them, and a copied stack takes tens of kB.
-_INFALLIBLE = frozenset(("Cast", "Const", "Identity", "NoOp", "Shape", "StopGradient"))
+_INFALLIBLE = frozenset(("Const", "Identity", "NoOp", "Shape", "StopGradient"))
 
 
 def create_like(
