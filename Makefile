@@ -128,7 +128,7 @@ all-current: .venv/tested
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "not sweep" $(RECORD)
 
 all-gpu: .venv-gpu/tested .venv-hub/ready
-	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "not keras_hub and not tensorflow_defaults" $(RECORD)
+	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -k "not keras_hub and not tensorflow_defaults" -m "not sweep" $(RECORD)
 	$(GPU_DEFAULTS) $(RECORD)
 	$(ALLOCATOR) .venv-hub/bin/python -m tests.gpu -k keras_hub $(RECORD)
 
@@ -229,9 +229,10 @@ soak-input: .venv/dev
 soak-rates: .venv/dev
 	TFDIST_TEST_LISTS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q tests/callbacks/test_random_rates.py
 
-# Delete each partitioning rule in turn, in every operation and layer that uses it; about 85 minutes.
-soak-sweeps: .venv/dev
+# Run the combinations that `test-all` leaves out; about two hours.
+soak-sweeps: .venv/dev .venv-gpu/ready
 	TFDIST_TEST_ALL_RULES=1 $(ALLOCATOR) .venv/bin/$(PYTEST) -m sweep
+	$(ALLOCATOR) .venv-gpu/bin/python -m tests.gpu -n $(TESTS) --dist worksteal -m sweep
 
 # Run on Keras 2 and on the oldest versions what `test-all` runs only on the current ones; several hours.
 soak-stacks: .venv-oldest/tested .venv-addons/tested

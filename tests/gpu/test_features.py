@@ -1,6 +1,7 @@
 """Each feature on GPUs equals its CPU reference, and keeps its gradients on the GPUs."""
 
 import dataclasses
+import itertools
 
 import pytest
 
@@ -37,11 +38,19 @@ ENVIRONS = {"capability_90": {"MOCKGPU_CAPABILITY": "90"}}
 
 
 def combinations():
+    """Yields each feature in all its layouts and modes.
+
+    `make test-all` takes each layout once, with and without XLA in turn. The rest is a sweep.
+    """
     for name, case in CASES.items():
-        for layout in case.layouts:
-            yield name, layout_of(layout), "graph"
-            if case.compiles:
-                yield name, layout_of(layout), "xla"
+        for layout, mode in zip(case.layouts, itertools.cycle(["xla", "graph"])):
+            if not case.compiles:
+                yield name, layout_of(layout), "graph"
+                continue
+            other_mode = "graph" if mode == "xla" else "xla"
+            marks = [pytest.mark.sweep] if len(case.layouts) > 1 else []
+            yield name, layout_of(layout), mode
+            yield pytest.param(name, layout_of(layout), other_mode, marks=marks)
     yield "float16_norm_buckets", layout_of("1x2"), "xla"
     yield "bfloat16", layout_of("2x1"), "capability_90"
     yield "plain", layout_of("2x2", "mpi"), "xla"

@@ -262,13 +262,14 @@ class Sweep:
         return [name for name in names if self.member(name) not in covered]
 
     def parameters(self):
-        """Returns the pairs of a case and a variant of the batch."""
+        """Returns the pairs of a case and a variant of the batch. Two variants are sweeps."""
         pairs = []
         for case in self.cases:
-            pairs += [(case, "uneven"), (case, "empty")]
+            pairs.append((case, "uneven"))
+            pairs.append(pytest.param(case, "empty", marks=pytest.mark.sweep))
             # In the other cases, these two variants are already static.
             if not _is_listed(case, self.static_only):
-                pairs.append((case, "static"))
+                pairs.append(pytest.param(case, "static", marks=pytest.mark.sweep))
         return pairs
 
     def check(self, case, variant):
