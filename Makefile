@@ -136,7 +136,7 @@ all-hub: .venv-hub/ready
 	$(ALLOCATOR) .venv-hub/bin/$(PYTEST) tests/hub $(RECORD)
 
 all-oldest all-addons: all-%: .venv-%/tested
-	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) -m "versioned or every_stack or ($(FAST))" $(RECORD)
+	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) -m "versioned or every_stack" $(RECORD)
 
 # ---- make test-system NAME=...; see tests/system/README.md
 
@@ -236,8 +236,8 @@ soak-sweeps: .venv/dev .venv-gpu/ready
 
 # Run on Keras 2 and on the oldest versions what `test-all` runs only on the current ones; several hours.
 soak-stacks: .venv-oldest/tested .venv-addons/tested
-	$(ALLOCATOR) .venv-oldest/bin/$(PYTEST) -m "not (sweep or versioned or every_stack or ($(FAST)))"
-	$(ALLOCATOR) .venv-addons/bin/$(PYTEST) -m "not (sweep or versioned or every_stack or ($(FAST)))"
+	$(ALLOCATOR) .venv-oldest/bin/$(PYTEST) -m "not (sweep or versioned or every_stack)"
+	$(ALLOCATOR) .venv-addons/bin/$(PYTEST) -m "not (sweep or versioned or every_stack)"
 
 # ---- Maintenance
 
