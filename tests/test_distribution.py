@@ -1,5 +1,6 @@
 """What is uploaded: the source holds all that tests need, and the wheel works alone."""
 
+import configparser
 import os
 import pathlib
 import shutil
@@ -58,6 +59,19 @@ def built(tmp_path_factory):
     argv = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(folder), str(source)]
     subprocess.run(argv, check=True, env=environ, stdout=subprocess.DEVNULL)
     return folder
+
+
+@pytest.mark.essential
+def test_every_package_is_installed():
+    # An editable install also finds the packages that a wheel would leave out.
+    config = configparser.ConfigParser(interpolation=None)
+    config.read(ROOT / "setup.cfg")
+    packages = {
+        ".".join([name, *path.parent.relative_to(ROOT / folder).parts])
+        for name, folder in [("tfdist", "tfdist"), ("tfdist.callbacks", "callbacks")]
+        for path in (ROOT / folder).rglob("*.py")
+    }
+    assert set(config["options"]["packages"].split()) == packages
 
 
 @pytest.mark.slow
