@@ -135,7 +135,7 @@ def tf_keras_program():
     assert_refused(strategy, keras)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_tf_keras_trains_as_one_process():
     run_on_ranks(tf_keras_program, Layout(2, 2, "mpi"), 240, LEGACY_KERAS)
 

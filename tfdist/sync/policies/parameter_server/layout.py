@@ -11,7 +11,6 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, total_of, unwrap
 from tfdist.comm.tensors import Gradient
-from tfdist.integration.optimizers.loss_scale import scale_of
 from tfdist.state.store import assign
 from tfdist.state.training_state import variables_of_optimizer
 
@@ -94,6 +93,9 @@ class Layout:
     """
 
     def __init__(self, model: keras.Model, trained: Trained, written: list[tf.Variable]) -> None:
+        # Imported late because it subclasses Keras: see `_compat/keras_version.py`.
+        from tfdist.integration.optimizers.loss_scale import scale_of
+
         self.trained = trained
         scale = scale_of(model.optimizer)
         self.has_loss_scale = scale is not None
