@@ -178,8 +178,9 @@ def test_other_commands_name_what_is_there():
             assert (ROOT / file).exists(), f"{page}: {line}"
 
 
-def test_the_benchmark_page_names_exactly_the_scripts_that_exist():
-    documented = set(re.findall(r"(?:`|benchmarks/)(\w+)\.py", figures.PAGE.read_text()))
+def test_the_benchmark_pages_name_exactly_the_scripts_that_exist():
+    pages = figures.PAGE.read_text() + figures.ACCURACY_PAGE.read_text()
+    documented = set(re.findall(r"(?:`|benchmarks/)(\w+)\.py", pages))
     scripts = {path.stem for path in (ROOT / "benchmarks").glob("*.py")}
     assert documented == scripts - {"all", "common", "hosts"}
 
