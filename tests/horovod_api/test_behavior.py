@@ -271,6 +271,33 @@ def test_a_model_from_an_h5_file_trains_on_with_a_warning(initialized, tmp_path,
     assert "starts anew" in caplog.text
 
 
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_fit_warns_if_a_loaded_optimizer_does_not_reduce():
+    hvd.init()
+
+    class CustomStep(keras.Sequential):
+        def train_step(self, data):
+            return super().train_step(data)
+
+    def warns(model):
+        broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
+        with mock.patch("tfdist.horovod.keras.callbacks._log") as log:
+            model.fit(*parts.samples(hvd.rank()), callbacks=[broadcast], verbose=0)
+        return log.warning.called
+
+    model = parts.network(0)
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+    assert not warns(model)
+    with tempfile.TemporaryDirectory() as folder:
+        model.save(f"{folder}/model.keras")
+        assert warns(keras.models.load_model(f"{folder}/model.keras"))
+        assert not warns(hvd_keras.load_model(f"{folder}/model.keras"))
+    custom = CustomStep([parts.network(0)])
+    custom.compile(keras.optimizers.SGD(), "mse")
+    assert not warns(custom)
+
+
 def test_the_two_apis_are_never_mixed(initialized):
     with refused(UsageError, earlier="hvd.init"):
         tfdist.distribute()

@@ -6,12 +6,14 @@ Keras's `on_train_batch_*` methods call these.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, keras_module
+from tfdist._compat.optimizers.interception import interceptor_within
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.variables import (
     optimizer_variables,
@@ -33,12 +35,14 @@ __all__ = [
     "MetricAverageCallback",
 ]
 Logs = dict[str, float] | None
+_log = logging.getLogger(__name__)
 
 
 class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
     """Gives all ranks the weights and the optimizer state of one rank.
 
-    As in Horovod, it does so once, after the first batch, which has created all variables.
+    As in Horovod, it does so once, after the first batch, which has created all variables. It
+    warns if `fit` trains with a plain optimizer, since the ranks would then diverge again.
 
     Args:
         root_rank: The rank that has the values.
@@ -65,6 +69,18 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
             by_id.pop(id(unwrap(variable)), None)
         broadcast_variables(by_id.values(), self.root_rank)
         self.broadcast_done = True
+        if size() > 1 and _trains_without_all_reduce(self.model):
+            _log.warning(
+                "The optimizer does not reduce gradients, so each rank trains a model of its own. "
+                "Wrap it in `hvd.DistributedOptimizer`, and load models with `hvd.load_model`."
+            )
+
+
+def _trains_without_all_reduce(model: keras.Model) -> bool:
+    # A custom step or loop may reduce with its tape. The latter never makes a `train_function`.
+    step = getattr(model.train_step, "__func__", None)
+    uses_keras_step = step is keras.Model.train_step and model.train_function is not None
+    return uses_keras_step and interceptor_within(model.optimizer) is None
 
 
 class MetricAverageCallback(keras.callbacks.Callback):
