@@ -31,6 +31,7 @@ PYTHONS = {"fine_tuning": HUB, "gpu_cost": str(HERE.parent / ".venv-gpu" / "bin"
 OPTIONS = {
     "accuracy": ["--restart"],
     "allreduce": ["--torch", TORCH],
+    "dgc_accuracy": ["--restart"],
     "gpu_cost": ["--hub", HUB],
     "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],
     "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],

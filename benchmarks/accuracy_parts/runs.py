@@ -23,6 +23,7 @@ class Run(NamedTuple):
     split: str = "validation"
     seed: int = 0
     network: str = "residual"
+    epochs: int = EPOCHS
 
     @property
     def ranks(self) -> int:

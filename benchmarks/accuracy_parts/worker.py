@@ -9,7 +9,7 @@ import fashion_mnist
 import keras
 
 import tfdist
-from accuracy_parts.runs import BASE_BATCH, EPOCHS, Run, SPARSE_METHODS
+from accuracy_parts.runs import BASE_BATCH, Run, SPARSE_METHODS
 from tfdist import callbacks
 from tfdist.comm.process_group import group_of
 from tfdist.comm.step_clock import StepClock
@@ -21,7 +21,7 @@ RAMP_GROWTH = 4
 
 
 def create_optimizer(run: Run, updates: int) -> keras.optimizers.Optimizer:
-    sparse = {"flush_momentum": True, "rampup_steps": updates // EPOCHS, "dense_below": 1024}
+    sparse = {"flush_momentum": True, "rampup_steps": updates // run.epochs, "dense_below": 1024}
     if run.method == "dgc":
         return DGC(run.value, **sparse)
     if run.method == "dgc_guide":
@@ -34,8 +34,8 @@ def create_optimizer(run: Run, updates: int) -> keras.optimizers.Optimizer:
 
 
 def create_callbacks(run: Run) -> list[keras.callbacks.Callback]:
-    decay = callbacks.CosineAnnealing(EPOCHS)
-    warmup = callbacks.LearningRateWarmup(EPOCHS / 5)
+    decay = callbacks.CosineAnnealing(run.epochs)
+    warmup = callbacks.LearningRateWarmup(run.epochs / 5)
     if run.method == "sgd":
         return [decay]
     if run.method == "scaling":
@@ -49,7 +49,7 @@ def train(run: Run) -> dict[str, float]:
     (x, y), held_out = fashion_mnist.load_data()
     if run.split == "validation":
         (x, y), held_out = (x[:-HELD_OUT], y[:-HELD_OUT]), (x[-HELD_OUT:], y[-HELD_OUT:])
-    updates = EPOCHS * math.ceil(len(x) / run.batch_size)
+    updates = run.epochs * math.ceil(len(x) / run.batch_size)
     keras.utils.set_random_seed(run.seed)
     policy = "mixed_float16" if run.method == "five_methods" else "float32"
     keras.mixed_precision.set_global_policy(policy)
@@ -70,7 +70,7 @@ def train(run: Run) -> dict[str, float]:
     if run.ranks > 1:
         group_of(model.distribute_strategy).measure_steps(clock)
     first_batch = run.batch_size // RAMP_GROWTH if run.method == "ramp" else run.batch_size
-    model.fit(x, y, first_batch, EPOCHS, verbose=0, callbacks=[*create_callbacks(run), counter])
+    model.fit(x, y, first_batch, run.epochs, verbose=0, callbacks=[*create_callbacks(run), counter])
     result = {
         "accuracy": round(100 * model.evaluate(*held_out, batch_size=1000, verbose=0)[1], 2),
         "updates": int(model.optimizer.iterations.numpy()),
@@ -78,7 +78,7 @@ def train(run: Run) -> dict[str, float]:
     if run.ranks > 1:
         result["gradient_bytes"] = sum(weight.numpy().nbytes for weight in model.trainable_weights)
         result["bytes_per_step"] = round(sent[-1] / updates)
-        result["last_bytes_per_step"] = round((sent[-1] - sent[-2]) * EPOCHS / updates)
+        result["last_bytes_per_step"] = round((sent[-1] - sent[-2]) * run.epochs / updates)
     return result
 
 
