@@ -17,7 +17,9 @@ _ROUNDS = 7
 _STEPS = 10
 _LAYERS = 4
 _SIZES_BYTES = (2**12, 2**16, 2**20, 2**24, 2**27)
-_SLOW_GPU_S = 0.02  # for a million additions, which take real GPUs microseconds
+# Four million additions take a GPU under a millisecond, and the emulator tens of them at best.
+_PROBE_ELEMENTS = 2**22
+_SLOW_GPU_S = 0.01
 
 
 def has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
@@ -29,7 +31,7 @@ def has_slow_gpus(strategy: HierarchicalStrategy) -> bool:
         return False
     times_s = []
     with tf.device(strategy.devices[0]):
-        values = tf.ones([2**20])
+        values = tf.ones([_PROBE_ELEMENTS])
         for _ in range(3):  # the first loads the kernels
             start_s = time.perf_counter()
             (values + values)[0].numpy()
