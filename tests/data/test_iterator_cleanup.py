@@ -1,4 +1,4 @@
-"""A signal that arrives while an iterator is being destroyed."""
+"""Signals, locks and the end of the script, while an iterator is being destroyed."""
 
 import signal
 import subprocess
@@ -84,3 +84,26 @@ def test_the_script_may_replace_its_sigint_handler_in_the_meantime():
 def test_a_script_that_has_ended_still_waits_for_its_threads():
     result = run_after_ignored_exit("threading.Timer(2, print, ['saved']).start()")
     assert (result.stdout, result.stderr) == ("saved\n", "")
+
+
+def test_a_collection_within_threading_does_not_deadlock_and_the_exit_waits():
+    code = f"""
+import contextlib, os, runpy, threading, time
+destroy_in_background = runpy.run_path({iterator_cleanup.__file__!r})["destroy_in_background"]
+
+class Resource:
+    def __del__(self):
+        time.sleep(1)
+        os.write(1, b"destroyed")
+
+class Iterator:
+    pass
+
+iterator = Iterator()
+iterator.resource = Resource()
+destroy_in_background(iterator)
+# Before Python 3.13, `join` allocates under this lock, which can start a garbage collection.
+with getattr(threading, "_shutdown_locks_lock", contextlib.nullcontext()):
+    del iterator
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], timeout=20) == b"destroyed"

@@ -1,5 +1,6 @@
 """Destroys tf.data iterators without stalling the training loop."""
 
+import atexit
 import signal
 import threading
 import time
@@ -8,6 +9,7 @@ from types import FrameType
 
 _THREAD_NAME = "tfdist-drop-iterator"
 _WAIT_S = 0.01
+_EXIT_TIMEOUT_S = 120.0  # the autotuner sleeps for up to a minute
 _RERAISE_DELAY_S = 0.1
 # Not SIGINT, whose handler the script or `DeferredCtrlC` may replace during the delay.
 _RERAISE_SIGNAL = signal.SIGIO
@@ -31,9 +33,16 @@ def wait_until_destroyed(timeout_s: float) -> None:
             thread.join(max(0.0, deadline_s - time.monotonic()))
 
 
+@atexit.register
+def _wait_at_exit() -> None:
+    # A daemon thread that is still inside TensorFlow would abort the exiting process.
+    wait_until_destroyed(_EXIT_TIMEOUT_S)
+
+
 def _destroy(attributes: dict[str, object]) -> None:
     try:
-        thread = threading.Thread(target=attributes.clear, name=_THREAD_NAME)
+        # Starting any other kind of thread takes a lock that the interrupted code may hold.
+        thread = threading.Thread(target=attributes.clear, name=_THREAD_NAME, daemon=True)
         thread.start()
         thread.join(_WAIT_S)
     except (KeyboardInterrupt, SystemExit) as error:
