@@ -32,6 +32,7 @@ OPTIONS = {
     "accuracy": ["--restart"],
     "allreduce": ["--torch", TORCH],
     "dgc_accuracy": ["--restart"],
+    "first_step": ["--core"],
     "gpu_cost": ["--hub", HUB],
     "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],
     "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],
@@ -44,7 +45,7 @@ CORE = {
         *("ddp", "ddp-unfused", "horovod", "horovod-unfused"),
     ],
     "input_work": ["imagenet", "py_dataset", "text"],
-    "first_step": ["--core"],
+    "first_step": [],
     "gpu_cost": ["--models", "resnet50", "--sides", "plain", "2x1"],
 }
 ENVIRON = {

@@ -5,7 +5,7 @@
 
 The programs are those of tests/programs, and two deep models with custom steps. Two ranks take
 turns with two plain processes. The clock starts once Keras is imported, so it includes importing
-tfdist, connecting, and building the model. Writes benchmarks/results/first_step.json.
+tfdist, connecting, and building the model. `--core` writes results/first_step_core.json.
 """
 
 import argparse
@@ -15,7 +15,6 @@ import json
 import os
 import pathlib
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,7 +26,6 @@ import common  # noqa: E402
 
 from tests.programs import CATEGORIES  # noqa: E402
 from tests.support.preloaded import preloaded, Process  # noqa: E402
-from tools.figures.everyday import start_ratio  # noqa: E402
 
 MODULES = [*(f"tests.programs.{name}" for name in CATEGORIES), "first_step_models"]
 # They span the ratios of the small programs, and include the worst.
@@ -36,8 +34,10 @@ CORE = ("augmented_convnet", "miniature_gpt", "node2vec", "simclr", "vae", "wgan
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times the start of training.")
-    parser.add_argument("--programs", nargs="+", help="only these, without storing the results")
-    parser.add_argument("--core", action="store_true", help="only the programs of the core set")
+    parser.add_argument("--programs", nargs="+", help="only these")
+    parser.add_argument(
+        "--core", action="store_true", help="run the core set, and store its results"
+    )
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--profile", type=os.path.abspath, help="a file for rank 0's profile")
     options = parser.parse_args()
@@ -60,15 +60,14 @@ def main() -> None:
 
     ratios = list(map(start_ratio, times_s.values()))
     print(f"median {statistics.median(ratios):.2f}, worst {max(ratios):.2f}")
-    if not options.programs:
-        result = "first_step_core" if options.core else "first_step"
-        common.write(result, {"import_keras_s": import_keras_s(), "times_s": times_s})
+    if options.core:
+        common.write("first_step_core", {"times_s": times_s})
 
 
-def import_keras_s() -> float:
-    """Returns the CPU time that both sides spend before the clock starts."""
-    program = "import keras, time; print(time.process_time())"
-    return round(float(subprocess.check_output([sys.executable, "-c", program])), 3)
+def start_ratio(times_s: dict[str, list[float]]) -> float:
+    """Returns a program's median time over plain Keras's."""
+    pairs = zip(times_s["tfdist"], times_s["plain"], strict=True)
+    return statistics.median(ours / plain for ours, plain in pairs)
 
 
 def measure(module: str, name: str, side: str, profile: str) -> float:

@@ -20,22 +20,6 @@ def default_launch(results: dict) -> Rows:
             yield [f"`{model}`", *map(with_range, ratios)]
 
 
-def start_ratio(times_s: dict[str, list[float]], before_s: float = 0.0) -> float:
-    """Returns a program's median time over plain Keras's, if both spend `before_s` first."""
-    pairs = zip(times_s["tfdist"], times_s["plain"], strict=True)
-    return statistics.median((ours + before_s) / (plain + before_s) for ours, plain in pairs)
-
-
-def first_step(results: dict) -> Rows:
-    programs = results["times_s"]
-    yield [f"CPU time over plain Keras, {len(programs)} programs", "Median (range)", "Worst"]
-    starts = {"From the process's start": results["import_keras_s"], "After `import keras`": 0.0}
-    for title, before_s in starts.items():
-        ratios = {name: start_ratio(times_s, before_s) for name, times_s in programs.items()}
-        worst = max(ratios, key=ratios.__getitem__)
-        yield [title, with_range(list(ratios.values())), f"`{worst}`"]
-
-
 def first_step_core(results: dict) -> Rows:
     yield ["CPU time after `import keras`", "Plain Keras, s", "A rank, s", "Ratio"]
     for name, times_s in results["times_s"].items():
@@ -53,4 +37,4 @@ def long_run(results: dict) -> Rows:
         yield [name, *map(str, values)]
 
 
-TABLES = (default_launch, first_step, first_step_core, long_run)
+TABLES = (default_launch, first_step_core, long_run)

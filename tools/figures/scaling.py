@@ -6,7 +6,6 @@ from statistics import median
 
 from tools.figures.tables import milliseconds, MODELS, RESULTS, Rows, with_range
 
-MAIN = ("resnet50", "vit", "recommender", "mlp")
 CORE = ("resnet50", "vit", "gpt2", "recommender", "mlp")
 # A row has a title, and the sides whose times are its numerator and denominator. A trailing "*"
 # stands for the XLA setting at which tfdist is faster on that model.
@@ -14,7 +13,6 @@ BASIC = {
     "tfdist, without XLA": ("plain", "tfdist"),
     "tfdist, with XLA": ("plain-xla", "tfdist-xla"),
 }
-SHARDED = {"tfdist, `shard_optimizer`": ("plain*", "sharded*")}
 PEERS = {
     "Keras on JAX": ("plain-jax", "jax"),
     "PyTorch DDP": ("plain-torch", "ddp"),
@@ -27,7 +25,6 @@ TWO_HOSTS = {
 }
 COLORS = {
     "tfdist": "tab:blue",
-    "tfdist, `shard_optimizer`": "lightskyblue",
     "Keras on JAX": "tab:green",
     "PyTorch DDP": "tab:orange",
     "Horovod": "silver",
@@ -81,7 +78,7 @@ def scaling(results: dict) -> Rows:
 
 
 def scaling_two_hosts(results: dict) -> Rows:
-    return _table(results["step"], "Efficiency, 10 Gbit/s", MAIN, TWO_HOSTS)
+    return _table(results["step"], "Efficiency, two hosts at 10 Gbit/s", ("mlp",), TWO_HOSTS)
 
 
 def scaling_throughput(results: dict) -> Rows:
@@ -124,26 +121,22 @@ def draw(results: dict, path: pathlib.Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
-    panels = {
-        "One host": {"tfdist": ("plain*", "tfdist*")} | SHARDED | PEERS,
-        "Two hosts, 10 Gbit/s": TWO_HOSTS,
-    }
-    width = 0.17
-    figure = Figure(figsize=(9, 5), layout="constrained")
-    for axis, (title, rows) in zip(figure.subplots(2, sharey=True), panels.items(), strict=True):
-        for column, model in enumerate(MAIN):
-            for index, (label, pair) in enumerate(rows.items()):
-                if ratios := _ratios(*_times(results["step"].get(model, {}), pair)):
-                    x = column + width * (index - (len(rows) - 1) / 2)
-                    axis.bar(x, median(ratios), width, color=COLORS[label])
-                    axis.vlines(x, min(ratios), max(ratios), color="black", linewidth=0.8)
-                    axis.text(x, 0.04, f"{median(ratios):.2f}", ha="center", rotation=90, size=8)
-        axis.axhline(1, color="gray", linestyle="--", linewidth=0.8)
-        axis.set_xticks(range(len(MAIN)), [MODELS[model] for model in MAIN])
-        axis.set(xlim=(-0.5, len(MAIN) - 0.5), ylabel="Scaling efficiency")
-        axis.set_title(title, fontsize="medium")
-        axis.spines[["top", "right"]].set_visible(False)
-    handles = [Patch(color=color, label=label.replace("`", "")) for label, color in COLORS.items()]
+    rows = {"tfdist": ("plain*", "tfdist*")} | PEERS
+    width = 0.2
+    figure = Figure(figsize=(9, 3.2), layout="constrained")
+    axis = figure.subplots()
+    for column, model in enumerate(CORE):
+        for index, (label, pair) in enumerate(rows.items()):
+            if ratios := _ratios(*_times(results["step"].get(model, {}), pair)):
+                x = column + width * (index - (len(rows) - 1) / 2)
+                axis.bar(x, median(ratios), width, color=COLORS[label])
+                axis.vlines(x, min(ratios), max(ratios), color="black", linewidth=0.8)
+                axis.text(x, 0.04, f"{median(ratios):.2f}", ha="center", rotation=90, size=8)
+    axis.axhline(1, color="gray", linestyle="--", linewidth=0.8)
+    axis.set_xticks(range(len(CORE)), [MODELS[model] for model in CORE])
+    axis.set(xlim=(-0.5, len(CORE) - 0.5), ylabel="Scaling efficiency")
+    axis.spines[["top", "right"]].set_visible(False)
+    handles = [Patch(color=color, label=label) for label, color in COLORS.items()]
     figure.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
     figure.supxlabel(
         "Step time of two plain CPU processes over that of two ranks of the same framework; "
