@@ -2,8 +2,9 @@
 
     python -m tests.levels.mutation RECORD [FAULT ...]
 
-RECORD is the folder that `make test-all` names for the current stack. Only those tests of
-`make test` run that reached the faulty line in it, the shortest first.
+RECORD is the folder that `make test-all` names for the current stack. The tests of `make test` that
+reached the faulty line in it run first. The others follow, since a test may use a function that an
+earlier one has traced. In both groups, tests whose names resemble the fault's come first.
 """
 
 import argparse
@@ -27,6 +28,12 @@ def enclosing_branch(fault):
     _, branches = instrument(path)
     enclosing = [name for name, (first, last) in branches.items() if first <= line <= last]
     return enclosing[-1]
+
+
+def likeliest_first(tests, name):
+    """Sorts tests by the words that their ids share with a fault's name and file."""
+    words = set(re.findall("[a-z]{3,}", f"{name} {FAULTS[name].file}"))
+    return sorted(tests, key=lambda test: -len(words & set(re.findall("[a-z]{3,}", test))))
 
 
 def first_failure(fault, tests):
@@ -66,10 +73,11 @@ def main():
     caught = 0
     for name in arguments.faults:
         branch = enclosing_branch(FAULTS[name])
-        tests = [test for test in fast if branch in read_branches(arguments.record, test)]
-        failure = first_failure(FAULTS[name], tests) if tests else None
+        tests = likeliest_first(fast, name)
+        tests.sort(key=lambda test: branch not in read_branches(arguments.record, test))
+        failure = first_failure(FAULTS[name], tests)
         if failure is None:
-            print(f"{name}: MISSED by the {len(tests)} tests that reach it", flush=True)
+            print(f"{name}: MISSED", flush=True)
         else:
             caught += 1
             print(f"{name}: caught by {failure}", flush=True)
