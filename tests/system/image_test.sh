@@ -42,5 +42,7 @@ awk -v a="$accuracy" 'BEGIN { exit !(a > 0.9) }' || {
 }
 echo "two ranks in one container: test accuracy $accuracy after 4 epochs"
 buildah run --isolation chroot "$container" -- tfdist run -np 2 examples/imagenet.py --small | grep images_per_s
+buildah copy --quiet "$container" tests/system/horovod_script.py /tmp/horovod_script.py
+buildah run --isolation chroot "$container" -- horovodrun -np 2 python /tmp/horovod_script.py
 [ -n "${BRIEF:-}" ] || .venv/bin/python tests/system/image_hosts.py "$name"
 echo "image-test passed"

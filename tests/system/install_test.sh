@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Installs the last commit outside the checkout, from a wheel and from a git URL, each in a new environment, and trains on two ranks.
+# Installs the last commit outside the checkout, from a wheel and from a git URL, each in a new environment, and trains on two ranks,
+# with `distribute()` and with a Horovod script.
 #
 #   tests/system/install_test.sh [PYTHON]
 set -euo pipefail
 python=${1:-python3} repository=$(cd "$(dirname "$0")/../.." && pwd) work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
+cp "$repository/tests/system/horovod_script.py" .
 cat > train.py <<'SCRIPT'
 import sys
 
@@ -31,5 +33,6 @@ for source in wheel git; do
     fi
     "$source/bin/pip" install --quiet "tfdist[tensorflow-cpu,cli,mpi] @ $url"
     PATH=$work/$source/bin:$PATH tfdist run -np 2 train.py
+    PATH=$work/$source/bin:$PATH tfdist run -np 2 horovod_script.py
     echo "install-test passed: $source"
 done
