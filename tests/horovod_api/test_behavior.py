@@ -297,6 +297,24 @@ def test_fit_warns_if_a_loaded_optimizer_does_not_reduce():
     custom.compile(keras.optimizers.SGD(), "mse")
     assert not warns(custom)
 
+    class Delegating(keras.optimizers.SGD):
+        def apply_gradients(self, pairs, **kwargs):
+            return inner.apply_gradients(pairs)
+
+    inner = hvd.DistributedOptimizer(keras.optimizers.SGD())
+    delegating = parts.network(0)
+    delegating.compile(Delegating(), "mse")
+    assert not warns(delegating)
+
+    in_a_loop = parts.network(0)
+    in_a_loop.compile(keras.optimizers.SGD(momentum=0.9), "mse")
+    in_a_loop.make_train_function()  # as momentum correction does
+    broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
+    broadcast.set_model(in_a_loop)
+    with mock.patch("tfdist.horovod.keras.callbacks._log") as log:
+        broadcast.on_batch_end(0)
+    assert not log.warning.called
+
 
 def test_the_two_apis_are_never_mixed(initialized):
     with refused(UsageError, earlier="hvd.init"):

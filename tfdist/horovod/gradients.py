@@ -29,6 +29,17 @@ class _ReducedInfo(Record):
     is_reduced = Field[bool](False)
 
 
+class _VariableInfo(Record):
+    """A variable whose gradient an optimizer or a tape may have reduced."""
+
+    has_been_reduced = Field[bool](False)
+
+
+def has_been_reduced(variable: tf.Variable) -> bool:
+    """Returns whether an all-reduce of the variable's gradient has been traced or run."""
+    return _VariableInfo(unwrap(variable)).has_been_reduced
+
+
 @dataclasses.dataclass(frozen=True)
 class GradientReducer:
     """Reduces gradients by the arguments of a `DistributedOptimizer` or of a tape.
@@ -106,6 +117,9 @@ class GradientReducer:
             for index, gradient in enumerate(gradients)
             if gradient is not None
         }
+        for source in map(unwrap, sources):
+            if isinstance(source, tf.Variable):
+                _VariableInfo(source).has_been_reduced = True
         if any(isinstance(gradient, tf.IndexedSlices) for gradient in present.values()):
             patch_sparse_updates()
         if current_job().size == 1:

@@ -26,6 +26,7 @@ from tfdist.arguments import check_number
 from tfdist.errors import InvalidArgumentError
 from tfdist.horovod.basics import rank, size
 from tfdist.horovod.collectives import broadcast_variables, grouped_allreduce
+from tfdist.horovod.gradients import has_been_reduced
 from tfdist.horovod.momentum import correct_momentum, momentum_variable, restore_momentum
 
 __all__ = [
@@ -69,7 +70,8 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
             by_id.pop(id(unwrap(variable)), None)
         broadcast_variables(by_id.values(), self.root_rank)
         self.broadcast_done = True
-        if size() > 1 and _trains_without_all_reduce(self.model):
+        is_in_fit = bool(getattr(self, "params", None))  # a custom loop need not set any
+        if size() > 1 and is_in_fit and _trains_without_all_reduce(self.model):
             _log.warning(
                 "The optimizer does not reduce gradients, so each rank trains a model of its own. "
                 "Wrap it in `hvd.DistributedOptimizer`, and load models with `hvd.load_model`."
@@ -77,10 +79,14 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
 
 
 def _trains_without_all_reduce(model: keras.Model) -> bool:
-    # A custom step or loop may reduce with its tape. The latter never makes a `train_function`.
-    step = getattr(model.train_step, "__func__", None)
-    uses_keras_step = step is keras.Model.train_step and model.train_function is not None
-    return uses_keras_step and interceptor_within(model.optimizer) is None
+    # A custom step may call `allreduce` itself, and accumulation may not have reduced anything yet.
+    step = getattr(getattr(model, "train_step", None), "__func__", None)
+    if step is not keras.Model.train_step or model.train_function is None:
+        return False
+    if interceptor_within(model.optimizer) is not None:
+        return False
+    # Optimizers such as `MultiOptimizer` pass gradients on to others, which may reduce them.
+    return not any(map(has_been_reduced, model.trainable_weights))
 
 
 class MetricAverageCallback(keras.callbacks.Callback):
