@@ -86,10 +86,10 @@ def test_a_script_that_has_ended_still_waits_for_its_threads():
     assert (result.stdout, result.stderr) == ("saved\n", "")
 
 
-def test_a_collection_within_threading_does_not_deadlock_and_the_exit_waits():
-    code = f"""
-import contextlib, os, runpy, threading, time
-destroy_in_background = runpy.run_path({iterator_cleanup.__file__!r})["destroy_in_background"]
+def output_with_an_iterator(code):
+    """Runs code in a process in which `held` has the only reference to a slow iterator."""
+    start = f"""
+import atexit, contextlib, os, runpy, threading, time, weakref
 
 class Resource:
     def __del__(self):
@@ -97,13 +97,22 @@ class Resource:
         os.write(1, b"destroyed")
 
 class Iterator:
-    pass
+    def __init__(self):
+        self.resource = Resource()
 
-iterator = Iterator()
-iterator.resource = Resource()
-destroy_in_background(iterator)
-# Before Python 3.13, `join` allocates under this lock, which can start a garbage collection.
-with getattr(threading, "_shutdown_locks_lock", contextlib.nullcontext()):
-    del iterator
+held, late = [Iterator()], []
+weakref.finalize(Iterator, int)  # registers weakref's exit handler, which then runs last
+atexit.register(late.clear)
+runpy.run_path({iterator_cleanup.__file__!r})["destroy_in_background"](held[0])
 """
-    assert subprocess.check_output([sys.executable, "-c", code], timeout=20) == b"destroyed"
+    return subprocess.check_output([sys.executable, "-c", start + code], timeout=20)
+
+
+def test_a_collection_within_threading_does_not_deadlock_and_the_exit_waits():
+    # Before Python 3.13, `join` allocates under this lock, which can start a garbage collection.
+    code = 'with getattr(threading, "_shutdown_locks_lock", contextlib.nullcontext()): held.clear()'
+    assert output_with_an_iterator(code) == b"destroyed"
+
+
+def test_the_exit_waits_for_an_iterator_that_a_later_handler_drops():
+    assert output_with_an_iterator("late.append(held.pop())") == b"destroyed"

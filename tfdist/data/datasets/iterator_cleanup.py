@@ -13,6 +13,7 @@ _EXIT_TIMEOUT_S = 120.0  # the autotuner sleeps for up to a minute
 _RERAISE_DELAY_S = 0.1
 # Not SIGINT, whose handler the script or `DeferredCtrlC` may replace during the delay.
 _RERAISE_SIGNAL = signal.SIGIO
+_is_exiting = threading.Event()
 
 
 def destroy_in_background(iterator: object) -> None:
@@ -36,10 +37,14 @@ def wait_until_destroyed(timeout_s: float) -> None:
 @atexit.register
 def _wait_at_exit() -> None:
     # A daemon thread that is still inside TensorFlow would abort the exiting process.
+    _is_exiting.set()
     wait_until_destroyed(_EXIT_TIMEOUT_S)
 
 
 def _destroy(attributes: dict[str, object]) -> None:
+    if _is_exiting.is_set():
+        attributes.clear()
+        return
     try:
         # Starting any other kind of thread takes a lock that the interrupted code may hold.
         thread = threading.Thread(target=attributes.clear, name=_THREAD_NAME, daemon=True)
@@ -63,4 +68,6 @@ def _reraise_after_finalizer(error: BaseException) -> None:
 
     previous = signal.signal(_RERAISE_SIGNAL, reraise)
     arguments = (threading.get_ident(), _RERAISE_SIGNAL)
-    threading.Timer(_RERAISE_DELAY_S, signal.pthread_kill, arguments).start()
+    timer = threading.Timer(_RERAISE_DELAY_S, signal.pthread_kill, arguments)
+    timer.daemon = True  # see `_destroy`
+    timer.start()
