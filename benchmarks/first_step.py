@@ -34,8 +34,9 @@ CORE = ("augmented_convnet", "miniature_gpt", "node2vec", "simclr", "vae", "wgan
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Times the start of training.")
-    parser.add_argument("--programs", nargs="+", help="only these")
-    parser.add_argument(
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--programs", nargs="+", help="only these")
+    selection.add_argument(
         "--core", action="store_true", help="run the core set, and store its results"
     )
     parser.add_argument("--rounds", type=int, default=7)
