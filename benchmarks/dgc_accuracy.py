@@ -1,6 +1,6 @@
 """DGC and the five methods at 99.9% sparsity, in a run that sends each element about ten times.
 
-    python benchmarks/dgc_accuracy.py --restart      about 100 minutes on two cores
+    python benchmarks/dgc_accuracy.py --restart      about an hour on two cores
     python benchmarks/dgc_accuracy.py                what the stored results lack
 
 The trainings are those of accuracy.py, with more epochs. Sparse and dense methods keep the values

@@ -43,6 +43,7 @@ def refresh(text: str) -> str:
 def refresh_accuracy(text: str) -> str:
     """Returns the accuracy page's text with its tables regenerated."""
     rows = {table.__name__: table(tables.stored("accuracy")) for table in accuracy.TABLES}
+    rows["sparse_gradients_long"] = accuracy.sparse_gradients(tables.stored("dgc_accuracy"))
     for table in (
         input_work.input_accuracy,
         asynchronous.asynchronous_accuracy,

@@ -1,4 +1,4 @@
-"""The tables and the plot of accuracy.json."""
+"""The tables and the plot of accuracy.json and dgc_accuracy.json."""
 
 import pathlib
 from statistics import mean, stdev
@@ -65,12 +65,18 @@ def sparse_gradients(results: dict) -> Rows:
         "bytes_per_step": "Sent per step, kB",
         "last_bytes_per_step": "In the last epoch",
     }
-    yield ["Method", "Value", "Accuracy", "Difference from dense", *sizes.values()]
+    yield ["Method", "Value", "Accuracy", "Difference", "Dense", *sizes.values()]
     settings = tested(results, "residual")
     for (size, method), runs in settings.items():
         if method in DENSE:
             sent = [f"{mean(run[name] for run in runs) / 1000:.1f}" for name in sizes]
-            yield [TITLES[method], *_cells(runs, settings[size, DENSE[method]]), *sent]
+            dense = settings[size, DENSE[method]]
+            yield [
+                TITLES[method],
+                *_cells(runs, dense),
+                "{:.2f}±{:.2f}".format(*score(dense)),
+                *sent,
+            ]
 
 
 TABLES = (large_batches, sparse_gradients, starting_values)
