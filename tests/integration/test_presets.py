@@ -63,6 +63,7 @@ def check(strategy, model):
     if strategy.rank == 0:
         with pytest.raises(OSError, match="full"):
             save(model, "failed", fails=True)
+    strategy.barrier()  # if rank 1 saved first, rank 0 would not write, and so not fail
     assert count_writers("failed", strategy.rank == 1) == 1
 
 
