@@ -234,7 +234,10 @@ def test_a_joining_worker_shuffles_training_and_validation_data_alike():
 def test_a_worker_with_other_settings_cannot_join():
     is_joining = JOINING in os.environ
     refused = pathlib.Path("refused")
+    has_begun = pathlib.Path("has_begun")
     tfdist.distribute()
+    while is_joining and not has_begun.exists():
+        time.sleep(0.1)  # or it might try to join the first `fit`
     x, y = some_rows(32)
     model = keras.Sequential([keras.layers.Dense(1)])
     model.compile("sgd", "mse")
@@ -248,6 +251,7 @@ def test_a_worker_with_other_settings_cannot_join():
         return
 
     def wait(epoch, logs):
+        has_begun.touch()
         time.sleep(0.05)
         model.stop_training = refused.exists()
 
