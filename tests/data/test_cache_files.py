@@ -1,5 +1,6 @@
 """Ranks never write the same cache file, whoever reads the dataset."""
 
+import concurrent.futures
 import glob
 import pathlib
 import types
@@ -174,6 +175,17 @@ def test_a_rank_does_not_wait_for_each_of_many_files(tmp_path, monkeypatch):
     for number in range(20):
         assert cache_claims.is_only_user(str(tmp_path / f"rank1-{number}"), 1)
     assert sum(sleeps_s) == pytest.approx(8, abs=0.1)
+
+
+def test_a_file_stays_shared_while_another_rank_marks_it_again(tmp_path):
+    file = str(tmp_path / "fold0")
+    cache_claims.mark_as_shared(file)
+    with concurrent.futures.ThreadPoolExecutor(2) as other_ranks:
+        marks = [other_ranks.submit(cache_claims.mark_as_shared, file) for _ in range(1000)]
+        while not marks[-1].done():
+            assert cache_claims.is_shared(file)
+    assert cache_claims.is_shared(file)
+    assert [path.name for path in tmp_path.iterdir()] == ["fold0.wanted"]
 
 
 def test_the_first_claim_holds(tmp_path):

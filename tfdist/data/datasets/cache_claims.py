@@ -14,6 +14,7 @@ import contextlib
 import logging
 import pathlib
 import time
+import uuid
 
 import tensorflow as tf
 
@@ -74,8 +75,11 @@ def is_only_user(file: str, rank: int) -> bool:
 def mark_as_shared(file: str) -> None:
     """Tells a rank in `is_only_user`, now or later, that another has named the file too."""
     if not _is_url(file):
+        # Rewriting the marker in place would let another rank read it while it is empty.
+        temporary = pathlib.Path(f"{file}{_WANTED}.{uuid.uuid4().hex[:8]}")
         with contextlib.suppress(OSError):
-            pathlib.Path(file + _WANTED).write_text("several")
+            temporary.write_text("several")
+            temporary.replace(file + _WANTED)
 
 
 def is_shared(file: str) -> bool:
