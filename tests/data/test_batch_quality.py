@@ -113,6 +113,17 @@ def passes_of_plain_keras(seeds):
     return results
 
 
+def epochs_of_tfdist(model, seed, folder):
+    strategy = model.distribute_strategy
+    os.mkdir(folder)
+    epochs = shards_by_epoch(model, pipeline(seed, folder))
+    if any(strategy.all_gather_object(bool(glob.glob(f"{folder}/cache*")))):
+        for file in glob.glob(f"{folder}/cache*") if strategy.rank == 1 else ():
+            os.remove(file)  # its host is replaced
+        epochs = shards_by_epoch(model, pipeline(seed, folder))
+    return epochs
+
+
 def check_pipelines(shard_input):
     import tfdist
 
@@ -123,14 +134,10 @@ def check_pipelines(shard_input):
     model = tiny_model()
     failures = {}
     for number, (seed, passes) in enumerate(zip(seeds, plain, strict=True)):
-        folder = f"data{number}"
-        os.mkdir(folder)
         print("Pipeline", seed, flush=True)
-        epochs = shards_by_epoch(model, pipeline(seed, folder))
-        if any(strategy.all_gather_object(bool(glob.glob(f"{folder}/cache*")))):
-            for file in glob.glob(f"{folder}/cache*") if strategy.rank == 1 else ():
-                os.remove(file)  # its host is replaced
-            epochs = shards_by_epoch(model, pipeline(seed, folder))
+        # Behind a cache, all epochs have one random order, which may be poorly mixed by chance.
+        epochs = epochs_of_tfdist(model, seed, f"data{number}a")
+        epochs += epochs_of_tfdist(model, seed, f"data{number}b")
         try:
             assert_as_good(epochs, passes, strategy.size)
         except AssertionError as error:
