@@ -72,7 +72,7 @@ else:
         return sorted([*_MODULES, *_NAMES, "__version__"])
 
 
-__version__ = "1.3.0"
+__version__ = "1.4.0"
 
 install_moved_modules()
 register_lazily()
