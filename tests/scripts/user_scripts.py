@@ -201,7 +201,14 @@ def tuned_loss_weight(strategy):
         model.compile("sgd", lambda labels, outputs: scale * tf.abs(labels - outputs)[:, 0])
         return model.fit(ONES, ONES, verbose=0).history["loss"][0]
 
-    study = optuna.create_study()
+    # Unseeded samplers sometimes draw within 1% of each other, which is only a warning. Instead,
+    # the two processes take different seeds, in a way that does not look deliberate to tfdist.
+    try:
+        os.mkdir("first_process")
+        seed = 0
+    except FileExistsError:
+        seed = 1
+    study = optuna.create_study(sampler=optuna.samplers.TPESampler(seed=seed))
     try:
         study.optimize(first_loss, n_trials=2)
     except tfdist.RankMismatchError:
