@@ -31,7 +31,7 @@ MAX_RATIO = 1.05
 ALLREDUCE_CASES = {
     "host": ("allreduce.py", "tfdist-mpi", None, 1),
     "network": ("allreduce.py", "tfdist-mpi", 1000, 2),
-    "powersgd": ("compression.py", "powersgd", 100, 2),
+    "powersgd": ("gradient_compression.py", "powersgd", 100, 2),
 }
 CASES = ("step", *ALLREDUCE_CASES)
 

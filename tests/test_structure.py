@@ -2,6 +2,7 @@
 
 import graphlib
 import re
+import sys
 
 import pytest
 
@@ -26,3 +27,11 @@ def test_modules_import_each_other_without_a_cycle():
     modules = graph.modules - {"tfdist"}
     imports = {module: graph.find_modules_directly_imported_by(module) for module in modules}
     assert modules <= set(graphlib.TopologicalSorter(imports).static_order())
+
+
+def test_no_script_hides_a_module_of_the_standard_library():
+    # Python puts a script's folder first on the module path. The two names are new in 3.14.
+    taken = sys.stdlib_module_names | {"annotationlib", "compression"}
+    folders = ("benchmarks", "docker", "examples", "tools", "tests/system", "tests/start")
+    entries = [entry for folder in folders for entry in (ROOT / folder).iterdir()]
+    assert [entry for entry in entries if entry.name.removesuffix(".py") in taken] == []

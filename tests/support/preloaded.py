@@ -25,6 +25,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from typing import Any
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -189,17 +190,21 @@ def _keep(connection: socket.socket) -> None:
         connection.close()
         _become(request)
     connection.sendall(f"{pid}\n".encode())
-    ended = os.pidfd_open(pid)
-    ready, _, _ = select.select([ended, connection], [], [])
-    if ended not in ready:
-        os.kill(pid, signal.SIGKILL)
-    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    threading.Thread(target=_kill_when_closed, args=(connection, pid), daemon=True).start()
+    # The process stays a zombie, so that no other one can get its id while we may still kill it.
+    ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    code = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
     _kill_session(pid)
     try:
         connection.sendall(f"{code}\n".encode())
     except OSError:
         pass
     os._exit(0)
+
+
+def _kill_when_closed(connection: socket.socket, pid: int) -> None:
+    select.select([connection], [], [])
+    os.kill(pid, signal.SIGKILL)
 
 
 def _kill_session(pid: int) -> None:

@@ -1,8 +1,8 @@
 """The accuracy cost of gradient compression: five settings, two models, the same batches.
 
-    tfdist run -np 2 python examples/compression.py
+    tfdist run -np 2 python examples/gradient_compression.py
         five seeds: about 20 minutes on two cores
-    tfdist run -np 2 python examples/compression.py --seeds 1
+    tfdist run -np 2 python examples/gradient_compression.py --seeds 1
 
 The models, and what is printed, are those of sync_family.py. Writes compression.png.
 """

@@ -1,7 +1,7 @@
 """What does each way of compressing gradients save on a thin link?
 
-    sudo python benchmarks/compression.py               # about 10 minutes
-    sudo python benchmarks/compression.py --rounds 1
+    sudo python benchmarks/gradient_compression.py    # about 10 minutes
+    sudo python benchmarks/gradient_compression.py --rounds 1
 
 Two test hosts on this machine (network namespaces) at 100 Mbit/s, two replicas
 each, ResNet-50's 161 gradients, 102.2 MB, over MPI. A step is their sum, and with DGC at 99.9 % the
