@@ -9,12 +9,19 @@ import difflib
 import ipaddress
 import logging
 import os
+import pathlib
 import pwd
 import re
 import socket
 from collections.abc import Iterable
 
+from tfdist.cli.text import read_output, read_text
 from tfdist.errors import InvalidArgumentError
+from tfdist.limits import check_limit, excerpt
+
+MAX_BYTES = 2**24
+MAX_WORDS = 500_000  # PBS writes a line for each core
+MAX_WORD_CHARACTERS = 1024
 
 _log = logging.getLogger(__name__)
 _SLOTS = "slots|cpu|count"
@@ -25,9 +32,14 @@ _UNUSED = re.compile(
 # MPICH's binding=user:0,2 has commas of its own.
 _BINDING = re.compile(r"\sbinding\s*=\s*\S*", re.IGNORECASE)
 _SSH = ("user", "username", "user_name", "port")
-_COMMENT = re.compile(r"(#|//)[^\n]*|/\*.*?\*/", re.DOTALL)  # Open MPI has all three
+# Open MPI has all three kinds. The slashes of a URL, or inside any other word, start no comment.
+_COMMENT = re.compile(
+    r"(?:#|(?<!\S)//|(?<!:)//(?!\S))[^\n]*|/\*.*?(?:\*/|(?P<unclosed>\Z))", re.DOTALL
+)
 # Host, slots, queue, processors.
-_GRID_ENGINE = re.compile(r"^(\S+ \d+) \S+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)\s*$")
+_GRID_ENGINE = re.compile(r"^(\S+ \d+) [^\s@]+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)$")
+# Python accepts any text as the zone of an IPv6 address; ssh may pass it to a shell.
+_ZONE = re.compile(r"[\w.-]*", re.ASCII)
 
 
 def split_host(host: str) -> tuple[str, int]:
@@ -38,7 +50,9 @@ def split_host(host: str) -> tuple[str, int]:
     """
     user, address = split_user(host)
     if "@" in host and not (address and re.fullmatch(r"\w[\w.@+-]*", user)):
-        raise InvalidArgumentError("A host with a user must be USER@NAME, such as me@a.", host=host)
+        raise InvalidArgumentError(
+            "A host with a user must be USER@NAME, such as me@a.", host=excerpt(host)
+        )
     name, slots = _split_slots(address)
     if not user or (name in local_names() and user == own_user()):
         return name, slots
@@ -74,11 +88,12 @@ def _split_slots(host: str) -> tuple[str, int]:
 
     with contextlib.suppress(ValueError):
         address = ipaddress.IPv6Address(name[1:-1] if match else name)
-        if address.is_loopback:
-            return "localhost", slots
-        return f"[{address}]", slots
+        if _ZONE.fullmatch(address.scope_id or ""):
+            return "localhost" if address.is_loopback else f"[{address}]", slots
     if not match or name.startswith("[") or name.isdecimal():
-        raise InvalidArgumentError("A host must be NAME or NAME:SLOTS, such as a:2.", host=host)
+        raise InvalidArgumentError(
+            "A host must be NAME or NAME:SLOTS, such as a:2.", host=excerpt(host)
+        )
 
     for local_name in ("localhost", socket.gethostname()):
         if local_name.lower() == name.lower():
@@ -89,12 +104,23 @@ def _split_slots(host: str) -> tuple[str, int]:
 def read_hosts(options: Iterable[str] | None) -> tuple[str, ...]:
     """Parses the values of all -H options."""
     text = ",".join(options or ())
+    _check_size(text, "-H")
     hosts = []
-    for part in text.split(","):
+    for part in filter(None, text.split(",")):
         hosts += [_join(name, slots) for name, slots in _read_line(part)]
     if text and not hosts:
-        raise InvalidArgumentError("-H names no host.", hosts=text)
+        raise InvalidArgumentError("-H names no host.", hosts=excerpt(text))
     return tuple(hosts)
+
+
+def load_hostfile(path: pathlib.Path) -> tuple[str, ...]:
+    """Reads and parses a host file."""
+    return read_hostfile(read_text(path, MAX_BYTES), str(path))
+
+
+def run_discovery_script(script: str, timeout_s: float) -> tuple[str, ...]:
+    """Returns the hosts that a script prints; raises `subprocess.SubprocessError` if it fails."""
+    return read_hostfile(read_output(script, MAX_BYTES, timeout_s), script, is_discovered=True)
 
 
 def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> tuple[str, ...]:
@@ -103,22 +129,23 @@ def read_hostfile(text: str, file: str = "", *, is_discovered: bool = False) -> 
     Commas separate the hosts of one line. A discovery script may use spaces too, and its repeated
     hosts do not add up.
     """
-    text = re.sub(r"\r\n?", "\n", text)
-    # Comments keep their line breaks, so that errors report the right line number.
-    text = _COMMENT.sub(lambda comment: " " + "\n" * comment[0].count("\n"), text)
+    _check_size(text, file or "The host file")
+    text = _without_comments(text.replace("\r\n", "\n").replace("\r", "\n"), file)
 
     hosts = []
     for number, line in enumerate(text.splitlines(), 1):
+        if not line.strip():
+            continue
         try:
-            entries = _BINDING.sub(" ", _GRID_ENGINE.sub(r"\1", line))
+            entries = _BINDING.sub(" ", _GRID_ENGINE.sub(r"\1", _single_spaced(line)))
             line_hosts = _read_line(entries)
-            if not is_discovered and len(line_hosts) > 1 + entries.strip(", \t").count(","):
+            if not is_discovered and len(line_hosts) > 1 + entries.strip(", ").count(","):
                 raise InvalidArgumentError(
-                    "Each line must have one host and its settings, such as: a slots=2.", text=line
+                    "Each line must have one host and its settings, such as: a slots=2."
                 )
         except InvalidArgumentError as error:
             raise InvalidArgumentError(
-                error.description, file=file, line=number, text=line
+                error.description, file=file, line=number, text=excerpt(line)
             ) from error
         hosts += line_hosts
     if is_discovered:
@@ -141,13 +168,37 @@ def are_same_hosts(from_options: Iterable[str], from_file: Iterable[str]) -> boo
     return all(slots in (0, listed[name]) for name, slots in requested.items())
 
 
+def _check_size(text: str, source: str) -> None:
+    check_limit(source, len(text), MAX_BYTES, "characters")
+    words = text.replace(",", " ").split(maxsplit=MAX_WORDS)
+    check_limit(source, len(words), MAX_WORDS, "words")
+    longest = max(map(len, words), default=0)
+    check_limit(source, longest, MAX_WORD_CHARACTERS, "characters in a word")
+
+
+def _without_comments(text: str, file: str) -> str:
+    def blank(comment: re.Match[str]) -> str:
+        if comment["unclosed"] is not None:
+            line = text.count("\n", 0, comment.start()) + 1
+            raise InvalidArgumentError("A /* comment must end with */.", file=file, line=line)
+        # Comments keep their line breaks, so that errors report the right line number.
+        return " " + "\n" * comment[0].count("\n")
+
+    return _COMMENT.sub(blank, text)
+
+
+def _single_spaced(line: str) -> str:
+    """Removes runs of white space, over which a pattern would take quadratic time."""
+    return " ".join(line.split())
+
+
 def _join(name: str, slots: int) -> str:
     return f"{name}:{slots}" if slots else name
 
 
 def _read_line(line: str) -> list[tuple[str, int]]:
-    line = re.sub(r"\s*=\s*", "=", line)
-    line = re.sub(r"\s+:(?!:)|,", " ", _BINDING.sub(" ", line))
+    line = re.sub(r" ?= ?", "=", _single_spaced(line))
+    line = re.sub(r" :(?!:)|,", " ", _BINDING.sub(" ", line))
 
     entries: list[list[str]] = []
     for token in line.split():
@@ -169,7 +220,7 @@ def _read_host(host: str, settings: list[str]) -> tuple[str, int]:
         if not key or re.fullmatch(_SLOTS, key):
             if not value.isdecimal() or not int(value) or slots not in (0, int(value)):
                 raise InvalidArgumentError(
-                    "A host must have a single slot count of 1 or more.", setting=token
+                    "A host must have a single slot count of 1 or more.", setting=excerpt(token)
                 )
             slots = int(value)
         elif key in _SSH:

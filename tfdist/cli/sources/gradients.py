@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import difflib
 import inspect
-import json
 import math
 import pathlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tfdist.cli.text import decode
+from tfdist.cli.text import read_text
 from tfdist.errors import InvalidArgumentError
+from tfdist.limits import check_limit, excerpt, parse_json
 
 if TYPE_CHECKING:
     from tfdist._compat.keras_version import keras
 
+MAX_BYTES = 2**22
+MAX_GRADIENTS = 100_000
 _FILES = (".json", ".keras", ".h5")
 _KINDS = (
     "The model must be a name from keras.applications, a .keras file, or a .json file with sizes "
@@ -39,16 +41,21 @@ def gradient_shapes(model: str) -> list[tuple[int, ...]]:
     if not model.endswith(".json"):
         return [tuple(variable.shape) for variable in load_model(model).trainable_variables]
     try:
-        sizes = json.loads(decode(pathlib.Path(model).read_bytes()))
+        sizes = parse_json(read_text(pathlib.Path(model), MAX_BYTES), model, MAX_BYTES)
         if not sizes or not isinstance(sizes, list):
             raise InvalidArgumentError("it is not a list" if sizes else "it is empty")
+        check_limit(model, len(sizes), MAX_GRADIENTS, "sizes")
         for number, size in enumerate(sizes, 1):
             if isinstance(size, bool) or not 0 <= float(size) < 2**63:
-                raise InvalidArgumentError(f"size {number} is {size}")
+                raise InvalidArgumentError(f"size {number} is {excerpt(str(size))}")
         return [(int(size) // 4,) for size in sizes]
     except (OverflowError, TypeError, ValueError) as error:
+        cause = (
+            error.description if isinstance(error, InvalidArgumentError) else excerpt(str(error))
+        )
         raise InvalidArgumentError(
-            f"A .json file must list the gradients' sizes in bytes ({error}).", model=model
+            f"A .json file must list the gradients' sizes in bytes ({cause.rstrip('.')}).",
+            model=model,
         ) from error
 
 

@@ -6,13 +6,15 @@ import pathlib
 import sys
 from typing import NamedTuple
 
-from tfdist.cli.text import decode
+from tfdist.cli.text import read_text
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.p2p.measure import measure_network
 from tfdist.errors import InvalidArgumentError
+from tfdist.limits import excerpt, parse_json
 from tfdist.plans.cost import Link, Network
 
+MAX_BYTES = 2**16
 _LATENCY_S = 5e-5
 _GBIT_PER_S = 10.0
 _INSIDE = Link(1e-5, 5e9)
@@ -35,17 +37,22 @@ def read_network(path: pathlib.Path, gbit_per_s: float | None = None) -> Network
             "There is no such file; --save-network writes one.", network=str(path)
         )
     try:
-        values = json.loads(decode(path.read_bytes()))
-    except ValueError as error:
+        values = parse_json(read_text(path, MAX_BYTES), str(path), MAX_BYTES)
+    except InvalidArgumentError as error:
         raise InvalidArgumentError(
-            f"--network takes a JSON file from --save-network ({error}).", network=str(path)
+            f"--network takes a JSON file from --save-network. {error.description}",
+            network=str(path),
         ) from error
+    if not isinstance(values, dict):
+        raise InvalidArgumentError(
+            f"{path}: A network needs a JSON object, as --save-network writes it.",
+            network=values,
+        )
 
-    remark = ""
-    exchange_s = None
-    if isinstance(values, dict):
-        remark = values.pop("remark", "")
-        exchange_s = values.pop("exchange_s", None)
+    remark = values.pop("remark", None) or ""
+    exchange_s = values.pop("exchange_s", None)
+    if not isinstance(remark, str):
+        raise InvalidArgumentError(f"{path}: remark must be text.", remark=excerpt(repr(remark)))
     if exchange_s is not None and not (
         type(exchange_s) in (int, float) and 0 <= exchange_s <= sys.float_info.max
     ):
