@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from tests.support.cli.run import run, TFDIST
 from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli.app import app
+from tfdist.cli.arguments import encode_arguments
 from tfdist.cluster.events import MARKER
 
 SCRIPT = """
@@ -43,7 +44,7 @@ def test_the_command_is_shown_and_not_started():
     result = run("-np", "2", "--launcher", "mpirun", "--dry-run", "absent.py", "--epochs", "3")
     assert result.exit_code == 0
     assert "-m tfdist.cli.rank" in result.output
-    assert "absent.py --epochs 3\n" in result.output
+    assert "+absent.py +--epochs +3\n" in result.output
     assert (
         "--job=mpirun,all,25"
         in run("-np", "2", "--launcher", "mpirun", "--all-output", "--dry-run", "absent.py").output
@@ -89,11 +90,7 @@ def test_a_module_and_its_arguments():
     data = json.loads(run("--json", *argv).output)
     assert data["command"][-6:] == [
         "--job=horovodrun,all,25",
-        sys.executable,
-        "-m",
-        "package.train",
-        "--epochs",
-        "3",
+        *encode_arguments([sys.executable, "-m", "package.train", "--epochs", "3"]),
     ]
 
 

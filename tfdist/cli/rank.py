@@ -6,6 +6,7 @@ others    its last lines are reported if it fails; warnings that it waits for ot
 
 An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above,
 "all" to show every rank's output, or "exec" to become the script, with a child as its supervisor.
+The command after it is encoded by `tfdist.cli.arguments`.
 """
 
 import collections
@@ -22,6 +23,7 @@ import time
 from collections.abc import Iterable
 from typing import IO
 
+from tfdist.cli.arguments import decode_arguments
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, prepare_script_signals, Supervisor
 from tfdist.cluster.events import CAPTURED, Event, Kind, MARKER, split_events
 from tfdist.cluster.launch import (
@@ -49,6 +51,7 @@ def main() -> None:
     grace_period = str(GRACE_PERIOD_S)
     if argv[0].startswith("--job="):
         launcher, mode, grace_period = argv.pop(0).removeprefix("--job=").split(",")
+        argv = decode_arguments(argv)
 
     # The script writes its `Outcome` to this file: see `tfdist.cluster.outcome`.
     saves = os.path.join(tempfile.gettempdir(), f"tfdist-{os.urandom(8).hex()}")

@@ -24,6 +24,7 @@ from typing import Annotated
 
 import typer
 
+from tfdist.cli.arguments import encode_arguments
 from tfdist.cli.environ import read_exports
 from tfdist.cli.follow import follow
 from tfdist.cli.host_pool import first_hosts
@@ -277,8 +278,8 @@ def _with_rank_wrapper(job: Job, launcher: str, *, all_output: bool) -> Job:
     else:
         mode = "first"
     option = f"--job={launcher},{mode},{job.grace_period_s:g}"
-    argv = ("-m", "tfdist.cli.rank", option, *script_argv(job.argv, sys.executable))
-    return dataclasses.replace(job, argv=argv)
+    script = encode_arguments(script_argv(job.argv, sys.executable))
+    return dataclasses.replace(job, argv=("-m", "tfdist.cli.rank", option, *script))
 
 
 def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tuple[str, ...]:
