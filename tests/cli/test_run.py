@@ -94,6 +94,22 @@ def test_a_module_and_its_arguments():
     ]
 
 
+def test_an_endless_host_file_is_refused():
+    result = run("--hostfile", "/dev/zero", "--dry-run", "x.py")
+    assert result.exit_code == 2
+    assert "/dev/zero" in result.output
+
+
+def test_a_job_does_not_start_on_malformed_discovered_hosts(tmp_path):
+    script = tmp_path / "hosts.sh"
+    script.write_text("#!/bin/sh\necho a:x\n")
+    script.chmod(0o755)
+    options = ("--min-np", "1", "--max-np", "2", "--host-discovery-script", str(script))
+    result = run(*options, "--dry-run", "x.py")
+    assert result.exit_code == 2
+    assert "a:x" in result.output
+
+
 def test_hosts_of_a_file(tmp_path):
     (tmp_path / "hosts").write_text("a slots=2\nb slots=1\n")
     data = json.loads(

@@ -6,8 +6,8 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from tfdist.cli.hosts import read_hostfile, split_host, split_user
-from tfdist.cli.text import decode
+from tfdist.cli.hosts import run_discovery_script, split_host, split_user
+from tfdist.errors import InvalidArgumentError
 
 _log = logging.getLogger(__name__)
 
@@ -47,19 +47,20 @@ class HostPool:
 
 
 def discover(
-    script: str, previous: Mapping[str, int], initial: Mapping[str, int] | None = None
+    script: str,
+    previous: Mapping[str, int],
+    initial: Mapping[str, int] | None = None,
+    *,
+    is_running: bool = True,
 ) -> dict[str, int]:
     """Runs a host discovery script, as horovodrun does; returns the previous hosts if it fails.
 
     The MPI operator's script prints no slots. Hosts then keep their `initial` ones, and a new host
-    gets the fewest of those.
+    gets the fewest of those. Malformed output raises, unless the job `is_running` already.
     """
     initial = initial or {}
     try:
-        process = subprocess.run([script], capture_output=True, timeout=_TIMEOUT_S, check=True)
-        hosts = dict(
-            map(split_host, read_hostfile(decode(process.stdout), script, is_discovered=True))
-        )
+        hosts = dict(map(split_host, run_discovery_script(script, _TIMEOUT_S)))
         default = 1 if any(hosts.values()) else min(initial.values(), default=1)
         # A host that is listed without a user keeps the one that it had.
         spelling = {split_user(name)[1].lower(): name for name in (*previous, *initial)}
@@ -67,6 +68,8 @@ def discover(
         hosts = {spelling.get(name.lower(), name): slots for name, slots in hosts.items()}
         return {name: slots or initial.get(name, default) for name, slots in hosts.items()}
     except (OSError, subprocess.SubprocessError, ValueError) as error:
+        if isinstance(error, InvalidArgumentError) and not is_running:
+            raise
         _log.warning(
             "The host discovery script %s failed, so the job keeps its hosts: %s", script, error
         )
@@ -77,7 +80,7 @@ def first_hosts(
     script: str, processes: int, min_processes: int, max_processes: int
 ) -> tuple[tuple[str, ...], int]:
     """Discovers a job's initial hosts and worker count; more workers join when slots appear."""
-    slots = discover(script, {})
+    slots = discover(script, {}, is_running=False)
     total = sum(slots.values())
     count = min(processes or max_processes, total) if total >= min_processes else processes
     return tuple(f"{name}:{size}" for name, size in slots.items()), count

@@ -28,7 +28,7 @@ from tfdist.cli.arguments import encode_arguments
 from tfdist.cli.environ import read_exports
 from tfdist.cli.follow import follow
 from tfdist.cli.host_pool import first_hosts
-from tfdist.cli.hosts import are_same_hosts, read_hostfile, read_hosts
+from tfdist.cli.hosts import are_same_hosts, load_hostfile, read_hosts
 from tfdist.cli.node import (
     duplicate_job_warning,
     isolating_variables,
@@ -38,7 +38,6 @@ from tfdist.cli.node import (
 )
 from tfdist.cli.signals import GRACE_PERIOD_S
 from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
-from tfdist.cli.text import decode
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.driver import count_gpus
 from tfdist.cluster.launch import KEY, PREEMPTED, STALL_TIMEOUT, timeout_s
@@ -286,7 +285,7 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
     names = read_hosts(hosts)
     if hostfile is None:
         return names
-    listed = read_hostfile(decode(hostfile.read_bytes()), str(hostfile))
+    listed = load_hostfile(hostfile)
     if names and not are_same_hosts(names, listed):
         raise InvalidArgumentError(
             "Pass either -H or --hostfile, not both.", hosts=names, hostfile=str(hostfile)
