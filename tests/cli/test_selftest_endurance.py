@@ -12,7 +12,7 @@ import pytest
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest import endurance, resources
-from tfdist.data.datasets.iterator_cleanup import destroy_in_background
+from tfdist.data.datasets.iterator_cleanup import destroy_when_collected
 
 MEBIBYTE = 2**20
 
@@ -41,11 +41,10 @@ def test_each_resource_is_counted_while_it_is_held():
 
 
 class Iterator:
-    """Holds a resource that calls `end` when it is destroyed."""
+    """Calls `end` in the background when it is destroyed."""
 
     def __init__(self, end):
-        self.resource = type("Resource", (), {"__del__": lambda _: end()})()
-        destroy_in_background(self)
+        destroy_when_collected(self, end)
 
 
 @on_ranks(Layout())

@@ -1,19 +1,29 @@
-"""Signals, locks and the end of the script, while an iterator is being destroyed."""
+"""When iterators are destroyed, and what signals, locks and the script's end do meanwhile."""
 
+import contextlib
+import gc
 import signal
 import subprocess
 import sys
 import threading
 import time
+import weakref
 
+import keras
+import numpy as np
 import pytest
+import tensorflow as tf
 
+import tfdist
+from tests.support.harness import Layout, on_ranks
 from tfdist.data.datasets import iterator_cleanup
+from tfdist.data.datasets.iterator import RankIterator
 
 
 class Iterator:
     def __init__(self, resource):
-        self.resource = resource
+        self.resources = [resource]
+        iterator_cleanup.destroy_when_collected(self, self.resources.clear)
 
 
 class SlowResource:
@@ -29,7 +39,7 @@ class SlowResource:
 
 
 def drop_iterator_and_continue(number, handled):
-    iterator_cleanup.destroy_in_background(Iterator(SlowResource(number, handled)))
+    Iterator(SlowResource(number, handled))
     time.sleep(10)
 
 
@@ -98,12 +108,13 @@ class Resource:
 
 class Iterator:
     def __init__(self):
-        self.resource = Resource()
+        self.resources = [Resource()]
 
 held, late = [Iterator()], []
 weakref.finalize(Iterator, int)  # registers weakref's exit handler, which then runs last
 atexit.register(late.clear)
-runpy.run_path({iterator_cleanup.__file__!r})["destroy_in_background"](held[0])
+module = runpy.run_path({iterator_cleanup.__file__!r})
+module["destroy_when_collected"](held[0], held[0].resources.clear)
 """
     return subprocess.check_output([sys.executable, "-c", start + code], timeout=20)
 
@@ -116,3 +127,67 @@ def test_a_collection_within_threading_does_not_deadlock_and_the_exit_waits():
 
 def test_the_exit_waits_for_an_iterator_that_a_later_handler_drops():
     assert output_with_an_iterator("late.append(held.pop())") == b"destroyed"
+
+
+def test_an_iterator_that_an_earlier_exit_handler_drops_is_destroyed():
+    # Python 3.12.0 to 3.12.2 start no thread in such a handler.
+    assert output_with_an_iterator("atexit.register(held.clear)") == b"destroyed"
+
+
+@pytest.mark.essential
+def test_nothing_keeps_the_attributes_of_an_iterator_beyond_its_life():
+    # Python 3.13.0 to 3.13.5 corrupt memory when such a dictionary is used.
+    strategy = tfdist.HierarchicalStrategy(["CPU:0"])
+    iterator = iter(strategy.experimental_distribute_dataset(tf.data.Dataset.range(8).batch(4)))
+    assert [holder for holder in gc.get_referrers(vars(iterator)) if holder is not iterator] == []
+
+
+def fail(batch, logs):
+    raise KeyError
+
+
+def fit_and_see_iterators_end(*, shard_input):
+    """Ends `fit` in each way, and checks without a garbage collection that no input runs on."""
+    tfdist.distribute(shard_input=shard_input)
+    x = np.ones((32, 2), "float32")
+    data = tf.data.Dataset.from_tensor_slices((x, x)).batch(4)
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2)])
+    model.compile("sgd", "mse")
+    resources = []
+    close_when_collected = RankIterator.close_when_collected
+
+    def record(iterator):
+        resources.append(weakref.ref(iterator._iterator._iterator_resource))
+        close_when_collected(iterator)
+
+    def stop(batch, logs):
+        model.stop_training = True
+
+    RankIterator.close_when_collected = record
+    gc.disable()
+    for name, hook in [
+        ("on_train_batch_end", fail),
+        ("on_test_batch_end", fail),
+        ("on_train_batch_end", stop),
+    ]:
+        callback = keras.callbacks.Callback()
+        setattr(callback, name, hook)
+        resources.clear()
+        with pytest.raises(KeyError) if hook is fail else contextlib.nullcontext():
+            model.fit(data, validation_data=data, shuffle=False, verbose=0, callbacks=[callback])
+        iterator_cleanup.wait_until_destroyed(60)
+        assert resources
+        assert [resource() for resource in resources] == [None] * len(resources), name
+
+
+@pytest.mark.essential
+@pytest.mark.every_stack
+@on_ranks(Layout(processes=2, launcher="tensorflow"))
+def test_a_fit_that_ends_early_leaves_no_iterator_behind():
+    fit_and_see_iterators_end(shard_input=False)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(processes=2, launcher="tensorflow"))
+def test_a_fit_that_ends_early_leaves_no_split_iterator_behind():
+    fit_and_see_iterators_end(shard_input=True)

@@ -29,6 +29,7 @@ class Call:
         is_silenced: Whether its progress bar is off because another rank shows one.
         epochs: Its epoch iterator; None until Keras has created it, and in methods that take a
             single batch.
+        all_epochs: Every epoch iterator that it has created, including that of the validation data.
         callbacks: Keras's list of all callbacks; None until Keras has created it.
     """
 
@@ -39,6 +40,7 @@ class Call:
         self.model = model
         self.arguments = arguments
         self.epochs: Any = None
+        self.all_epochs: list[object] = []
         self.is_silenced = False
         self.callbacks: keras.callbacks.CallbackList = None
         if isinstance(arguments.get("callbacks"), keras.callbacks.CallbackList):
@@ -87,7 +89,8 @@ def _find_call() -> Call | None:
     loop.
     """
     for frame in running_frames(METHODS):
-        frame_locals = frame.f_locals
+        # A copy: since Python 3.13, a write to `f_locals` would change the running method.
+        frame_locals = dict(frame.f_locals)
         if isinstance(frame_locals.get("self"), keras.Model):
             call = Call(frame.f_code.co_name, frame_locals["self"], frame_locals)
             call.epochs = frame_locals.get("epoch_iterator", frame_locals.get("data_handler"))
@@ -107,10 +110,12 @@ def _find_call() -> Call | None:
 
 
 def record_epoch_iterator(epochs: object) -> None:
-    """Records the running call's first epoch iterator; `fit` creates another for validation."""
+    """Records an epoch iterator of the running call; the second of `fit` is for validation."""
     call = _running.get()
-    if call is not None and call.epochs is None:
-        call.epochs = epochs
+    if call is not None:
+        call.all_epochs.append(epochs)
+        if call.epochs is None:
+            call.epochs = epochs
 
 
 def is_trained_on(call: Call | None) -> bool:

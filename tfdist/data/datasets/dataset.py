@@ -19,7 +19,6 @@ from tfdist.data.batches import Padding
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
-from tfdist.data.datasets.iterator_cleanup import destroy_in_background
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
 from tfdist.data.datasets.unseeded import distributed_passes, number_in_order, repeating_draw
@@ -176,7 +175,7 @@ class RankDataset(input_lib.DistributedDataset):
         with tf.device("CPU:0"), distributed_passes():
             iterator = self._create_iterator()
         if tf.executing_eagerly():
-            destroy_in_background(iterator)
+            iterator.close_when_collected()
         return iterator
 
     def _create_iterator(self) -> RankIterator:

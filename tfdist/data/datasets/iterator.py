@@ -16,7 +16,9 @@ from tfdist._compat.calls import current_call, is_running, steps_per_execution
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 from tfdist.data.datasets.eager_reads import dense_reader
+from tfdist.data.datasets.iterator_cleanup import destroy_in_background, destroy_when_collected
 from tfdist.data.dummy_samples import can_copy
+from tfdist.errors import UsageError
 from tfdist.graph.read_order import read_in_order
 
 _Element = TypeVar("_Element")
@@ -34,16 +36,29 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         elements: Elements,
         padding: Padding,
     ) -> None:
-        self._iterator = iterator
-        self._get_next = dense_reader(iterator)
+        self._reader = _Reader(iterator)
         self._strategy = strategy
         self._elements = elements
         self._padding = padding
-        self._ahead: ReadAhead | None = None
         self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
 
     def __iter__(self) -> RankIterator:
         return self
+
+    @property
+    def _iterator(self) -> tf.data.Iterator:
+        return self._reader.iterator
+
+    def close(self) -> None:
+        """Ends the threads of the input pipeline and frees its buffers, without waiting for that.
+
+        The iterator cannot be read afterwards.
+        """
+        destroy_in_background(self._reader.close)
+
+    def close_when_collected(self) -> None:
+        """Has the iterator closed once it is garbage collected, so that no step waits for that."""
+        destroy_when_collected(self, self._reader.close)
 
     def read_ahead(self) -> None:
         """Starts copying each batch to the GPUs during the previous step.
@@ -55,9 +70,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             are_gpus(devices)
             and self._elements in ("shards", "fingerprinted shards")
             and not self._padding
-            and self._ahead is None
+            and self._reader.ahead is None
         ):
-            self._ahead = ReadAhead(
+            self._reader.ahead = ReadAhead(
                 self._iterator,
                 devices,
                 has_fingerprint=self._elements == "fingerprinted shards",
@@ -87,7 +102,8 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         )
 
     def _next_element(self) -> object:
-        return self._ahead() if self._ahead else self._get_next()
+        reader = self._reader
+        return reader.ahead() if reader.ahead else reader.get_next()
 
     def _next_optional(self) -> tf.experimental.Optional:
         runner = self._strategy.extended.runner
@@ -142,7 +158,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
         Datasets that call Python cannot be serialized.
         """
-        pending = self._ahead.settle() if self._ahead else None
+        pending = self._reader.ahead.settle() if self._reader.ahead else None
         state = tf.raw_ops.SerializeIterator(
             resource_handle=self._iterator._iterator_resource, external_state_policy=1
         )
@@ -151,9 +167,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def seek(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
         """Restores a state that `position` returned."""
         state, pending = position
-        if self._ahead:
-            self._ahead.settle()
-            self._ahead.pending = pending
+        if self._reader.ahead:
+            self._reader.ahead.settle()
+            self._reader.ahead.pending = pending
         tf.raw_ops.DeserializeIterator(
             resource_handle=self._iterator._iterator_resource, serialized=state
         )
@@ -226,6 +242,30 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return RankIteratorSpec.of(
             self._iterator._type_spec, self._strategy, self._elements, self._padding
         )
+
+
+class _Reader:
+    """Holds every reference of a `RankIterator` to its tf.data iterator, and can outlive it.
+
+    Attributes:
+        sources: Other objects that must be destroyed together with the iterator.
+    """
+
+    def __init__(self, iterator: tf.data.Iterator) -> None:
+        self.iterator = iterator
+        self.get_next = dense_reader(iterator)
+        self.ahead: ReadAhead | None = None
+        self.sources: tuple[object, ...] = ()
+
+    def close(self) -> None:
+        self.get_next = _read_closed
+        self.ahead = None
+        self.iterator = None
+        self.sources = ()
+
+
+def _read_closed() -> object:
+    raise UsageError("This iterator was closed when the Keras method that created it ended.")
 
 
 class _Optional:

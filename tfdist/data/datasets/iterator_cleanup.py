@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from types import FrameType
 
 _THREAD_NAME = "tfdist-drop-iterator"
@@ -16,14 +17,34 @@ _RERAISE_SIGNAL = signal.SIGIO
 _is_exiting = threading.Event()
 
 
-def destroy_in_background(iterator: object) -> None:
-    """Has a separate thread destroy what an iterator holds, once it is garbage collected.
+def destroy_in_background(destroy: Callable[[], None]) -> None:
+    """Calls a function that drops the last references to an iterator, in a separate thread.
 
     tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
-    recorded, and sleeps on. The thread that drops the iterator, as Keras does after each epoch,
-    would then wait for seconds (TensorFlow 2.22), and all ranks with it.
+    recorded, and sleeps on, for up to as long as the iterator has existed. The thread that drops
+    the iterator, as Keras does after each epoch, would then wait for seconds (TensorFlow 2.22),
+    and all ranks with it.
     """
-    weakref.finalize(iterator, _destroy, iterator.__dict__).atexit = False
+    if _is_exiting.is_set():
+        destroy()
+        return
+    # Starting any other kind of thread takes a lock that interrupted code may hold.
+    thread = threading.Thread(target=destroy, name=_THREAD_NAME, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread once the script has ended
+        destroy()
+    else:
+        thread.join(_WAIT_S)
+
+
+def destroy_when_collected(owner: object, destroy: Callable[[], None]) -> None:
+    """Calls `destroy_in_background` once an object is garbage collected.
+
+    The function must refer neither to that object nor to its `__dict__`. Early releases of
+    Python 3.13 corrupt memory if a `__dict__` is used after its object has been collected.
+    """
+    weakref.finalize(owner, _finalize, destroy).atexit = False
 
 
 def wait_until_destroyed(timeout_s: float) -> None:
@@ -41,15 +62,9 @@ def _wait_at_exit() -> None:
     wait_until_destroyed(_EXIT_TIMEOUT_S)
 
 
-def _destroy(attributes: dict[str, object]) -> None:
-    if _is_exiting.is_set():
-        attributes.clear()
-        return
+def _finalize(destroy: Callable[[], None]) -> None:
     try:
-        # Starting any other kind of thread takes a lock that the interrupted code may hold.
-        thread = threading.Thread(target=attributes.clear, name=_THREAD_NAME, daemon=True)
-        thread.start()
-        thread.join(_WAIT_S)
+        destroy_in_background(destroy)
     except (KeyboardInterrupt, SystemExit) as error:
         _reraise_after_finalizer(error)
 
@@ -69,5 +84,5 @@ def _reraise_after_finalizer(error: BaseException) -> None:
     previous = signal.signal(_RERAISE_SIGNAL, reraise)
     arguments = (threading.get_ident(), _RERAISE_SIGNAL)
     timer = threading.Timer(_RERAISE_DELAY_S, signal.pthread_kill, arguments)
-    timer.daemon = True  # see `_destroy`
+    timer.daemon = True  # see `destroy_in_background`
     timer.start()

@@ -226,9 +226,9 @@ class _SplitIterator(RankIterator):
         padding: Padding,
     ) -> None:
         super().__init__(in_graph, strategy, "fingerprinted shards", padding)
-        self._source = elements
-        # For `destroy_in_background`: `elements` lets go of it in the step that finds its end.
-        self._pipeline = pipeline
+        # Without the second entry, the step that finds the pipeline's end would destroy it.
+        self._reader.sources = (elements, pipeline)
+        self._source: _Elements = weakref.proxy(elements)
 
     def read_ahead(self) -> None:
         has_gpus = are_gpus(self._strategy.extended.worker_devices)

@@ -11,6 +11,7 @@ from tfdist._compat.calls import Call, is_running, METHODS, within
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
+from tfdist.data.datasets.iterator import RankIterator
 from tfdist.integration.fit.callback_hooks import patch_callback_list
 from tfdist.integration.fit.earlier_models import adopt_earlier_layers, check_same_strategy
 from tfdist.integration.fit.failures import explaining_errors, is_raised_on_all_ranks, watching
@@ -83,6 +84,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         try:
             return Fit(call).run(run_keras) if name == "fit" else _run(call, run_keras)
         finally:
+            _close_iterators(call)
             # A custom loop may call the `_on_batch` methods while it reads a dataset.
             if is_ours(strategy) and not is_running() and not name.endswith("_on_batch"):
                 strategy.preflight.after_outermost_call()
@@ -109,6 +111,20 @@ def _run(call: Call, method: Callable[[], object]) -> object:
             if not is_raised_on_all_ranks(error, call.model):
                 announce(error)
             raise
+
+
+def _close_iterators(call: Call) -> None:
+    """Closes the iterators that a Keras method has created.
+
+    After an error or a stop within an epoch, Keras leaves them in a reference cycle. They would
+    keep their threads and buffers until a full garbage collection, or delay the process's exit.
+    """
+    for epochs in call.all_epochs:
+        # Keras 3 may already hold the iterator of the next epoch.
+        for name in ("iterator", "_current_iterator"):
+            iterator = getattr(epochs, name, None)
+            if isinstance(iterator, RankIterator):
+                iterator.close()
 
 
 def _restore_local_generators(call: Call) -> None:
