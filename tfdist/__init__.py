@@ -57,7 +57,10 @@ else:
     def _import(module: str) -> object:
         try:
             return importlib.import_module(f"tfdist.{module}")
-        except (ImportError, AttributeError) as error:
+        except Exception as error:
+            from tfdist._compat.installation import explain_failed_tensorflow
+
+            explain_failed_tensorflow(error)
             explain_failed_import(error)
             raise
 

@@ -79,6 +79,8 @@ def _table(facts: Facts) -> rich.table.Table:
     table.add_row(
         "stack", f"[bold]{name_stack(facts.packages)}[/]: Python {facts.python}, {packages}"
     )
+    if facts.failed_import:
+        return table
     locked = "unlimited" if facts.locked_bytes is None else f"{facts.locked_bytes // 2**10} KiB"
     table.add_row(
         "devices",

@@ -15,6 +15,7 @@ import subprocess
 import time
 from collections.abc import Mapping
 
+from tfdist._compat.installation import diagnose_installed, Diagnosis
 from tfdist.cli.probe import Interface, ProbeResult, read_interfaces, RESULT_PREFIX
 from tfdist.cli.run import find_program, inherited_environ, installed, job_command
 from tfdist.cli.start import Job
@@ -53,6 +54,7 @@ class Facts:
     expects_gpus: bool = False  # whether the driver offers this process a GPU
     locked_bytes: int | None = None  # the limit on locked memory; None if there is none
     has_rdma: bool = False  # whether there is an InfiniBand, RoCE or EFA device
+    failed_import: Diagnosis | None = None  # of TensorFlow; then only the versions are known
 
     def has(self, package: str, *versions: str) -> bool:
         """Returns whether a package is installed, optionally with one of some version prefixes."""
@@ -62,7 +64,11 @@ class Facts:
 
 def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: float) -> Facts:
     """Inspects this machine, and tries each installed launcher."""
-    import tensorflow as tf
+    try:
+        import tensorflow as tf
+    except Exception as error:
+        failure = diagnose_installed(error)
+        return Facts(platform.python_version(), read_packages(), {}, failed_import=failure)
 
     from tfdist.cluster.devices import short_name
     from tfdist.comm.backends.horovod.backend import own_name_resolves

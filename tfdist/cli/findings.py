@@ -23,6 +23,8 @@ class Finding:
 
 def find(facts: Facts) -> list[Finding]:
     """Returns all findings, the most severe first."""
+    if facts.failed_import:
+        return [Finding("failure", *facts.failed_import)]
     findings = [
         *_versions(facts),
         *_backends(facts),

@@ -1,0 +1,70 @@
+"""A TensorFlow that cannot be imported gets its cause and the command that repairs it."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tfdist._compat.installation import diagnose
+
+REQUIRED = ["numpy>=1.26.0", "protobuf<8,>=6.31.1", 'nvidia-nccl-cu12; extra == "and-cuda"']
+GOOD = {"tensorflow": "2.22.1", "numpy": "2.5.5", "protobuf": "7.0.0"}
+REINSTALL = "pip install tensorflow==2.22.1 'numpy<2.6'"
+
+
+@pytest.mark.parametrize(
+    ("versions", "cause", "command"),
+    [
+        (GOOD | {"numpy": "2.6.0"}, "with numpy 2.6.0", "pip install 'numpy<2.6,>=1.26.0'"),
+        (GOOD | {"protobuf": "4.25.9"}, "protobuf 4.25.9", "pip install 'protobuf<8,>=6.31.1'"),
+        (
+            {"tensorflow-cpu": "2.22.1", "protobuf": "7.0.0"},
+            "without numpy",
+            "pip install 'numpy<2.6,>=1.26.0'",
+        ),
+        (
+            GOOD | {"tensorflow-cpu": "2.21.0"},
+            "overwritten",
+            f"pip uninstall -y tensorflow tensorflow-cpu && {REINSTALL}",
+        ),
+        (GOOD, "has what it requires", f"pip uninstall -y tensorflow && {REINSTALL}"),
+        ({"numpy": "2.6.0"}, "not installed", "pip install 'tensorflow==2.22.*' 'numpy<2.6'"),
+    ],
+)
+def test_diagnosis(versions, cause, command):
+    diagnosis = diagnose("OSError: broken", versions, REQUIRED)
+    assert cause in diagnosis.cause
+    assert "OSError: broken" in diagnosis.cause
+    assert diagnosis.command == command
+
+
+def test_numpy_is_not_blamed_for_a_tensorflow_that_may_support_it():
+    versions = GOOD | {"tensorflow": "2.23.0", "numpy": "2.6.0"}
+    assert "numpy" not in diagnose("OSError", versions, REQUIRED).cause
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["-c", "import tfdist; tfdist.distribute()"],
+        ["-c", "import tfdist.cli; tfdist.cli.main()", "check"],
+        ["-c", "import tfdist.cli; tfdist.cli.main()", "check", "--json"],
+    ],
+    ids=["distribute", "check", "json"],
+)
+def test_the_user_is_told_the_repair(arguments, tmp_path):
+    (tmp_path / "tensorflow.py").write_text("raise AttributeError('_tf_api_names')")
+    (tmp_path / "numpy-2.6.0.dist-info").mkdir()
+    (tmp_path / "numpy-2.6.0.dist-info" / "METADATA").write_text("Name: numpy\nVersion: 2.6.0\n")
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    output = result.stdout + result.stderr
+    assert result.returncode == 1
+    assert "cannot be imported with numpy 2.6.0 (AttributeError: _tf_api_names)" in output
+    assert "pip install 'numpy<" in output

@@ -1,0 +1,107 @@
+"""Explains why TensorFlow cannot be imported, and finds the command that repairs it."""
+
+import importlib.metadata
+import shlex
+from collections.abc import Iterable, Mapping
+from traceback import walk_tb
+from typing import NamedTuple
+
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
+from tfdist._compat.versions import is_before, STACKS
+from tfdist.errors import LaunchError
+
+_DISTRIBUTIONS = ("tensorflow", "tensorflow-cpu")
+# TensorFlow sets attributes on functions that are built-ins since this version. It does not declare
+# the limit; setup.cfg does.
+_NUMPY_LIMIT = "2.6"
+_NEWEST_TENSORFLOW = STACKS["current"]["tensorflow"][1]
+
+
+class Diagnosis(NamedTuple):
+    """Why TensorFlow cannot be imported, and the shell command that repairs it."""
+
+    cause: str
+    command: str
+
+
+def explain_failed_tensorflow(error: Exception) -> None:
+    """Raises a `LaunchError` that names cause and repair, if TensorFlow's import has failed."""
+    is_missing = isinstance(error, ModuleNotFoundError) and error.name == "tensorflow"
+    modules = [frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)]
+    if is_missing or "tensorflow" in modules:
+        cause, command = diagnose_installed(error)
+        raise LaunchError(f"{cause} Repair it with: {command}") from error
+
+
+def diagnose_installed(error: Exception) -> Diagnosis:
+    """Diagnoses a failed import of TensorFlow from the packages that this process can see."""
+    versions: dict[str, str] = {}
+    requirements: list[str] = []
+    for distribution in importlib.metadata.distributions():
+        name = canonicalize_name(distribution.name or "")
+        if name not in versions:  # the first on the module path hides the others
+            versions[name] = distribution.version
+            if name in _DISTRIBUTIONS:
+                requirements += distribution.requires or []
+    return diagnose(f"{type(error).__name__}: {error}", versions, requirements)
+
+
+def diagnose(error: str, versions: Mapping[str, str], requirements: Iterable[str]) -> Diagnosis:
+    """Diagnoses a failed import of TensorFlow.
+
+    Args:
+        error: What the import has raised.
+        versions: The version of each installed package, by its canonical name.
+        requirements: Those that the installed TensorFlow declares.
+
+    Example:
+        >>> diagnose("AttributeError", {"tensorflow": "2.22.1", "numpy": "2.6.0"}, []).command
+        "pip install 'numpy<2.6'"
+    """
+    numpy = f"numpy<{_NUMPY_LIMIT}"
+    installed = [name for name in _DISTRIBUTIONS if name in versions]
+    if not installed:
+        cause = f"TensorFlow is not installed ({error})."
+        return Diagnosis(cause, _install(f"tensorflow=={_NEWEST_TENSORFLOW}.*", numpy))
+
+    name = installed[0]
+    version = versions[name]
+    needed = [Requirement(text) for text in requirements]
+    if not is_before(_NEWEST_TENSORFLOW, version):
+        needed.append(Requirement(numpy))
+    unmet = _unmet(needed, versions)
+    if unmet and len(installed) == 1:
+        found = " and ".join(
+            f"with {package} {versions[package]}" if package in versions else f"without {package}"
+            for package in unmet
+        )
+        cause = f"TensorFlow {version} cannot be imported {found} ({error})."
+        return Diagnosis(cause, _install(*unmet.values()))
+
+    if len(installed) > 1:
+        cause = f"tensorflow and tensorflow-cpu have overwritten each other's files ({error})."
+    else:
+        cause = f"TensorFlow {version} has what it requires, but cannot be imported ({error})."
+    uninstall = shlex.join(["pip", "uninstall", "-y", *installed])
+    return Diagnosis(cause, f"{uninstall} && {_install(f'{name}=={version}', numpy)}")
+
+
+def _unmet(requirements: Iterable[Requirement], versions: Mapping[str, str]) -> dict[str, str]:
+    """Returns the whole requirement on each package that is missing or has a wrong version."""
+    allowed: dict[str, SpecifierSet] = {}
+    for requirement in requirements:
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            name = canonicalize_name(requirement.name)
+            allowed[name] = allowed.get(name, SpecifierSet()) & requirement.specifier
+    return {
+        name: f"{name}{specifier}"
+        for name, specifier in allowed.items()
+        if name not in versions or not specifier.contains(versions[name], prereleases=True)
+    }
+
+
+def _install(*requirements: str) -> str:
+    return shlex.join(["pip", "install", *requirements])
