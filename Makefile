@@ -22,23 +22,25 @@ RECORD = --record=results/tests/$(RUN)/$(@:all-%=%)
 
 ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
-STACKS = current horovod oldest pair addons hub next
+STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
 SOAKS = checkpoint elastic equality features gpu input rates stacks sweeps
-SYSTEM_TESTS = install image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
+SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
 TF = 2.19
 KERAS = 3.10
 PAIR = .venv-tf$(TF)-keras$(KERAS)
+VERSION = 3.14
 KIND = checkpoint
 NAME =
 REVISION = HEAD
+UPGRADE = --upgrade
 # $(call choice,VARIABLE,VALUES) is the variable's value, or an error that lists the valid ones.
 choice = $(or $(filter $($(1)),$(2)),$(error Set $(1) to one of: $(2)))
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-core bench-quick horovod clean
+.PHONY: help train test test-all test-gpu test-system soak lint docs bench bench-core bench-quick horovod lock clean
 .PHONY: lint-copies pictures $(ALL_PARTS:%=all-%) $(STACKS:%=test-%) $(GPU_STACKS:%=gpu-%) $(SOAKS:%=soak-%) $(GPU_STACKS:%=soak-gpu-%) $(SYSTEM_TESTS:%=system-%)
 MAKEFLAGS += --no-print-directory
 
@@ -48,7 +50,7 @@ help: ## Show this list
 train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
-test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, or pair with TF=2.19 KERAS=3.10
+test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, python with VERSION=3.14, or pair with TF=2.19 KERAS=3.10
 	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
 test-all: ## Run all tests but the sweeps, resuming after those that passed; PARTS="current gpu hub oldest addons" selects
@@ -57,7 +59,7 @@ test-all: ## Run all tests but the sweeps, resuming after those that passed; PAR
 test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects; STACK=pair TF=2.19 KERAS=3.10 runs the smoke cases on those versions
 	@$(MAKE) gpu-$(call choice,STACK,$(GPU_STACKS))
 
-test-system: ## Run a system test; NAME=install, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
+test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
 soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
@@ -85,13 +87,21 @@ bench-quick: .venv/tested ## Compare speed with a git revision, REVISION=HEAD by
 horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
 	./tools/horovod.sh .venv
 
+lock: .venv/ready ## Lock the newest versions that setup.cfg allows; UPGRADE= changes only what setup.cfg requires
+	.venv/bin/python -m pip install --quiet uv
+	./tools/lock.sh .venv/bin/uv $(UPGRADE)
+
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-tf* .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-loaders .venv-gpu results docs/_build
+	rm -rf .venv .venv-oldest .venv-tf* .venv-py* .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-loaders .venv-gpu results docs/_build
 
 # ---- make test STACK=...
 
 test-current: .venv/dev
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "$(FAST)"
+
+# The same tests on another Python, which is found or fetched.
+test-python: .venv-py$(VERSION)/ready
+	$(ALLOCATOR) .venv-py$(VERSION)/bin/$(PYTEST) -m "$(FAST)"
 
 test-horovod: .venv/tested
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "horovod $(if $(BRIEF),and (smoke or not slow))"
@@ -141,7 +151,10 @@ all-oldest all-addons: all-%: .venv-%/tested
 # ---- make test-system NAME=...; see tests/system/README.md
 
 system-install:
-	./tests/system/install_test.sh $(PYTHON)
+	./tests/system/install_test.sh
+
+system-pythons:
+	./tests/system/pythons_test.sh $(CASES)
 
 system-image: .venv/tested
 	./tests/system/image_test.sh
@@ -252,9 +265,10 @@ pictures: .venv/ready
 
 # ---- Environments
 
+# Each has the versions of a file in locks/, except `pair` and `next`, whose purpose is to try others.
 # What trains, out of wheels. `dev` adds the tools of the tests, and `tested` compiles Horovod.
-.venv/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv $(TENSORFLOW),cli,examples,mpi
+.venv/ready: locks/current.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv $< $(TENSORFLOW),cli,examples,mpi
 
 .venv/dev: .venv/ready
 	.venv/bin/python -m pip install --quiet -e '.[dev]'
@@ -264,15 +278,18 @@ pictures: .venv/ready
 	./tools/horovod.sh .venv
 	touch $@
 
-.venv-addons/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-addons addons,test
+.venv-py$(VERSION)/ready: locks/current.txt setup.cfg tools/environment.sh
+	python=$$(./tools/find_python.sh $(VERSION)) && ./tools/environment.sh "$$python" $(@D) $< tensorflow-cpu,dev
+
+.venv-addons/ready: locks/addons.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-addons $< addons,test
 
 .venv-addons/tested: .venv-addons/ready docker/horovod_wheel.sh
 	./tools/horovod.sh .venv-addons
 	touch $@
 
-.venv-oldest/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-oldest oldest,test
+.venv-oldest/ready: locks/oldest.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-oldest $< oldest,test
 
 .venv-oldest/tested: .venv-oldest/ready docker/horovod_wheel.sh
 	.venv-oldest/bin/python -m pip install --quiet -e '.[grain]'
@@ -280,39 +297,39 @@ pictures: .venv/ready
 	touch $@
 
 $(PAIR)/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) $(PAIR) test 'tensorflow-cpu==$(TF).*' 'keras==$(KERAS).*'
+	./tools/environment.sh $(PYTHON) $(PAIR) none tensorflow-cpu,test 'tensorflow-cpu==$(TF).*' 'keras==$(KERAS).*'
 
 $(PAIR)-gpu/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) $(PAIR)-gpu test,$(CUDA) 'tensorflow==$(TF).*' 'keras==$(KERAS).*'
+	./tools/environment.sh $(PYTHON) $(PAIR)-gpu none test,$(CUDA) 'tensorflow==$(TF).*' 'keras==$(KERAS).*'
 
 .venv-next/tested: setup.cfg docker/horovod_wheel.sh tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-next tensorflow-cpu,test
+	./tools/environment.sh $(PYTHON) .venv-next none tensorflow-cpu,test
 	./tools/horovod.sh .venv-next
 	touch $@
 
 # KerasHub needs an older Keras, and `tensorflow` in place of `tensorflow-cpu`.
-.venv-hub/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-hub hub,test,$(CUDA)
+.venv-hub/ready: locks/hub.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-hub $< hub,test,$(CUDA)
 
-.venv-gpu/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-gpu test,$(CUDA)
+.venv-gpu/ready: locks/current.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-gpu $< test,$(CUDA)
 
 .venv-gpu/tested: .venv-gpu/ready docker/horovod_wheel.sh tools/horovod_nccl.sh
 	./tools/horovod_nccl.sh .venv-gpu
 	touch $@
 
 # PyTorch brings gigabytes of CUDA libraries, so its data loaders are tested apart.
-.venv-torch/tested: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-torch tensorflow-cpu,test
+.venv-torch/tested: locks/torch.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-torch $< tensorflow-cpu,test
 	.venv-torch/bin/python -m pip install --quiet --no-compile 'torch>=2.6'
 	touch $@
 
-.venv-loaders/tested: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-loaders tensorflow-cpu,test,grain datasets tensorflow-datasets importlib_resources
+.venv-loaders/tested: locks/loaders.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-loaders $< tensorflow-cpu,test,grain datasets tensorflow-datasets importlib_resources
 	touch $@
 
 # PyTorch and JAX, which benchmarks compare with.
-.venv-peers/ready: setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv-peers peers
+.venv-peers/ready: locks/peers.txt setup.cfg tools/environment.sh
+	./tools/environment.sh $(PYTHON) .venv-peers $< peers
 
 include tools/aliases.mk

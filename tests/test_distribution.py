@@ -1,6 +1,5 @@
 """What is uploaded: the source holds all that tests need, and the wheel works alone."""
 
-import configparser
 import os
 import pathlib
 import shutil
@@ -61,19 +60,6 @@ def built(tmp_path_factory):
     return folder
 
 
-@pytest.mark.essential
-def test_every_package_is_installed():
-    # An editable install also finds the packages that a wheel would leave out.
-    config = configparser.ConfigParser(interpolation=None)
-    config.read(ROOT / "setup.cfg")
-    packages = {
-        ".".join([name, *path.parent.relative_to(ROOT / folder).parts])
-        for name, folder in [("tfdist", "tfdist"), ("tfdist.callbacks", "callbacks")]
-        for path in (ROOT / folder).rglob("*.py")
-    }
-    assert set(config["options"]["packages"].split()) == packages
-
-
 @pytest.mark.slow
 def test_the_source_holds_what_tests_need(built):
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
@@ -90,11 +76,12 @@ def test_the_source_holds_what_tests_need(built):
         "setup.cfg",
         "README.md",
         "callbacks/__init__.py",
+        "locks/current.txt",
         "tools/environment.sh",
     } <= names
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_the_wheel_holds_the_packages_and_no_more(built):
     with zipfile.ZipFile(next(built.glob("*.whl"))) as archive:
         names = archive.namelist()

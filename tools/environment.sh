@@ -1,15 +1,18 @@
 #!/usr/bin/env bash
 # Makes a virtual environment with tfdist, installed from this folder, out of wheels: nothing is compiled.
 #
-#   tools/environment.sh PYTHON FOLDER EXTRAS [REQUIREMENT...]
+#   tools/environment.sh PYTHON FOLDER LOCK EXTRAS [REQUIREMENT...]
+#
+# LOCK is a file of locks/, or "none". It also binds whatever pip installs into the environment later.
 set -euo pipefail
-python=$1 folder=$2 extras=$3
-shift 3
+python=$1 folder=$2 lock=$3 extras=$4
+shift 4
 
 case "$extras $*" in
     *addons*) oldest=10 newest=11 ;;
     *oldest* | *==2.1[89].*) oldest=10 newest=12 ;;
-    *) oldest=11 newest=13 ;;  # Keras 3.13 needs 3.11
+    *hub* | *peers*) oldest=11 newest=13 ;;
+    *) oldest=10 newest=14 ;;
 esac
 "$python" - "$oldest" "$newest" <<'CHECK'
 import sys
@@ -35,11 +38,17 @@ make_without_ensurepip() {
 if [ ! -x "$folder/bin/pip" ]; then
     if "$python" -c 'import ensurepip' 2> /dev/null; then "$python" -m venv "$folder"; else make_without_ensurepip; fi
 fi
+rm -f "$folder/pip.conf"
+if [ "$lock" != none ]; then
+    # pip splits a setting at spaces, so the path is given as a URL.
+    url=$("$python" -c 'import pathlib, sys; print(pathlib.Path(sys.argv[1]).resolve().as_uri())' "$lock")
+    printf '[install]\nconstraint = %s\nbuild-constraint = %s\n' "$url" "$url" > "$folder/pip.conf"
+fi
 # pip would compile every module of TensorFlow, of which few are imported. Python caches those itself, unless it is told not to.
 [ -n "${PYTHONDONTWRITEBYTECODE:-}" ] || export PIP_COMPILE=0
 pip=("$folder/bin/python" -m pip --disable-pip-version-check)
 "${pip[@]}" install --quiet --upgrade pip 'setuptools>=77' wheel
-"${pip[@]}" install --quiet -e ".[$extras]" "$@"
+PYTHONWARNINGS='ignore:Editable installation' "${pip[@]}" install --quiet -e ".[$extras]" "$@"
 
 # For the tests of TF_USE_LEGACY_KERAS=1. tf_keras has TensorFlow's minor version, and is no extra because it requires the package
 # `tensorflow`, which would overwrite `tensorflow-cpu`. A new TensorFlow may have none yet; on a supported one, the tests then fail.

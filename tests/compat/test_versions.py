@@ -53,7 +53,8 @@ def test_what_is_installed_is_what_is_tested():
 def test_extras_accept_the_oldest_supported_versions(extra):
     setup = configparser.ConfigParser()
     setup.read_string(SETUP)
-    requirements = setup["options.extras_require"][extra].split()
+    *requirements, numpy = setup["options.extras_require"][extra].split()
+    assert numpy == "numpy<2.6"
     for requirement, (oldest, _) in zip(requirements, STACKS["current"].values(), strict=True):
         assert f">={oldest},<" in requirement
     # `tfdist check` recommends `gpu` when TensorFlow finds no GPU, as the wheel of 2.21 does.

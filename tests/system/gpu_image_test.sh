@@ -6,7 +6,8 @@
 # About 10 minutes and 20 GB. Says why and skips where it cannot be done. Its CUDA is a stand-in (tests/system/cuda_base.Dockerfile).
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-base=$(tests/system/debian_base.sh) || { [ $? = 3 ] && exit 0 || exit 1; }
+# Unlike the CPU image's Debian, this one has a Python after 3.11, as the real base has.
+base=$(tests/system/debian_base.sh trixie) || { [ $? = 3 ] && exit 0 || exit 1; }
 
 build() { buildah build --isolation chroot --format docker --layers --force-rm "$@"; }
 # TensorFlow without the CUDA libraries, which only a GPU would load.
