@@ -19,7 +19,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11" # the only version that every stack supports
-      - name: Free disk space for five TensorFlow environments
+          python-version: |
+            3.10
+            3.13.0
+            3.14
+            3.11
+      - name: Free disk space for six TensorFlow environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: .ci/run

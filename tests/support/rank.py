@@ -23,6 +23,8 @@ ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
     (r"__array__ implementation doesn't accept a copy keyword", DeprecationWarning),
     (r"\s*TensorFlow Addons .TFA. has ended development", UserWarning),
     (r"non-integer arguments to randrange", DeprecationWarning),  # Keras 2 and Python
+    # AutoGraph and Python 3.13 or later.
+    (r"\w+\.__init__ got an unexpected keyword argument '___pyct_anno'", DeprecationWarning),
 )
 # Keras before 3.16 also warns at the regular end of data of unknown length. The supervisor, which
 # sees no packages, finds no Keras.

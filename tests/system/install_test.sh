@@ -1,38 +1,40 @@
 #!/usr/bin/env bash
-# Installs the last commit outside the checkout, from a wheel and from a git URL, each in a new environment, and trains on two ranks,
-# with `distribute()` and with a Horovod script.
+# What a new user sees: installs the last commit outside the checkout by the README's command, without the lock files, and trains on two
+# ranks, with `distribute()` and with a Horovod script.
 #
-#   tests/system/install_test.sh [PYTHON]
+#   tests/system/install_test.sh [INSTALLER:SOURCE:PYTHON...]
+#
+# INSTALLER is pip or uv, SOURCE is wheel or git, and PYTHON a version for tools/find_python.sh.
 set -euo pipefail
-python=${1:-python3} repository=$(cd "$(dirname "$0")/../.." && pwd) work=$(mktemp -d)
+repository=$(cd "$(dirname "$0")/../.." && pwd) work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+# The oldest Python and the newest, and 3.13.0, which is the least forgiving of code that relies on the interpreter's internals.
+[ $# -gt 0 ] || set -- pip:wheel:3.10 pip:wheel:3.14 uv:git:3.13.0
+extras=$(sed -nE "s/^ +pip install '\.(\[[^]]*\])'.*/\1/p" "$repository/README.md" | head -n 1)
+git_url=git+file://localhost$repository  # older versions of pip require a host
+cp "$repository"/tests/system/{horovod,distribute}_script.py "$work"
 cd "$work"
-cp "$repository/tests/system/horovod_script.py" .
-cat > train.py <<'SCRIPT'
-import sys
 
-import keras
-import numpy as np
-import tfdist
-
-strategy = tfdist.distribute()
-x = np.random.default_rng(0).normal(size=(512, 4)).astype("float32")
-model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-model.compile(keras.optimizers.SGD(0.1), "mse")
-history = model.fit(x, x.sum(1), epochs=4, verbose=0, callbacks=[tfdist.callbacks.CheckpointAndResume(f"{sys.prefix}/run")])
-assert tfdist.__file__.startswith(sys.prefix) and strategy.size == 2 and history.history["loss"][-1] < 1e-3
-print(f"tfdist {tfdist.__version__} trained on {strategy.size} ranks")
-SCRIPT
-
-for source in wheel git; do
-    "$python" -m venv "$source"
-    url=git+file://localhost$repository  # older versions of pip require a host
-    if [ "$source" = wheel ]; then
-        wheel/bin/pip wheel --quiet --no-deps "$url"
-        url=file://$(echo "$work"/tfdist-*.whl)
-    fi
-    "$source/bin/pip" install --quiet "tfdist[tensorflow-cpu,cli,mpi] @ $url"
-    PATH=$work/$source/bin:$PATH tfdist run -np 2 train.py
-    PATH=$work/$source/bin:$PATH tfdist run -np 2 horovod_script.py
-    echo "install-test passed: $source"
+for case in "$@"; do
+    IFS=: read -r installer source version <<< "$case"
+    python=$("$repository/tools/find_python.sh" "$version")
+    "$python" -m venv environment
+    (
+        source environment/bin/activate
+        url=$git_url
+        if [ "$source" = wheel ]; then
+            compgen -G 'tfdist-*.whl' > /dev/null || pip wheel --quiet --no-deps "$git_url"
+            url=file://$(echo "$work"/tfdist-*.whl)
+        fi
+        if [ "$installer" = uv ]; then
+            pip install --quiet uv
+            uv pip install --quiet "tfdist$extras @ $url"
+        else
+            pip install --quiet "tfdist$extras @ $url"
+        fi
+        timeout 600 tfdist run -np 2 distribute_script.py
+        timeout 600 tfdist run -np 2 horovod_script.py
+        echo "install-test passed: $installer, $source, $(python --version)"
+    )
+    rm -rf environment
 done
