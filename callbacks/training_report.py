@@ -23,7 +23,7 @@ from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.comm.step_clock import StepClock
-from tfdist.errors import MissingPackageError
+from tfdist.errors import InvalidArgumentError, MissingPackageError
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.integration.optimizers.loss_scale import scale_of
@@ -77,6 +77,8 @@ class TrainingReport(keras.callbacks.Callback):
             replaced.
         port: Where rank 0 serves the latest values to Prometheus during `fit`:
             `http://HOST:PORT/metrics`. Defaults to `None`.
+        host: The address on which `port` listens. The server authenticates nobody, so the default
+            is `"127.0.0.1"`; `"0.0.0.0"` admits other machines.
 
     Attributes:
         is_on_all_ranks: Whether each of several ranks has this callback; set when `fit` starts.
@@ -100,8 +102,12 @@ class TrainingReport(keras.callbacks.Callback):
 
     is_replicated = True  # a joining worker receives its scalar attributes
 
-    def __init__(self, directory: str | os.PathLike[str], port: int | None = None) -> None:
+    def __init__(
+        self, directory: str | os.PathLike[str], port: int | None = None, *, host: str = "127.0.0.1"
+    ) -> None:
         super().__init__()
+        if not (isinstance(host, str) and host):  # the server would listen on all interfaces
+            raise InvalidArgumentError('`host` must be an address, such as "0.0.0.0".', host=host)
         patch_model_methods()
         if importlib.util.find_spec("matplotlib") is None:
             raise MissingPackageError(
@@ -109,6 +115,7 @@ class TrainingReport(keras.callbacks.Callback):
             )
         self.directory = local_folder(directory)
         self.port = port
+        self.host = host
         self._rows: list[dict[str, float]] = []
         self._of_ranks: list[dict[str, float]] = []
         self._writers: dict[str, tf.summary.SummaryWriter] = {}
@@ -227,7 +234,7 @@ class TrainingReport(keras.callbacks.Callback):
 
     def _open_endpoint(self) -> Endpoint | None:
         if self._endpoint is None and self.port is not None:
-            self._endpoint = Endpoint(self.port)
+            self._endpoint = Endpoint(self.host, self.port)
         return self._endpoint
 
     def _counter_values(self) -> dict[str, float]:

@@ -5,6 +5,7 @@ import math
 import os
 import pathlib
 import re
+import socket
 import time
 import urllib.request
 
@@ -13,13 +14,15 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import LearningRateWarmup, TrainingReport
-from tfdist.callbacks._parts.report_writers import panels_of
+from tfdist.callbacks._parts.report_writers import Endpoint, panels_of
 from tfdist.callbacks.training_report import input_advice
 from tfdist.comm.backends.tcp.ports import free_ports
+from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
 from tfdist.optimizers import GradientAccumulation
 
@@ -158,6 +161,67 @@ def test_prometheus_is_served_while_training(tmp_path):
     assert float(metrics["rows_per_second"]) == pytest.approx(12 / float(metrics["step_seconds"]))
     with pytest.raises(OSError):
         urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "address"), [({}, "127.0.0.1"), ({"host": "127.0.0.2"}, "127.0.0.2")]
+)
+def test_prometheus_listens_on_loopback_or_the_named_address(tmp_path, arguments, address):
+    (port,) = free_ports(1)
+    reached = []
+
+    def connect(logs):
+        for each in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
+            with socket.socket() as client:
+                if not client.connect_ex((each, port)):
+                    reached.append(each)
+
+    model = mlp()
+    model.compile("sgd", "mse")
+    report = TrainingReport(tmp_path, port, **arguments)
+    connecting = keras.callbacks.LambdaCallback(on_train_begin=connect)
+    model.fit(*some_data(samples=12), epochs=0, verbose=0, callbacks=[report, connecting])
+    assert reached == [address]
+
+
+def test_a_host_that_is_no_address_of_this_machine_is_refused(tmp_path):
+    for host in (None, ""):
+        with refused(InvalidArgumentError, host=host):
+            TrainingReport(tmp_path, 9464, host=host)
+    with refused(InvalidArgumentError, host="192.0.2.1"):
+        Endpoint("192.0.2.1", *free_ports(1))
+
+
+def served_series(writes):
+    (port,) = free_ports(1)
+    endpoint = Endpoint("127.0.0.1", port)
+    try:
+        for name, rank, value in writes:
+            endpoint.write({name: value}, rank)
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+            lines = response.read().decode().splitlines()
+    finally:
+        endpoint.close()
+    pairs = [line.rpartition(" ") for line in lines if not line.startswith("#")]
+    return {series: float(value) for series, _, value in pairs}
+
+
+def test_different_metrics_are_different_series_in_any_order():
+    expected = {
+        "tfdist_top_1": ("top_1", "", 1),
+        'tfdist_top_1{name="top-1"}': ("top-1", "", 2),
+        'tfdist___{name="精度"}': ("精度", "", 3),
+        'tfdist___{name="损失"}': ("损失", "", 4),
+        "tfdist_step_seconds": ("step_s", "", 5),
+        'tfdist_step_seconds{name="step_seconds"}': ("step_seconds", "", 6),
+        'tfdist_rank_step_seconds{rank="1"}': ("step_s", "1", 7),
+        "tfdist_rank_step_seconds": ("rank_step_s", "", 8),
+        'tfdist_a__{name="a\\"\\n"}': ('a"\n', "", 9),
+    }
+    for series in (list(expected), list(expected)[::-1], list(expected)[1::2]):
+        assert served_series(expected[each] for each in series) == {
+            each: expected[each][2] for each in series
+        }
 
 
 def test_panels():
