@@ -32,7 +32,7 @@ def as_1_0_0_wrote(array):
     np.savez(
         buffer, v0=array, __about__=np.frombuffer(json.dumps({"format": 3}).encode(), np.uint8)
     )
-    return unpack(buffer.getvalue())["v0"]
+    return unpack(buffer.getvalue(), {})["v0"]
 
 
 @pytest.mark.parametrize("dtype", [*DTYPES, "int4"])

@@ -136,7 +136,9 @@ def test_a_failing_temporary_folder_only_costs_a_download(function, effect, save
 
 @pytest.mark.slow
 def test_a_failed_download_of_an_old_format_raises_on_all_ranks(tmp_path, monkeypatch):
-    (tmp_path / "epoch-000001.tfdist").write_bytes(pack({"format": 3}, {"v0": LARGE}))
+    (tmp_path / "epoch-000001.tfdist").write_bytes(
+        pack(at_epoch(1) | {"format": 3, "ranks": 1}, {"v0": LARGE})
+    )
     original = Folder._read
 
     def read_only_the_tail(storage, name, start, stop):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
-import json
 import logging
 import os
 import shutil
@@ -25,9 +24,11 @@ from tfdist.state.checkpoint_file import (
     Block,
     File,
     file_name,
+    MAX_ABOUT_BYTES,
     read_npy,
     reporting_damage,
 )
+from tfdist.state.checkpoint_header import parse_header
 from tfdist.state.storage import Storage
 from tfdist.state.transfers import map_concurrently
 
@@ -75,7 +76,7 @@ class Archives:
             self._indices = {File(0): _index_of(archive)}
             self.checksum = archive.getinfo(ABOUT_MEMBER).CRC
             if about is None:
-                about = json.loads(read_npy(archive.read(ABOUT_MEMBER)).tobytes())
+                about = parse_header(read_npy(archive, ABOUT_MEMBER, MAX_ABOUT_BYTES).tobytes())
         self.about: About = about
 
     def verify(self, blocks: Sequence[Block]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
+import math
 import re
 import zipfile
 from collections.abc import Iterable, Iterator
@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tfdist.errors import CheckpointError
+from tfdist.limits import excerpt
 from tfdist.state.position import TrainingPosition
 
 FORMAT = 5
@@ -27,6 +28,7 @@ where each array is.
 """
 # Earlier formats use the same name, so their readers can report that a file is too new.
 ABOUT_MEMBER = "__about__.npy"
+MAX_ABOUT_BYTES = 2**30  # 2,048 ranks with 2,000 shards each need about 100 MB
 _NPY_PREFIX_BYTES = 10  # the magic string, the version and the length of the header
 _STEM = r"epoch-(\d{6,})(?:-step-(\d{8,}))?"
 _SHARD = r"[0-9a-f-]+\.\d+(?:\.frozen)?\.shard"
@@ -159,6 +161,12 @@ def write_archive(
         if about:
             buffer = io.BytesIO()
             np.save(buffer, np.frombuffer(about.encode(), np.uint8))
+            if buffer.tell() > MAX_ABOUT_BYTES:  # it could not be read
+                raise CheckpointError(
+                    "The checkpoint's metadata is too large: keep less in the state of callbacks.",
+                    size=buffer.tell(),
+                    limit=MAX_ABOUT_BYTES,
+                )
             archive.writestr(zipfile.ZipInfo(ABOUT_MEMBER), buffer.getvalue())
 
 
@@ -171,23 +179,45 @@ def reporting_damage() -> Iterator[None]:
         raise
     except Exception as error:  # zipfile raises many kinds, depending on the field that is wrong
         raise CheckpointError(
-            "The checkpoint is truncated or corrupt.", cause=str(error)
+            "The checkpoint is truncated or corrupt.", cause=excerpt(str(error))
         ) from error
 
 
-def unpack(data: bytes) -> dict[str, np.ndarray]:
+def unpack(data: bytes, about: About) -> dict[str, np.ndarray]:
     """Returns the arrays of a file of format 2 or 3, which is a NumPy archive."""
     with reporting_damage(), zipfile.ZipFile(io.BytesIO(data)) as file:
-        arrays = {name.removesuffix(".npy"): read_npy(file.read(name)) for name in file.namelist()}
-        about = json.loads(arrays.pop("__about__").tobytes())
-    return arrays | {
-        name: arrays[name].view(dtype) for name, dtype in about.get("dtypes", {}).items()
-    }
+        # Members that overlap could take far more memory than the file.
+        if sum(entry.compress_size for entry in file.infolist()) > len(data):
+            raise zipfile.BadZipFile("Its members are larger than the file")
+        arrays = {
+            name.removesuffix(".npy"): read_npy(file, name, len(data))
+            for name in dict.fromkeys(file.namelist())
+            if name != ABOUT_MEMBER
+        }
+        return arrays | {
+            name: arrays[name].view(dtype) for name, dtype in about.get("dtypes", {}).items()
+        }
 
 
-def read_npy(data: bytes) -> np.ndarray:
-    """Returns the array in the bytes of a .npy file."""
+def read_npy(archive: zipfile.ZipFile, member: str, max_bytes: int) -> np.ndarray:
+    """Returns the array in a member of an archive, and allocates no more than is stored."""
+    entry = archive.getinfo(member)
+    if max(entry.file_size, entry.compress_size) > max_bytes:
+        raise CheckpointError(
+            "A part of the checkpoint is too large.", member=excerpt(member), limit=max_bytes
+        )
+    if entry.compress_type != zipfile.ZIP_STORED:
+        raise zipfile.BadZipFile(f"{member} is compressed")
+    data = archive.read(entry)
     # Files up to 1.0.0 describe float8_e5m2 by a type code that NumPy writes, but does not read.
     if data.startswith(b"{'descr': '<f1'", _NPY_PREFIX_BYTES):
         data = data.replace(b"<f1", b"|V1", 1)
-    return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
+
+    file = io.BytesIO(data)
+    if np.lib.format.read_magic(file) != (1, 0):  # later versions are for very wide records
+        raise zipfile.BadZipFile(f"{member} has an unknown version")
+    shape, _, dtype = np.lib.format.read_array_header_1_0(file)
+    if math.prod(shape) * max(1, dtype.itemsize) != len(data) - file.tell():
+        raise zipfile.BadZipFile(f"The shape of {member} does not fit its size")
+    file.seek(0)
+    return np.lib.format.read_array(file, allow_pickle=False)

@@ -48,6 +48,14 @@ def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | 
             directory=str(directory),
             format=about.get("format"),
         )
+    needed = {"random", "metrics"} if about["place"]["step"] else {"random"}
+    if missing := sorted(needed - checkpoint.shapes.keys()):
+        raise CheckpointError(
+            "The newest checkpoint lacks a part of the training state: remove it, or use another "
+            "directory.",
+            directory=str(directory),
+            missing=missing,
+        )
     if not model.trainable_variables:
         raise CheckpointError(
             "The model has no weights to restore yet: call it, or its parts, on a batch before "

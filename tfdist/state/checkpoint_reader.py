@@ -32,6 +32,7 @@ from tfdist.state.checkpoint_file import (
     split_shard,
     unpack,
 )
+from tfdist.state.checkpoint_header import check_file_sizes
 from tfdist.state.checkpoint_writer import all_gather_json
 from tfdist.state.storage import Storage, StorageError
 
@@ -273,10 +274,11 @@ def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGrou
     about, checksum, num_ranks = _from_chief(
         group, lambda: (chief_archives().about, chief_archives().checksum, group.size)
     )
-    if about.get("format") not in READABLE_FORMATS:
+    if about["format"] not in READABLE_FORMATS:
         return Checkpoint(about, {})
     if about["format"] < FORMAT_WITHOUT_FROZEN_FILES:
-        return Checkpoint(about, unpack(_broadcast_file(storage, name, sizes[name], group)))
+        return Checkpoint(about, unpack(_broadcast_file(storage, name, sizes[name], group), about))
+    _from_chief(group, lambda: check_file_sizes(about, name, sizes))
 
     def verify_own_blocks() -> Archives | None:
         if not {name, *_shard_files(about)} <= storage.names():

@@ -60,7 +60,7 @@ def on_threads(size, function):
 
 
 def at_epoch(epoch):
-    return {"place": TrainingPosition(epoch, 0, 0, 0)._asdict()}
+    return {"place": TrainingPosition(epoch, 0, 0, 0)._asdict(), "model": [], "callbacks": []}
 
 
 def checksums_of(state, frozen):
