@@ -24,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic equality features gpu input rates stacks sweeps
+SOAKS = checkpoint elastic epochs equality features gpu input rates stacks sweeps
 SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -62,7 +62,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long test; KIND=checkpoint (default), elastic, equality, features, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
+soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, features, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -212,6 +212,11 @@ soak-checkpoint: .venv/tested
 soak-elastic: .venv/tested
 	.venv/bin/python tests/elastic/soak.py --events 60 --seed $$(date +%Y%m%d)
 	.venv/bin/python tests/elastic/soak.py --events 20 --seed $$(date +%Y%m%d) --engine horovod
+
+# Train 5,000 short epochs with validation on Python 3.13.0, which is the least forgiving of how iterators end.
+soak-epochs:
+	@$(MAKE) .venv-py3.13.0/ready VERSION=3.13.0
+	.venv-py3.13.0/bin/python -m pytest -q tests/data/long_epochs.py
 
 # Train 300 random programs on three layouts, and compare them with one process; about 20 minutes.
 soak-equality: .venv/tested
