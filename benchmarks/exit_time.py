@@ -44,8 +44,9 @@ def main() -> None:
             "tfdist": ([*launch, __file__, "--script", "tfdist"], {}),
         }
         if options.revision:
-            quick.export(pathlib.Path(folder), options.revision)
-            sides[options.revision] = (sides["tfdist"][0], {"PYTHONPATH": folder})
+            tree = pathlib.Path(folder, "baseline")
+            quick.export(tree, options.revision)
+            sides[options.revision] = (sides["tfdist"][0], {"PYTHONPATH": str(tree)})
         times_s: dict[str, list[float]] = {side: [] for side in sides}
         for _ in range(options.rounds):
             for side, (command, variables) in sides.items():
