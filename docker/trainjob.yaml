@@ -48,8 +48,6 @@ spec:
                       env:
                         # Without it, whoever reaches the master first can impersonate a rank: see SECURITY.md.
                         - {name: TFDIST_KEY, valueFrom: {secretKeyRef: {name: tfdist, key: key, optional: true}}}
-                        # `tfdist run` waits for pods that are still pulling the image, and never starts without them.
-                        - {name: TFDIST_INDEPENDENT, value: "0"}
                       volumeMounts:
                         - {name: shared-memory, mountPath: /dev/shm}
                         - {name: checkpoints, mountPath: /checkpoints}

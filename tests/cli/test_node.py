@@ -93,10 +93,8 @@ def test_a_node_names_the_switch_before_it_waits():
 
 @pytest.mark.parametrize("platform", PLATFORMS)
 @pytest.mark.parametrize("option", ["--launcher=mpirun", "--launcher=horovodrun", "--min-np=1"])
-def test_only_the_head_node_runs_what_cannot_make_one_job(platform, option):
-    head, other = (platform(LOOPBACK_HOSTS, rank, 23456) for rank in range(2))
-    assert planned(head, "-np", "2", option) == planned({}, "-np", "2", option)
-    for environ in (other, head | {INDEPENDENT: "0"}):
+def test_no_node_runs_what_cannot_make_one_job(platform, option):
+    for environ in (platform(LOOPBACK_HOSTS, rank, 23456) for rank in range(2)):
         argv = ["run", "--dry-run", "-np", "2", option, "train.py"]
         assert CliRunner(env=environ).invoke(app, argv).exit_code == 2
 
@@ -116,24 +114,17 @@ def run_alone(environ, *options):
         return CliRunner(env=environ).invoke(app, ["run", *options, "-c", "pass"]), start
 
 
-@pytest.mark.parametrize("platform", PLATFORMS)
-def test_the_head_node_alone_starts_what_it_would_without_a_platform(platform):
-    result, start = run_alone(platform(LOOPBACK_HOSTS, 0, 23456), "-np", "2")
-    _, expected = run_alone({}, "-np", "2")
-    assert "only the first node" in result.output
-    assert start.call_args.args[0] == expected.call_args.args[0]
-
-
-@pytest.mark.parametrize("launcher", ["auto", "none"])
-def test_a_single_process_on_the_head_node_does_not_wait_again(launcher):
-    _, start = run_alone(generic(LOOPBACK_HOSTS, 0, 23456), "--launcher", launcher)
-    _, environ = start.call_args.args
-    assert read_launch(environ) is None
-
-
-@pytest.mark.parametrize("environ", [NODE, NODE | {"RANK": "0", INDEPENDENT: "0"}])
-def test_other_nodes_and_a_head_that_requires_them_never_run_alone(environ):
-    result, start = run_alone(environ, "-np", "2")
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize(
+    ("platform", "options"),
+    [
+        *((platform, ("-np", "2")) for platform in PLATFORMS),
+        (generic, ()),
+        (generic, ("--launcher", "none")),
+    ],
+)
+def test_a_node_whose_peers_are_late_fails(platform, options, rank):
+    result, start = run_alone(platform(LOOPBACK_HOSTS, rank, 23456), *options)
     assert result.exit_code == 1
     assert "LaunchError" in result.output
     start.assert_not_called()

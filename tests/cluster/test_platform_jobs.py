@@ -19,7 +19,7 @@ from tests.support.harness import launch_environ
 from tests.support.netlab import Lab, why_not
 from tests.support.references import plain_reference
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.cluster.launch import COLLECTIVES, KEY, START_TIMEOUT
+from tfdist.cluster.launch import COLLECTIVES, KEY
 from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.comm.backends.tcp.ports import free_ports
 
@@ -234,14 +234,6 @@ def test_the_child_of_a_rank_trains_alone(tmp_path):
 def test_a_function_runs_on_one_node(tmp_path):
     environs = on_loopback(variables.trainjob, {})
     run_nodes(tmp_path, RUN_FUNCTION, [node_command(1)], environs[1:])
-
-
-@pytest.mark.slow
-def test_a_job_on_the_head_node_alone(tmp_path):
-    environs = on_loopback(variables.trainjob, {START_TIMEOUT: "0.1"})
-    run_nodes(tmp_path, RECORD_LAUNCH, [node_command(2)], environs[:1])
-    launches = sorted(path.read_text().split()[0] for path in tmp_path.glob("*.launch"))
-    assert launches == ["0/2", "1/2"]
 
 
 @pytest.mark.slow

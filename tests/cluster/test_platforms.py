@@ -121,7 +121,7 @@ def test_a_wrong_value_is_named(platform, name, value, error):
         {"RANK": "8"},
         {"LOCAL_RANK": "0", "MASTER_ADDR": "localhost"},
         {"SKYPILOT_NUM_NODES": "2", "SKYPILOT_SETUP_NODE_RANK": "1"},
-        TORCHRUN | {"RANK": "0", "WORLD_SIZE": "1", "PET_NNODES": "1:4"},
+        TORCHRUN | {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1", "PET_NNODES": "1:4"},
     ],
 )
 def test_variables_that_describe_no_other_process(environ):

@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.cli.run import run
 from tfdist.cli.hosts import read_hostfile
-from tfdist.cluster.launch import read_launch
 
 
 @pytest.mark.parametrize(
@@ -34,8 +33,3 @@ def test_options_may_repeat_the_host_file(tmp_path):
     options = ("--json", "--launcher", "tensorflow", "--hostfile", str(path))
     assert "a:2,b:1" in json.loads(run(*options, "-H", "a,b", "x.py").output)["command"]
     assert run(*options, "-H", "a:3,b", "x.py").exit_code == 2
-
-
-def test_a_first_worker_without_a_cluster_trains_alone(caplog):
-    assert read_launch({"TF_CONFIG": '{"task": {"type": "worker", "index": 0}}'}) is None
-    assert "trains alone" in caplog.text

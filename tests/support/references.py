@@ -103,7 +103,7 @@ def alone() -> Iterator[None]:
     launch = {
         name: os.environ.pop(name)
         for name in list(os.environ)
-        if name.startswith(("OMPI_COMM_", "HOROVOD_RANK", "TF_CONFIG"))
+        if name.startswith(("OMPI_COMM_", "PMIX_RANK", "HOROVOD_RANK", "HOROVOD_SIZE", "TF_CONFIG"))
     }
     try:
         yield

@@ -2,14 +2,10 @@
 
 The commands of all nodes exchange addresses, and each then starts its own ranks with a TF_CONFIG
 that lists all. A job that is not such a node is kept apart from the one around it.
-
-No variable says whether the other nodes run the command too, so the head node runs it alone if none
-of them connects. They never do so themselves, which rules out a separate model on each node.
 """
 
 import dataclasses
 import json
-import math
 import os
 import sys
 from collections.abc import Mapping
@@ -23,14 +19,11 @@ from tfdist.cluster.launch import (
     OVERRIDE_TF_CONFIG,
     read_launch,
     SAVES,
-    START_TIMEOUT,
     start_timeout_s,
 )
 from tfdist.cluster.platforms import INDEPENDENT, is_independent, TORCHRUN_ID
-from tfdist.comm.backends.tcp.rendezvous import find_peers, NoPeersError, Peers
+from tfdist.comm.backends.tcp.rendezvous import find_peers, Peers
 from tfdist.errors import InvalidArgumentError, TfdistError
-
-_FIRST_NODE_S = 120.0  # how long the head node waits for a sign that it is not alone
 
 
 def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
@@ -54,49 +47,33 @@ def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
 
 def resolve_node(
     job: Job, launcher: str, node: Launch, *, dry_run: bool
-) -> tuple[Job, dict[str, str]] | None:
-    """Joins the job around this command; returns None if the head node runs it alone instead.
+) -> tuple[Job, dict[str, str]]:
+    """Joins the job around this command, and exits with an error if a node does not arrive.
 
-    Otherwise it returns this node's part, and variables for its launcher, which may hold the key.
-    This is a collective, unless `dry_run`.
+    It returns this node's part, and variables for its launcher, which may hold the key. This is a
+    collective, unless `dry_run`.
     """
-    may_run_alone = node.rank == 0 and os.environ.get(INDEPENDENT) != "0"
-    try:
-        job = as_node(job, launcher, node)
-    except InvalidArgumentError:
-        if not may_run_alone:
-            raise
-        _warn_of_running_alone(node, "This command cannot connect nodes, and the others refuse it.")
-        return None
+    job = as_node(job, launcher, node)
     if not job.is_node and _joins_directly(node):
         return job, {}
 
     timeout_s = start_timeout_s(os.environ)
-    first_timeout_s = math.inf
-    message = f"Waiting for all nodes of {node} to run this command."
-    if may_run_alone:
-        first_timeout_s = timeout_s if os.environ.get(START_TIMEOUT) else _FIRST_NODE_S
-        message += f" If no other does within {first_timeout_s:g} s, this node runs it alone."
-    sys.stderr.write(f"{message} To start at once on this node alone, set {INDEPENDENT}=1.\n")
+    sys.stderr.write(
+        f"Waiting for all nodes of {node} to run this command. To start at once on this node "
+        f"alone, set {INDEPENDENT}=1.\n"
+    )
     if dry_run:
         return job, {}
 
     try:
-        peers = find_peers(node, job.size, timeout_s, first_timeout_s)
+        peers = find_peers(node, job.size, timeout_s)
     except TfdistError as error:
-        if not (may_run_alone and isinstance(error, NoPeersError)):
-            sys.exit(f"{type(error).__name__}: {error}")
-        _warn_of_running_alone(node, f"{error} To require all nodes, set {INDEPENDENT}=0.")
-        return None
+        sys.exit(f"{type(error).__name__}: {error}")
     sys.stderr.write(
         f"All nodes have joined. This one runs {job.size} of {len(peers.addresses)} ranks, from "
         f"rank {peers.first_rank} on.\n"
     )
     return job, _launcher_variables(peers) if job.is_node else {}
-
-
-def _warn_of_running_alone(node: Launch, reason: str) -> None:
-    sys.stderr.write(f"WARNING: the job runs on only the first node of {node}. {reason}\n")
 
 
 def _joins_directly(node: Launch) -> bool:

@@ -2,18 +2,16 @@
 
 import dataclasses
 import importlib.util
-import json
-import logging
 import math
 import os
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 
 from tfdist.cluster import slurm
-from tfdist.cluster.platforms import is_independent, read_integer, read_task, TORCHRUN_ID
+from tfdist.cluster.platforms import is_independent, read_task, require, TORCHRUN_ID
+from tfdist.cluster.tf_config import read_tf_config, TfConfig
+from tfdist.cluster.variables import read_integer
 from tfdist.errors import InvalidArgumentError
-
-_log = logging.getLogger(__name__)
 
 # Environment variables.
 MIN_RANKS = "TFDIST_MIN_NP"  # training continues after the loss of ranks while this many remain
@@ -103,9 +101,6 @@ def secret(environ: Mapping[str, str]) -> str:
     return "".join(environ.get(KEY, "").split())
 
 
-_TRAINING = ("chief", "master", "worker")  # the first two are synonyms
-
-
 @dataclasses.dataclass(frozen=True)
 class Launch:
     """One process of a job, as its launcher describes it."""
@@ -119,6 +114,8 @@ class Launch:
     addresses: tuple[str, ...] = ()
     # host:port at which the ranks exchange their addresses, if the launcher does not list them.
     master: str = ""
+    # The host of each task, if a platform lists them beside its master.
+    hosts: tuple[str, ...] = ()
     hint: ClassVar = (
         "Start it with `tfdist run -np N script.py`, `mpirun` or `horovodrun`, or set TF_CONFIG "
         "for each process"
@@ -163,6 +160,7 @@ _LAUNCHERS = (
     _Launcher("jsrun", "JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE", None),
     _Launcher("flux run", "FLUX_TASK_RANK", "FLUX_JOB_SIZE", None),
 )
+_STEP_COUNTS = "SLURM_STEP_TASKS_PER_NODE"
 OVERRIDE_TF_CONFIG = (
     TORCHRUN_ID,
     *(launcher.rank for launcher in _LAUNCHERS if launcher.backend in ("mpi", "horovod")),
@@ -181,16 +179,32 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
     """
     if is_independent(environ):
         return None
-    launch = _read_launcher(environ)
+    launch = _detect(environ)
+    # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there
+    # takes precedence.
+    is_connected = launch is not None and launch.size > 1 and launch.backend not in (None, "tcp")
+    config = TfConfig()
+    if environ.get("TF_CONFIG") and not is_connected:
+        config = read_tf_config(environ["TF_CONFIG"])
+    if config.is_evaluator:
+        return None
+    if config.addresses:
+        launch = _from_tf_config(config)
+    elif launch is not None and launch.backend == "tcp":
+        launch = _with_step_addresses(launch, environ)
     if not _yields_to_platform(launch, environ):
         return launch
 
     task = read_task(environ)
     if task is None:
+        if launch is None:
+            _refuse_incomplete_launcher(environ)
         return launch
-    master = f"{task.master_host.strip()}:{task.master_port}"
+    master = f"{task.master_host}:{task.master_port}"
     variables = (f"task {task.rank} of {task.size}", f"master {task.master_host}")
-    return Launch(task.platform, task.rank, task.size, "tcp", variables, master=master)
+    return Launch(
+        task.platform, task.rank, task.size, "tcp", variables, master=master, hosts=task.hosts
+    )
 
 
 def claim_rank(launch: Launch) -> None:
@@ -212,9 +226,7 @@ def is_child_of_rank(environ: Mapping[str, str]) -> bool:
 
 def _yields_to_platform(launch: Launch | None, environ: Mapping[str, str]) -> bool:
     """Returns whether a platform's variables, if there are any, describe this process better."""
-    if launch is None:
-        return not _is_evaluator(environ)
-    if launch.size == 1 and not launch.addresses:
+    if launch is None or (launch.size == 1 and not launch.addresses):
         return True
     # torchrun's ranks inherit the variables of whatever has started it once on each node.
     if TORCHRUN_ID in environ or (launch.is_srun and "RANK" in environ):
@@ -222,24 +234,42 @@ def _yields_to_platform(launch: Launch | None, environ: Mapping[str, str]) -> bo
     return False
 
 
-def _is_evaluator(environ: Mapping[str, str]) -> bool:
-    if not environ.get("TF_CONFIG"):
-        return False
-    task = json.loads(environ["TF_CONFIG"].lstrip("\ufeff")).get("task") or {}
-    return dict(task).get("type") == "evaluator"
+def _from_tf_config(config: TfConfig) -> Launch:
+    variables = (f"task {config.rank} of {', '.join(config.addresses)}",)
+    size = len(config.addresses)
+    return Launch("TF_CONFIG", config.rank, size, "tcp", variables, config.addresses)
 
 
-def _read_launcher(environ: Mapping[str, str]) -> Launch | None:
-    """Reads TF_CONFIG, or the variables of one of `_LAUNCHERS`."""
-    launch = _detect(environ)
-    # A shell inside a job, such as srun's, looks like a job of one process; a TF_CONFIG set there
-    # takes precedence.
-    is_connected = launch is not None and launch.size > 1 and launch.backend not in (None, "tcp")
-    if environ.get("TF_CONFIG") and not is_connected:
-        return _read_tf_config(environ["TF_CONFIG"])
-    if launch is not None and launch.size > 1 and launch.backend == "tcp":
-        return dataclasses.replace(launch, addresses=slurm.read_addresses(environ))
-    return launch
+def _with_step_addresses(launch: Launch, environ: Mapping[str, str]) -> Launch:
+    """Adds the addresses of srun's tasks, unless there is only one."""
+    if launch.size == 1 and not _has_other_step_tasks(environ):
+        return launch
+    require("srun", environ, "SLURM_STEP_NODELIST", _STEP_COUNTS)
+    addresses = slurm.read_addresses(environ)
+    if len(addresses) != launch.size:
+        raise InvalidArgumentError(
+            f"SLURM_STEP_NUM_TASKS must be the sum of {_STEP_COUNTS}: keep what srun sets.",
+            SLURM_STEP_NUM_TASKS=launch.size,
+            tasks_on_nodes=len(addresses),
+        )
+    return dataclasses.replace(launch, addresses=addresses)
+
+
+def _has_other_step_tasks(environ: Mapping[str, str]) -> bool:
+    return environ.get(_STEP_COUNTS, "") not in ("", "1", "1(x1)")
+
+
+def _refuse_incomplete_launcher(environ: Mapping[str, str]) -> None:
+    """Refuses a launcher's variables that show other processes, but do not describe the job."""
+    for launcher in _LAUNCHERS:
+        has_peers = read_integer(environ, launcher.rank) > 0
+        # SLURM_NTASKS is also set in a batch script, which is one process.
+        if launcher.size != "SLURM_NTASKS":
+            has_peers |= read_integer(environ, launcher.size) > 1
+        if launcher.name == "srun":
+            has_peers |= _has_other_step_tasks(environ)
+        if has_peers:
+            require(launcher.name, environ, launcher.rank, launcher.size, *launcher.needs)
 
 
 def _detect(environ: Mapping[str, str]) -> Launch | None:
@@ -273,6 +303,7 @@ def _detect(environ: Mapping[str, str]) -> Launch | None:
 
 def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
     names = (launcher.rank, launcher.size, *launcher.needs)
+    require(launcher.name, environ, launcher.rank, launcher.size)
     rank = read_integer(environ, launcher.rank)
     size = read_integer(environ, launcher.size)
     variables = tuple(f"{name}={environ[name]}" for name in names)
@@ -281,104 +312,3 @@ def _read(environ: Mapping[str, str], launcher: _Launcher) -> Launch:
             "A rank must be at least 0 and less than the size.", **{names[0]: rank, names[1]: size}
         )
     return Launch(launcher.name, rank, size, launcher.backend, variables)
-
-
-def _read_tf_config(text: str) -> Launch | None:
-    """Parses TF_CONFIG as `tf.distribute`, Kubeflow's TFJob and Ray Train write it.
-
-    Returns None for a process that trains with no other, such as an evaluator.
-    """
-    try:
-        values = json.loads(text.lstrip("\ufeff"))
-        cluster = dict(values.get("cluster") or {})
-        task = dict(values.get("task") or {})
-    except (AttributeError, TypeError, ValueError) as error:
-        raise InvalidArgumentError(
-            f"TF_CONFIG must be JSON with a cluster and a task ({error}).", TF_CONFIG=text
-        ) from error
-    if cluster.get("ps"):
-        raise InvalidArgumentError(
-            "List only workers in TF_CONFIG. For asynchronous training pass "
-            "sync=tfdist.sync.Asynchronous(), whose parameter server runs in rank 0's process "
-            "(docs/throughput/slow_networks.md#asynchronous-sgd).",
-            ps=cluster["ps"],
-        )
-    kind = str(task.get("type"))
-    if kind == "evaluator":
-        return None
-    if not cluster:
-        is_misspelt = any(
-            isinstance(value, dict) and value.keys() & _TRAINING
-            for name, value in values.items()
-            if name != "job"
-        )
-        # A first task without a cluster describes a job of one process. If there are more, the
-        # others raise.
-        is_alone = kind in _TRAINING and task.get("index", 0) in (0, "0")
-        if is_misspelt or (task.keys() & {"type", "index"} and not is_alone):
-            raise InvalidArgumentError(
-                'TF_CONFIG needs a "cluster" that lists the workers; unset it to train alone.',
-                TF_CONFIG=text,
-            )
-        if kind == "worker":
-            _log.warning("TF_CONFIG names a worker but no cluster, so this process trains alone.")
-        return None
-    return _read_cluster(cluster, task)
-
-
-def _read_cluster(cluster: Mapping[str, object], task: Mapping[str, object]) -> Launch:
-    """Finds a task's rank in a cluster: the chief comes first, then the workers by index."""
-    misspelt = [
-        name
-        for name in cluster
-        if name not in _TRAINING and name.strip().lower().removesuffix("s") in _TRAINING
-    ]
-    if misspelt:
-        raise InvalidArgumentError(
-            f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.", jobs=misspelt
-        )
-
-    addresses = {}
-    for name in _TRAINING:
-        for number, address in _read_job(name, cluster.get(name)):
-            addresses[name, str(number)] = address
-    tasks = list(addresses)
-    workers = list(addresses.values())
-    own_task = (str(task.get("type")), str(task.get("index")))
-    if own_task not in tasks:
-        raise InvalidArgumentError(
-            "TF_CONFIG must name this process's task in its cluster.", task=task, cluster=cluster
-        )
-    if len(set(workers)) < len(workers):
-        raise InvalidArgumentError(
-            "Each task of TF_CONFIG needs a different address.", cluster=cluster
-        )
-    wrong = [address for address in workers if not address.rpartition(":")[2].isdecimal()]
-    if wrong:
-        raise InvalidArgumentError(
-            "TF_CONFIG must specify each task's address as host:port.", addresses=wrong
-        )
-
-    rank = tasks.index(own_task)
-    return Launch(
-        "TF_CONFIG",
-        rank,
-        len(workers),
-        "tcp",
-        (f"task {rank} of {', '.join(workers)}",),
-        tuple(workers),
-    )
-
-
-def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
-    """Returns the index and address of each task of a job of TF_CONFIG, in order."""
-    if isinstance(tasks, dict) and all(map(str.isdecimal, tasks)):
-        return sorted((int(index), str(address).strip()) for index, address in tasks.items())
-    if isinstance(tasks, list):
-        return [(index, str(address).strip()) for index, address in enumerate(tasks)]
-    if tasks:
-        raise InvalidArgumentError(
-            "A job in TF_CONFIG must be a list of addresses, or a dictionary of them by index.",
-            **{name: tasks},
-        )
-    return []

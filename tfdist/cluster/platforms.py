@@ -12,6 +12,16 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from tfdist.cluster.variables import (
+    check_length,
+    check_size,
+    is_host,
+    MAX_CHARACTERS,
+    parse_json,
+    read_integer,
+    read_size,
+    shorten,
+)
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 INDEPENDENT = "TFDIST_INDEPENDENT"  # "1": this process ignores the job around it
@@ -32,6 +42,7 @@ class Task(NamedTuple):
     size: int
     master_host: str  # where rank 0 runs
     master_port: int = _DEFAULT_PORT
+    hosts: tuple[str, ...] = ()  # where each task runs, if the platform says so
 
 
 def read_task(environ: Mapping[str, str]) -> Task | None:
@@ -70,12 +81,15 @@ def is_independent(environ: Mapping[str, str]) -> bool:
     return text == "1"
 
 
-def read_integer(environ: Mapping[str, str], name: str, default: int = 0) -> int:
-    """Returns the value of an integer variable, or `default` if it is not set."""
-    try:
-        return int(environ.get(name, default))
-    except ValueError:
-        raise InvalidArgumentError(f"{name} must be an integer.", **{name: environ[name]}) from None
+def require(source: str, environ: Mapping[str, str], *names: str) -> None:
+    """Refuses a job of several processes if one of these variables is unset or blank."""
+    missing = [name for name in names if not environ.get(name, "").strip()]
+    if missing:
+        raise LaunchError(
+            f"The variables of {source} describe a job of several processes, but some are "
+            f"missing: set them, or set {INDEPENDENT}=1 to train in this process alone.",
+            missing=missing,
+        )
 
 
 def read_port(environ: Mapping[str, str], name: str, default: int = _DEFAULT_PORT) -> int:
@@ -106,27 +120,29 @@ def _read_kubeflow(environ: Mapping[str, str]) -> Task | None:
     """Reads the options for torchrun that a TrainJob or a PyTorchJob gives to each pod."""
     if TORCHRUN_ID in environ:
         return None
-    if "PET_NNODES" not in environ and read_integer(environ, "PET_NODE_RANK") == 0:
+    if "PET_NNODES" not in environ and "PET_NODE_RANK" not in environ:
         return None
+    if "PET_NNODES" not in environ and environ["PET_NODE_RANK"] == "0" and "WORLD_SIZE" in environ:
+        return None  # the size is left to `_read_generic`
 
-    _require("Kubeflow", environ, "PET_NNODES")
+    require("Kubeflow", environ, "PET_NNODES")
     min_nodes, _, max_nodes = environ["PET_NNODES"].partition(":")
     if max_nodes not in ("", min_nodes):
         raise LaunchError(
             "Only torchrun can assign ranks to a varying number of nodes: start the script with "
             f"it, or set {INDEPENDENT}=1 for a separate run on each node.",
-            PET_NNODES=environ["PET_NNODES"],
+            PET_NNODES=shorten(environ["PET_NNODES"]),
         )
-    size = read_integer({"PET_NNODES": min_nodes}, "PET_NNODES")
+    size = read_size({"PET_NNODES": min_nodes}, "PET_NNODES", default=0)
+    rank = _read_rank(environ, "PET_NODE_RANK", size)
     if size == 1:
         return None
     if "PET_NODE_RANK" not in environ and "WORLD_SIZE" in environ:  # an older PyTorchJob
         return _read_world("Kubeflow", environ)
 
-    _require("Kubeflow", environ, "PET_NODE_RANK", "PET_MASTER_ADDR")
-    rank = _read_rank(environ, "PET_NODE_RANK", size)
+    require("Kubeflow", environ, "PET_NODE_RANK", "PET_MASTER_ADDR")
     port = read_port(environ, "PET_MASTER_PORT")
-    return Task("Kubeflow", rank, size, environ["PET_MASTER_ADDR"], port)
+    return Task("Kubeflow", rank, size, _read_host(environ, "PET_MASTER_ADDR"), port)
 
 
 def _read_generic(environ: Mapping[str, str]) -> Task | None:
@@ -139,55 +155,81 @@ def _read_generic(environ: Mapping[str, str]) -> Task | None:
 
 def _sagemaker_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Returns the variables of SageMaker's training toolkit; without it, reads them from a file."""
-    if "SM_HOSTS" not in environ and "TRAINING_JOB_NAME" in environ and _SAGEMAKER_CONFIG.exists():
-        config = json.loads(_SAGEMAKER_CONFIG.read_text())
-        return {
-            "SM_HOSTS": json.dumps(config["hosts"]),
-            "SM_CURRENT_HOST": config["current_host"],
-            "SM_NETWORK_INTERFACE_NAME": config.get("network_interface_name", ""),
-        }
-    return environ
+    has_file = "TRAINING_JOB_NAME" in environ and _SAGEMAKER_CONFIG.exists()
+    if "SM_HOSTS" in environ or not has_file:
+        return environ
+    with _SAGEMAKER_CONFIG.open(errors="replace") as file:
+        config = parse_json(_SAGEMAKER_CONFIG.name, file.read(MAX_CHARACTERS + 1))
+    match config:
+        case {"hosts": list(hosts), "current_host": str(host), **others}:
+            return {
+                "SM_HOSTS": json.dumps(hosts),
+                "SM_CURRENT_HOST": host,
+                "SM_NETWORK_INTERFACE_NAME": str(others.get("network_interface_name", "")),
+            }
+    raise InvalidArgumentError(
+        'SageMaker\'s file must have "hosts" and a "current_host".', path=str(_SAGEMAKER_CONFIG)
+    )
 
 
 def _read_sagemaker(environ: Mapping[str, str]) -> Task | None:
     """Reads the hosts of a SageMaker training job."""
     environ = _sagemaker_variables(environ)
-    if "SM_HOSTS" not in environ and read_integer(environ, "SM_HOST_COUNT") <= 1:
+    # Without a count, the name of this host suggests that there are others.
+    count = read_size(environ, "SM_HOST_COUNT", 2 if "SM_CURRENT_HOST" in environ else 1)
+    if "SM_HOSTS" not in environ and count == 1:
         return None
 
-    _require("SageMaker", environ, "SM_HOSTS")
-    hosts = sorted(_read_names(environ, "SM_HOSTS"))
-    if len(hosts) <= 1:
-        return None
-    _require("SageMaker", environ, "SM_CURRENT_HOST")
-    host = environ["SM_CURRENT_HOST"]
+    require("SageMaker", environ, "SM_HOSTS")
+    hosts = sorted(_check_hosts("SM_HOSTS", parse_json("SM_HOSTS", environ["SM_HOSTS"])))
+    if len(set(hosts)) < len(hosts):
+        raise InvalidArgumentError("SM_HOSTS must list each host once.", SM_HOSTS=shorten(hosts))
+    if len(hosts) > 1:
+        require("SageMaker", environ, "SM_CURRENT_HOST")
+    host = environ.get("SM_CURRENT_HOST", hosts[0])
     if host not in hosts:
         raise InvalidArgumentError(
-            "SM_HOSTS must list SM_CURRENT_HOST.", SM_HOSTS=hosts, SM_CURRENT_HOST=host
+            "SM_HOSTS must list SM_CURRENT_HOST.",
+            SM_HOSTS=shorten(hosts),
+            SM_CURRENT_HOST=shorten(host),
         )
-    return Task("SageMaker", hosts.index(host), len(hosts), hosts[0])
+    return Task("SageMaker", hosts.index(host), len(hosts), hosts[0], hosts=tuple(hosts))
 
 
 def _read_skypilot(environ: Mapping[str, str]) -> Task | None:
     """Reads the variables of a task's `run` stage; its `setup` stage is not a job."""
     if "SKYPILOT_SETUP_NODE_RANK" in environ and "SKYPILOT_NODE_RANK" not in environ:
         return None
-    hosts = environ.get("SKYPILOT_NODE_IPS", "").split()
-    size = read_integer(environ, "SKYPILOT_NUM_NODES", len(hosts))
-    if size <= 1 and read_integer(environ, "SKYPILOT_NODE_RANK") == 0:
+    text = environ.get("SKYPILOT_NODE_IPS", "")
+    check_length("SKYPILOT_NODE_IPS", text)
+    hosts = _check_hosts("SKYPILOT_NODE_IPS", text.split()) if text.strip() else []
+    size = read_size(environ, "SKYPILOT_NUM_NODES", len(hosts) or 1)
+    if max(size, len(hosts)) == 1 and read_integer(environ, "SKYPILOT_NODE_RANK") == 0:
         return None
 
-    _require("SkyPilot", environ, "SKYPILOT_NODE_RANK", "SKYPILOT_NODE_IPS")
+    require("SkyPilot", environ, "SKYPILOT_NODE_RANK", "SKYPILOT_NODE_IPS")
+    if len(hosts) != size:
+        raise InvalidArgumentError(
+            "SKYPILOT_NODE_IPS must have one line for each of SKYPILOT_NUM_NODES.",
+            SKYPILOT_NODE_IPS=shorten(text),
+            SKYPILOT_NUM_NODES=size,
+        )
     rank = _read_rank(environ, "SKYPILOT_NODE_RANK", size)
     # Several tasks may share the nodes of a cluster.
-    port = _derive_port(zlib.crc32(environ.get("SKYPILOT_TASK_ID", "").encode()))
-    return Task("SkyPilot", rank, size, hosts[0], port)
+    port = _derive_port(zlib.crc32(environ.get("SKYPILOT_TASK_ID", "").encode(errors="replace")))
+    return Task("SkyPilot", rank, size, hosts[0], port, tuple(hosts))
 
 
-def _refuse_missing_rank(environ: Mapping[str, str]) -> None:
-    """Refuses a WORLD_SIZE for which no platform has given this process a rank."""
-    if read_integer(environ, "WORLD_SIZE") > 1:
-        _require("a PyTorch-style launcher", environ, "RANK")
+def _refuse_incomplete_world(environ: Mapping[str, str]) -> None:
+    """Refuses PyTorch's variables if they show other processes that no platform explains."""
+    has_peers = (
+        read_size(environ, "WORLD_SIZE") > 1
+        or read_size(environ, "LOCAL_WORLD_SIZE") > 1
+        or read_integer(environ, "LOCAL_RANK") > 0
+        or ("MASTER_ADDR" in environ and read_integer(environ, "NODE_RANK") > 0)
+    )
+    if has_peers or TORCHRUN_ID in environ:
+        require("a PyTorch-style launcher", environ, "RANK", "WORLD_SIZE")
 
 
 # The first job of several tasks wins, so launchers precede the platforms that they run on.
@@ -197,31 +239,30 @@ READERS: list[Callable[[Mapping[str, str]], Task | None]] = [
     _read_generic,
     _read_sagemaker,
     _read_skypilot,
-    _refuse_missing_rank,
+    _refuse_incomplete_world,
 ]
 
 
 def _read_world(platform: str, environ: Mapping[str, str]) -> Task | None:
     """Reads the variables of PyTorch's `env://` initialization."""
     # RANK alone may mean anything, such as the rank of a LoRA adapter.
-    has_peers = "MASTER_ADDR" in environ and read_integer(environ, "RANK") > 0
-    size = read_integer(environ, "WORLD_SIZE")
-    if size <= 1 and not has_peers:
+    if "WORLD_SIZE" not in environ and not {"RANK", "MASTER_ADDR"} <= environ.keys():
+        return None
+    require(platform, environ, "WORLD_SIZE")
+    size = read_size(environ, "WORLD_SIZE")
+    rank = _read_rank(environ, "RANK", size)
+    if read_size(environ, "LOCAL_WORLD_SIZE") > size:
+        raise InvalidArgumentError(
+            "WORLD_SIZE must count the processes of all nodes.",
+            WORLD_SIZE=size,
+            LOCAL_WORLD_SIZE=environ["LOCAL_WORLD_SIZE"],
+        )
+    if size == 1:
         return None
 
-    _require(platform, environ, "RANK", "WORLD_SIZE", "MASTER_ADDR")
-    rank = _read_rank(environ, "RANK", size)
-    return Task(platform, rank, size, environ["MASTER_ADDR"], read_port(environ, "MASTER_PORT"))
-
-
-def _require(platform: str, environ: Mapping[str, str], *names: str) -> None:
-    missing = [name for name in names if not environ.get(name, "").strip()]
-    if missing:
-        raise LaunchError(
-            f"The variables of {platform} describe a job of several processes, but some are "
-            f"missing: set them, or set {INDEPENDENT}=1 to train in this process alone.",
-            missing=missing,
-        )
+    require(platform, environ, "RANK", "MASTER_ADDR")
+    host = _read_host(environ, "MASTER_ADDR")
+    return Task(platform, rank, size, host, read_port(environ, "MASTER_PORT"))
 
 
 def _read_rank(environ: Mapping[str, str], name: str, size: int) -> int:
@@ -233,14 +274,23 @@ def _read_rank(environ: Mapping[str, str], name: str, size: int) -> int:
     return rank
 
 
-def _read_names(environ: Mapping[str, str], name: str) -> list[str]:
-    try:
-        names = json.loads(environ[name])
-    except ValueError:
-        names = None
-    if not isinstance(names, list) or not all(isinstance(host, str) for host in names):
-        raise InvalidArgumentError(f"{name} must be a JSON list of names.", **{name: environ[name]})
-    return names
+def _read_host(environ: Mapping[str, str], name: str) -> str:
+    host = environ[name].strip()
+    if not is_host(host):
+        raise InvalidArgumentError(
+            f"{name} must be one host name or IP address, without a port.", **{name: shorten(host)}
+        )
+    return host
+
+
+def _check_hosts(name: str, hosts: object) -> list[str]:
+    if isinstance(hosts, list):
+        check_size(name, len(hosts))
+        if all(isinstance(host, str) and is_host(host) for host in hosts):
+            return hosts
+    raise InvalidArgumentError(
+        f"{name} must be a list of host names or IP addresses.", **{name: shorten(hosts)}
+    )
 
 
 def _derive_port(number: int) -> int:

@@ -27,9 +27,9 @@ def start(port, monkeypatch):
     monkeypatch.delenv(KEY, raising=False)
     with ThreadPoolExecutor(64) as threads:
 
-        def start_task(rank, size, processes=1, timeout_s=20, **options):
+        def start_task(rank, size, processes=1, timeout_s=20):
             launch = Launch("a test", rank, size, "tcp", (), master=f"127.0.0.1:{port}")
-            return threads.submit(rendezvous.find_peers, launch, processes, timeout_s, **options)
+            return threads.submit(rendezvous.find_peers, launch, processes, timeout_s)
 
         yield start_task
 
@@ -83,16 +83,6 @@ def test_a_timeout_names_the_missing_task_to_all(start, monkeypatch, caplog):
         with refused(LaunchError, missing=[1]):
             task.result()
     assert INDEPENDENT in caplog.text
-
-
-@pytest.mark.slow
-def test_a_master_that_one_task_has_reached_requires_all(start, monkeypatch, caplog):
-    monkeypatch.setattr(rendezvous, "_WARN_S", 0.05)
-    for task in (start(2, 3), start(0, 3, timeout_s=0.8, first_timeout_s=0.7)):
-        with refused(LaunchError, missing=[1]):
-            task.result()
-    assert "after 0.8 s" in caplog.text
-    assert "within 0.7 s" in caplog.text
 
 
 def test_tasks_must_agree_on_their_number(start):

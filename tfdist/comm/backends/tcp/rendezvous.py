@@ -12,7 +12,6 @@ master answers, tasks may start and restart in any order. Its port is free again
 import contextlib
 import errno
 import logging
-import math
 import os
 import queue
 import secrets
@@ -49,10 +48,6 @@ _POLL_S = 0.02
 _WARN_S = 30.0
 
 
-class NoPeersError(LaunchError):
-    """No other task has reached the master, which may be the only one that runs the command."""
-
-
 class Peers(NamedTuple):
     """The result of a rendezvous, for one task."""
 
@@ -68,41 +63,33 @@ class _Request(NamedTuple):
     ports: list[int]
 
 
-def find_peers(
-    launch: Launch, processes: int, timeout_s: float, first_timeout_s: float = math.inf
-) -> Peers:
+def find_peers(launch: Launch, processes: int, timeout_s: float) -> Peers:
     """Exchanges addresses through `launch.master`, for a task that runs `processes` ranks.
 
     This is a collective: every task must call it.
 
     Raises:
-        NoPeersError: On the master, if no task arrives within `first_timeout_s`, or its port is in
-            use.
-        LaunchError: If a task does not arrive in time, or tasks disagree about their ranks or their
-            number.
+        LaunchError: If a task does not arrive in time, tasks disagree about their ranks or their
+            number, or the master's port is in use.
     """
     host, port = split_address(launch.master)
     port = read_port(os.environ, MASTER_PORT, port)
-    with _reserve_ports(processes, port) as ports, warn_if_slow(launch, timeout_s, first_timeout_s):
+    with _reserve_ports(processes, port) as ports, warn_if_slow(launch, timeout_s):
         if launch.rank != 0:
             return _ask_master(launch, (host, port), ports, timeout_s)
         with contextlib.closing(_Master(_join_address(host, port), launch.size)) as master:
-            master.wait_for_tasks(timeout_s, first_timeout_s)
+            master.wait_for_tasks(timeout_s)
             return master.answer(ports)
 
 
 @contextlib.contextmanager
-def warn_if_slow(
-    launch: Launch, timeout_s: float, first_timeout_s: float = math.inf
-) -> Iterator[None]:
+def warn_if_slow(launch: Launch, timeout_s: float) -> Iterator[None]:
     """Explains a long wait for other processes, which would otherwise look like a hang."""
     message = (
         f"Rank {launch.rank} has waited {_WARN_S:g} s for the other ranks of {launch.launcher}, "
         f"and gives up after {timeout_s:g} s ({START_TIMEOUT}). If they run, check firewalls and "
         f"{KEY}."
     )
-    if first_timeout_s < timeout_s:
-        message += f" If none connects within {first_timeout_s:g} s, this node runs alone."
     if launch.master:
         message += f" To train without them, set {INDEPENDENT}=1."
 
@@ -134,14 +121,11 @@ class _Master:
         raise_file_limit()
         self._listener = Listener(self._bind(), self._greet, self._admit)
 
-    def wait_for_tasks(self, timeout_s: float, first_timeout_s: float) -> None:
+    def wait_for_tasks(self, timeout_s: float) -> None:
         """Returns when all tasks are connected at the same time."""
         start_s = time.monotonic()
         while len(self._connections) < self._size - 1:
-            waited_s = time.monotonic() - start_s
-            if waited_s > first_timeout_s and not self._requests:
-                raise NoPeersError(f"No other node has connected within {first_timeout_s:g} s.")
-            if waited_s > timeout_s:
+            if time.monotonic() - start_s > timeout_s:
                 raise self._abort(
                     _timeout_message(timeout_s),
                     master=self._address,
@@ -184,7 +168,7 @@ class _Master:
             # The second address stands for the other hosts, which are not known yet.
             return bind(0, [self._address, "*:0"], has_key=bool(self._key))
         except OSError as error:
-            raise NoPeersError(
+            raise LaunchError(
                 f"Rank 0 cannot listen for the other ranks ({error}): set {MASTER_PORT} to the "
                 "same free port on all nodes.",
                 master=self._address,
@@ -317,8 +301,7 @@ def _reserve_ports(count: int, master_port: int) -> Iterator[list[int]]:
 def _timeout_message(timeout_s: float) -> str:
     return (
         f"All nodes must run this command within {timeout_s:g} s ({START_TIMEOUT}), with the same "
-        f"{KEY}, and reach the master's port. For a separate run on each, set {INDEPENDENT}=1. "
-        f"If `tfdist run` on the first node has started without the others, set {INDEPENDENT}=0."
+        f"{KEY}, and reach the master's port. For a separate run on each, set {INDEPENDENT}=1."
     )
 
 

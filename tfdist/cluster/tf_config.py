@@ -1,0 +1,144 @@
+"""Parses TF_CONFIG as `tf.distribute`, a TFJob, Vertex AI, Ray Train and Spark write it."""
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from tfdist.cluster.variables import check_size, is_host, parse_json, shorten
+from tfdist.errors import InvalidArgumentError
+
+_TRAINING = ("chief", "master", "worker")  # the first two are synonyms
+_EVALUATOR = "evaluator"
+# TensorFlow and Vertex AI define these keys, and they say nothing about other processes.
+_OTHER_KEYS = {"environment", "job", "rpc_layer", "session_master"}
+_OTHER_TASK_KEYS = {"cloud", "trial"}
+_NUMBER = re.compile(r"[0-9]{1,9}")
+
+
+class TfConfig(NamedTuple):
+    """What TF_CONFIG says about this process."""
+
+    addresses: tuple[str, ...] = ()  # host:port by rank; empty if it names no training task
+    rank: int = 0
+    is_evaluator: bool = False
+
+
+def read_tf_config(text: str) -> TfConfig:
+    """Finds this process's rank: the chief comes first, then the workers by index.
+
+    Unknown keys are ignored only in a job of several tasks. Elsewhere they may be the misspelt
+    names of the other tasks, without which this one would train alone.
+
+    Raises:
+        InvalidArgumentError: If the text is malformed, incomplete or too large.
+
+    Example:
+        >>> cluster = '{"chief": ["a:1"], "worker": ["b:1"]}'
+        >>> config = read_tf_config(
+        ...     '{"cluster": %s, "task": {"type": "worker", "index": 0}}' % cluster
+        ... )
+        >>> config.rank, config.addresses
+        (1, ('a:1', 'b:1'))
+    """
+    values = _as_object(parse_json("TF_CONFIG", text), text)
+    cluster, task = (
+        {} if values.get(name) is None else _as_object(values[name], text)
+        for name in ("cluster", "task")
+    )
+    if cluster.get("ps"):
+        raise InvalidArgumentError(
+            "List only workers in TF_CONFIG. For asynchronous training pass "
+            "sync=tfdist.sync.Asynchronous(), whose parameter server runs in rank 0's process "
+            "(docs/throughput/slow_networks.md#asynchronous-sgd).",
+            ps=shorten(cluster["ps"]),
+        )
+    if task.get("type") == _EVALUATOR:
+        return TfConfig(is_evaluator=True)
+
+    config = _read_cluster(cluster, task) if cluster else TfConfig()
+    unknown = values.keys() - {"cluster", "task", *_OTHER_KEYS}
+    if not cluster:
+        unknown |= task.keys() - _OTHER_TASK_KEYS
+    if unknown and len(config.addresses) <= 1:
+        raise InvalidArgumentError(
+            'TF_CONFIG must list all workers in its "cluster", as in {"cluster": {"worker": '
+            '["a:2222", "b:2222"]}, "task": {"type": "worker", "index": 0}}; unset it to train '
+            "alone.",
+            TF_CONFIG=shorten(text),
+        )
+    return config
+
+
+def _as_object(value: object, text: str) -> dict[str, object]:
+    if not isinstance(value, dict):
+        raise InvalidArgumentError(
+            'TF_CONFIG must be a JSON object, and so must its "cluster" and its "task".',
+            TF_CONFIG=shorten(text),
+        )
+    return value
+
+
+def _read_cluster(cluster: Mapping[str, object], task: Mapping[str, object]) -> TfConfig:
+    addresses = {
+        (name, str(index)): address
+        for name in _TRAINING
+        for index, address in _read_job(name, cluster.get(name))
+    }
+    _check_job_names(cluster, is_alone=len(addresses) <= 1)
+    own_task = (str(task.get("type")), str(task.get("index")))
+    if own_task not in addresses:
+        raise InvalidArgumentError(
+            "TF_CONFIG must name this process's task in its cluster.",
+            task=shorten(task),
+            cluster=shorten(cluster),
+        )
+    check_size("TF_CONFIG", len(addresses))
+
+    workers = tuple(addresses.values())
+    if len(set(workers)) < len(workers):
+        raise InvalidArgumentError(
+            "Each task of TF_CONFIG needs a different address.", cluster=shorten(cluster)
+        )
+    wrong = [address for address in workers if not _is_address(address)]
+    if wrong:
+        raise InvalidArgumentError(
+            "TF_CONFIG must specify each task's address as one host:port.", addresses=shorten(wrong)
+        )
+    return TfConfig(workers, list(addresses).index(own_task))
+
+
+def _check_job_names(cluster: Mapping[str, object], *, is_alone: bool) -> None:
+    misspelt = [
+        name
+        for name, tasks in cluster.items()
+        if name not in (*_TRAINING, _EVALUATOR)
+        and ((is_alone and tasks) or name.strip().lower().removesuffix("s") in _TRAINING)
+    ]
+    if misspelt:
+        raise InvalidArgumentError(
+            f"Training jobs in TF_CONFIG must be named {', '.join(_TRAINING)}.",
+            jobs=shorten(misspelt),
+        )
+
+
+def _read_job(name: str, tasks: object) -> list[tuple[int, str]]:
+    """Returns the index and address of each task of a job, in order."""
+    if tasks is None:
+        return []
+    if isinstance(tasks, list | dict) and tasks:
+        check_size("TF_CONFIG", len(tasks))
+    if isinstance(tasks, list):
+        return [(index, str(address).strip()) for index, address in enumerate(tasks)]
+    if isinstance(tasks, dict) and all(map(_NUMBER.fullmatch, tasks)):
+        by_index = {int(index): str(address).strip() for index, address in tasks.items()}
+        if len(by_index) == len(tasks):
+            return sorted(by_index.items())
+    raise InvalidArgumentError(
+        "A job in TF_CONFIG must be a list of addresses, or a dictionary of them by index.",
+        **{name: shorten(tasks)},
+    )
+
+
+def _is_address(text: str) -> bool:
+    host, _, port = text.rpartition(":")
+    return is_host(host) and _NUMBER.fullmatch(port) is not None and int(port) < 2**16
