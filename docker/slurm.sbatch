@@ -25,7 +25,7 @@ readonly environment=${TFDIST_ENVIRONMENT:-.venv}
 export PATH="$environment/bin:$PATH" TF_CPP_MIN_LOG_LEVEL=2
 # Overrides the cluster's MpiDefault.
 export SLURM_MPI_TYPE="${SLURM_MPI_TYPE:-none}"
-# Authenticates the tasks to each other: see SECURITY.md.
+# Authenticates the tasks to each other even if the nodes share no home folder: see SECURITY.md.
 export TFDIST_KEY="${TFDIST_KEY:-$(head -c 33 /dev/urandom | base64)}"
 
 # On SIGTERM this shell must outlive the tasks, which are saving. Slurm itself requeues a preempted job, and a cancelled one is over.

@@ -40,7 +40,7 @@ spec:
               env:
                 # With GPUs, TensorFlow listens too.
                 - {name: TFDIST_COLLECTIVE_PORT, value: "2223"}
-                # Without it, whoever reaches a worker can impersonate a rank: see SECURITY.md.
+                # Without it, workers admit each other by their addresses: see SECURITY.md.
                 - {name: TFDIST_KEY, valueFrom: {secretKeyRef: {name: tfdist, key: key, optional: true}}}
               ports:
                 - {name: tfjob-port, containerPort: 2222}

@@ -46,8 +46,8 @@ spec:
                         runAsUser: 1000
                         runAsNonRoot: true
                       env:
-                        # Without it, whoever reaches the master first can impersonate a rank: see SECURITY.md.
-                        - {name: TFDIST_KEY, valueFrom: {secretKeyRef: {name: tfdist, key: key, optional: true}}}
+                        # Required, since pods know no host but the master: see SECURITY.md.
+                        - {name: TFDIST_KEY, valueFrom: {secretKeyRef: {name: tfdist, key: key}}}
                       volumeMounts:
                         - {name: shared-memory, mountPath: /dev/shm}
                         - {name: checkpoints, mountPath: /checkpoints}

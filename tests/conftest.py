@@ -52,6 +52,8 @@ def pytest_configure(config):
     is_worker = hasattr(config, "workerinput")
     if not is_worker:
         os.environ[FOLDER] = tempfile.mkdtemp(prefix="tfdist-references-")
+        # Jobs keep their key file there, and not in the home folder.
+        os.environ["XDG_STATE_HOME"] = os.path.join(os.environ[FOLDER], "state")
     record = config.getoption("record")
     if record is not None:
         config.pluginmanager.register(Recorder(record.resolve(), is_worker=is_worker))

@@ -111,6 +111,16 @@ def test_a_trainjob_has_a_runtime_that_gives_its_pods_ranks():
     (container,) = template["spec"]["template"]["spec"]["containers"]
     assert nodes["name"] == container["name"] == "node"
 
+    # Its pods refuse to start without a key, which the manifest's own instructions create.
+    (key,) = container["env"]
+    assert key == {
+        "name": "TFDIST_KEY",
+        "valueFrom": {"secretKeyRef": {"name": "tfdist", "key": "key"}},
+    }
+    assert (
+        "create secret generic tfdist --from-literal=key=" in (DOCKER / "trainjob.yaml").read_text()
+    )
+
     validate = pytest.importorskip("kubernetes_validate")
     batch_job = template | {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "x"}}
     validate.validate(batch_job, "1.31", strict=True)

@@ -12,8 +12,9 @@ from tests.support.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS
 from tests.support.errors import refused
 from tfdist.cluster import platforms
 from tfdist.cluster.launch import read_launch
-from tfdist.cluster.variables import MAX_CHARACTERS, MAX_DEPTH, MAX_TASKS
+from tfdist.cluster.variables import MAX_CHARACTERS, MAX_TASKS
 from tfdist.errors import InvalidArgumentError, LaunchError, TfdistError
+from tfdist.limits import MAX_JSON_DEPTH
 
 TWO = ["127.0.0.1:21000", "127.0.0.1:21001"]
 FIRST = {"type": "worker", "index": 0}
@@ -84,7 +85,7 @@ def test_a_malformed_tf_config_is_refused(config):
 
 def test_a_repeated_key_does_not_hide_workers():
     text = '{"cluster": {"worker": ["a:1"], "worker": ["b:1"]}, "task": ' + json.dumps(FIRST) + "}"
-    with refused(InvalidArgumentError, TF_CONFIG=text):
+    with refused(InvalidArgumentError, keys=["worker", "worker"]):
         read_launch({"TF_CONFIG": text})
 
 
@@ -161,8 +162,9 @@ def test_a_damaged_file_of_sagemaker_is_refused(text, tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", ["TF_CONFIG", "SM_HOSTS", "SKYPILOT_NODE_IPS", "WORLD_SIZE"])
 @pytest.mark.parametrize(("unit", "count"), [("[", 100_000), ("a ", MAX_CHARACTERS), ("9", 10**5)])
 def test_oversized_text_is_refused_in_a_short_message(name, unit, count):
-    with refused(InvalidArgumentError, **{name: ...}) as caught:
+    with refused(InvalidArgumentError) as caught:
         read_launch({name: unit * count})
+    assert name in str(caught.value)
     assert len(str(caught.value)) < 1000
 
 
@@ -170,9 +172,9 @@ def test_the_limit_of_nesting():
     def nested(depth):
         return {"TF_CONFIG": '{"job": ' + "[" * (depth - 1) + "]" * (depth - 1) + "}"}
 
-    assert read_launch(nested(MAX_DEPTH)) is None
-    with refused(InvalidArgumentError, TF_CONFIG=...):
-        read_launch(nested(MAX_DEPTH + 1))
+    assert read_launch(nested(MAX_JSON_DEPTH)) is None
+    with refused(InvalidArgumentError, limit=MAX_JSON_DEPTH):
+        read_launch(nested(MAX_JSON_DEPTH + 1))
 
 
 @pytest.mark.parametrize(

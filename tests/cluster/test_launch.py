@@ -112,7 +112,7 @@ def test_no_launch(environ):
     [
         ({"HOROVOD_RANK": "2", "HOROVOD_SIZE": "2"}, {"HOROVOD_RANK": 2, "HOROVOD_SIZE": 2}),
         ({"HOROVOD_RANK": "x", "HOROVOD_SIZE": "2"}, {"HOROVOD_RANK": "x"}),
-        ({"TF_CONFIG": "worker"}, {"TF_CONFIG": "worker"}),
+        ({"TF_CONFIG": "worker"}, {"source": "TF_CONFIG", "text": "worker"}),
         ({"TF_CONFIG": "[1]"}, {"TF_CONFIG": "[1]"}),
         ({"TF_CONFIG": json.dumps({"cluster": TWO})}, {"task": {}}),
         (tf_config("worker", 1), tf_config("worker", 1)),

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from tests.support.cluster import platform_variables as variables
-from tests.support.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS
+from tests.support.cluster.platform_variables import LOOPBACK_HOSTS, PLATFORMS, required_key
 from tests.support.forked import forked
 from tests.support.harness import launch_environ
 from tests.support.netlab import Lab, why_not
@@ -140,7 +140,7 @@ def test_a_platform_trains_one_model(platform, processes, lab, tmp_path):
     hosts = lab.hosts
     if platform is variables.skypilot:
         hosts = [lab.address(host) for host in hosts]
-    environs = [platform(hosts, rank, 23456) for rank in range(2)]
+    environs = [platform(hosts, rank, 23456) | required_key(platform) for rank in range(2)]
     train_on_hosts(lab, tmp_path, node_command(processes), environs)
     assert_one_job(tmp_path, 2 * processes, processes)
 

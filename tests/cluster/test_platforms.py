@@ -101,7 +101,7 @@ def test_an_incomplete_job_is_an_error(platform, name):
 @pytest.mark.parametrize(
     ("platform", "name", "value", "error"),
     [
-        (variables.sagemaker, "SM_HOSTS", "algo-1,algo-2", InvalidArgumentError),
+        (variables.sagemaker, "SM_HOSTS", '"algo-1,algo-2"', InvalidArgumentError),
         (variables.sagemaker, "SM_CURRENT_HOST", "algo-9", InvalidArgumentError),
         (variables.skypilot, "SKYPILOT_NODE_RANK", "2", InvalidArgumentError),
         (variables.trainjob, "PET_NNODES", "1:4", LaunchError),

@@ -90,6 +90,7 @@ def main() -> None:
             f"slurm-test: `tfdist run` in a batch script says: {run_in_allocation(cluster)}",
             flush=True,
         )
+        print(f"slurm-test: srun without a key says: {run_without_key(cluster)}", flush=True)
         print(f"slurm-test: a node was killed, and the job said: {start_again(cluster)}")
 
 
@@ -97,6 +98,15 @@ def run_in_allocation(cluster: "Cluster") -> str:
     """Has `tfdist run` find the nodes; returns what the job's strategy says."""
     command = f"{sys.prefix}/bin/tfdist run -c 'import tfdist; print(tfdist.distribute())'"
     log = cluster.wait(cluster.submit("--nodes=2", "--ntasks-per-node=2", "--wrap", command))
+    return next(line for line in log.splitlines() if "2 hosts x 2 processes" in line)
+
+
+def run_without_key(cluster: "Cluster") -> str:
+    """Has plain srun start tasks that share the key file; returns what their strategy says."""
+    command = f"srun {sys.executable} -c 'import tfdist; print(tfdist.distribute())'"
+    log = cluster.wait(cluster.submit("--nodes=2", "--ntasks-per-node=2", "--wrap", command))
+    if not (cluster.folder / "tfdist" / "key").exists():
+        sys.exit(f"The tasks must have created a key file.\n{log}")
     return next(line for line in log.splitlines() if "2 hosts x 2 processes" in line)
 
 
@@ -128,6 +138,7 @@ class Cluster:
             **os.environ,
             "SLURM_CONF": str(self.folder / "slurm.conf"),
             "TFDIST_ENVIRONMENT": sys.prefix,
+            "XDG_STATE_HOME": str(self.folder),  # for the key file
         }
         for name in ("state", *lab.hosts):
             (self.folder / name).mkdir()

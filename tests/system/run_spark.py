@@ -7,8 +7,10 @@ of one plain process.
 Needs Java. Takes about a minute on two cores. Ends with code 1 if anything is wrong.
 """
 
+import os
 import shutil
 import sys
+import tempfile
 
 import numpy as np
 
@@ -63,4 +65,6 @@ def fit():
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["XDG_STATE_HOME"] = folder  # for the key file
+        main()

@@ -126,6 +126,11 @@ class Launch:
         """Whether the process is a task of Slurm's srun, with or without MPI."""
         return self.launcher.startswith("srun")
 
+    @property
+    def listed_hosts(self) -> tuple[str, ...]:
+        """The host of each task; empty if only the master is known."""
+        return self.hosts or tuple(address.rpartition(":")[0] for address in self.addresses)
+
     def __str__(self) -> str:
         return f"{self.launcher} ({', '.join(self.variables)})"
 

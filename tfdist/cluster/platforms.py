@@ -13,16 +13,15 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from tfdist.cluster.variables import (
-    check_length,
     check_size,
     is_host,
     MAX_CHARACTERS,
-    parse_json,
     read_integer,
     read_size,
     shorten,
 )
 from tfdist.errors import InvalidArgumentError, LaunchError
+from tfdist.limits import check_limit, parse_json
 
 INDEPENDENT = "TFDIST_INDEPENDENT"  # "1": this process ignores the job around it
 NCCL_INTERFACES = "NCCL_SOCKET_IFNAME"
@@ -159,7 +158,7 @@ def _sagemaker_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
     if "SM_HOSTS" in environ or not has_file:
         return environ
     with _SAGEMAKER_CONFIG.open(errors="replace") as file:
-        config = parse_json(_SAGEMAKER_CONFIG.name, file.read(MAX_CHARACTERS + 1))
+        config = parse_json(file.read(MAX_CHARACTERS + 1), _SAGEMAKER_CONFIG.name, MAX_CHARACTERS)
     match config:
         case {"hosts": list(hosts), "current_host": str(host), **others}:
             return {
@@ -181,7 +180,8 @@ def _read_sagemaker(environ: Mapping[str, str]) -> Task | None:
         return None
 
     require("SageMaker", environ, "SM_HOSTS")
-    hosts = sorted(_check_hosts("SM_HOSTS", parse_json("SM_HOSTS", environ["SM_HOSTS"])))
+    listed = parse_json(environ["SM_HOSTS"], "SM_HOSTS", MAX_CHARACTERS)
+    hosts = sorted(_check_hosts("SM_HOSTS", listed))
     if len(set(hosts)) < len(hosts):
         raise InvalidArgumentError("SM_HOSTS must list each host once.", SM_HOSTS=shorten(hosts))
     if len(hosts) > 1:
@@ -201,7 +201,7 @@ def _read_skypilot(environ: Mapping[str, str]) -> Task | None:
     if "SKYPILOT_SETUP_NODE_RANK" in environ and "SKYPILOT_NODE_RANK" not in environ:
         return None
     text = environ.get("SKYPILOT_NODE_IPS", "")
-    check_length("SKYPILOT_NODE_IPS", text)
+    check_limit("SKYPILOT_NODE_IPS", len(text), MAX_CHARACTERS, "characters")
     hosts = _check_hosts("SKYPILOT_NODE_IPS", text.split()) if text.strip() else []
     size = read_size(environ, "SKYPILOT_NUM_NODES", len(hosts) or 1)
     if max(size, len(hosts)) == 1 and read_integer(environ, "SKYPILOT_NODE_RANK") == 0:

@@ -1,11 +1,13 @@
 """Parses TF_CONFIG as `tf.distribute`, a TFJob, Vertex AI, Ray Train and Spark write it."""
 
+import json
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tfdist.cluster.variables import check_size, is_host, parse_json, shorten
+from tfdist.cluster.variables import check_size, is_host, MAX_CHARACTERS, shorten
 from tfdist.errors import InvalidArgumentError
+from tfdist.limits import parse_json
 
 _TRAINING = ("chief", "master", "worker")  # the first two are synonyms
 _EVALUATOR = "evaluator"
@@ -26,8 +28,8 @@ class TfConfig(NamedTuple):
 def read_tf_config(text: str) -> TfConfig:
     """Finds this process's rank: the chief comes first, then the workers by index.
 
-    Unknown keys are ignored only in a job of several tasks. Elsewhere they may be the misspelt
-    names of the other tasks, without which this one would train alone.
+    Unknown and repeated keys are accepted only in a job of several tasks. Elsewhere they may hide
+    the other tasks, without which this one would train alone.
 
     Raises:
         InvalidArgumentError: If the text is malformed, incomplete or too large.
@@ -40,7 +42,7 @@ def read_tf_config(text: str) -> TfConfig:
         >>> config.rank, config.addresses
         (1, ('a:1', 'b:1'))
     """
-    values = _as_object(parse_json("TF_CONFIG", text), text)
+    values = _as_object(parse_json(text, "TF_CONFIG", MAX_CHARACTERS), text)
     cluster, task = (
         {} if values.get(name) is None else _as_object(values[name], text)
         for name in ("cluster", "task")
@@ -56,10 +58,14 @@ def read_tf_config(text: str) -> TfConfig:
         return TfConfig(is_evaluator=True)
 
     config = _read_cluster(cluster, task) if cluster else TfConfig()
+    if len(config.addresses) > 1:
+        return config
+
+    json.loads(text.lstrip("\ufeff"), object_pairs_hook=_refuse_repeated_keys)
     unknown = values.keys() - {"cluster", "task", *_OTHER_KEYS}
     if not cluster:
         unknown |= task.keys() - _OTHER_TASK_KEYS
-    if unknown and len(config.addresses) <= 1:
+    if unknown:
         raise InvalidArgumentError(
             'TF_CONFIG must list all workers in its "cluster", as in {"cluster": {"worker": '
             '["a:2222", "b:2222"]}, "task": {"type": "worker", "index": 0}}; unset it to train '
@@ -67,6 +73,12 @@ def read_tf_config(text: str) -> TfConfig:
             TF_CONFIG=shorten(text),
         )
     return config
+
+
+def _refuse_repeated_keys(pairs: list[tuple[str, object]]) -> None:
+    if len(pairs) > 1 and len(dict(pairs)) < len(pairs):
+        keys = [key for key, _ in pairs]
+        raise InvalidArgumentError("TF_CONFIG must not repeat a key.", keys=shorten(keys))
 
 
 def _as_object(value: object, text: str) -> dict[str, object]:

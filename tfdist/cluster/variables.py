@@ -4,18 +4,16 @@ Within the limits, reading takes time in proportion to the length of the text.
 """
 
 import ipaddress
-import json
 import re
 from collections.abc import Mapping
 
 from tfdist.errors import InvalidArgumentError
+from tfdist.limits import excerpt
 
-MAX_CHARACTERS = 2**23
-MAX_DEPTH = 32
+MAX_CHARACTERS = 2**22
 MAX_TASKS = 100_000
 
 _MAX_HOST = 255
-_MAX_SHOWN = 300
 _NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 _ZONE = re.compile(r"[\w.-]*", re.ASCII)
 
@@ -45,33 +43,6 @@ def check_size(name: str, size: int) -> None:
         )
 
 
-def check_length(name: str, text: str) -> None:
-    """Refuses a text of more than `MAX_CHARACTERS`."""
-    if len(text) > MAX_CHARACTERS:
-        raise InvalidArgumentError(
-            f"{name} may have at most {MAX_CHARACTERS:,} characters.", **{name: shorten(text)}
-        )
-
-
-def parse_json(name: str, text: str) -> object:
-    """Parses JSON within the limits; a repeated key is refused, since it would hide a value."""
-    check_length(name, text)
-    try:
-        value = json.loads(text.lstrip("\ufeff"), object_pairs_hook=_without_repeats)
-        is_too_deep = _is_too_deep(value)
-    except RecursionError:
-        is_too_deep = True
-    except ValueError as error:
-        raise InvalidArgumentError(
-            f"{name} must be JSON ({error}).", **{name: shorten(text)}
-        ) from None
-    if is_too_deep:
-        raise InvalidArgumentError(
-            f"{name} may have at most {MAX_DEPTH} levels of nesting.", **{name: shorten(text)}
-        )
-    return value
-
-
 def is_host(text: str) -> bool:
     """Returns whether a text is one host name or IP address.
 
@@ -92,27 +63,15 @@ def is_host(text: str) -> bool:
     return _ZONE.fullmatch(zone or "") is not None
 
 
+def is_loopback(host: str) -> bool:
+    """Returns whether a host is "localhost" or a loopback address; it looks up no name."""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return False
+
+
 def shorten(value: object) -> object:
     """Returns a value for an error message: itself, or the start of its text if that is long."""
     text = value if isinstance(value, str) else repr(value)
-    return value if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}..."
-
-
-def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    values = dict(pairs)
-    if len(values) < len(pairs):
-        raise ValueError("an object repeats a key")
-    return values
-
-
-def _is_too_deep(value: object) -> bool:
-    level = [value]
-    for _ in range(MAX_DEPTH):
-        inner: list[object] = []
-        for outer in filter(None, level):
-            if isinstance(outer, list):
-                inner += outer
-            elif isinstance(outer, dict):
-                inner += outer.values()
-        level = inner
-    return any(isinstance(outer, list | dict) for outer in level)
+    return value if excerpt(text) == text else excerpt(text)

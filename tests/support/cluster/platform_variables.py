@@ -64,6 +64,11 @@ def srun_pmix(hosts, rank, port):
     return srun(hosts, rank, port) | {"PMIX_RANK": str(rank), "PMIX_NAMESPACE": "slurm"}
 
 
+def required_key(platform):
+    """The key that a user must set on this platform, if its nodes are different hosts."""
+    return {"TFDIST_KEY": "from a secret"} if platform in (trainjob, pytorchjob) else {}
+
+
 LOOPBACK_HOSTS = ["127.0.0.1", "127.0.0.2"]
 WITH_MASTER = [sagemaker, skypilot, trainjob, pytorchjob, generic]
 PLATFORMS = [*WITH_MASTER, tfjob, srun]

@@ -48,7 +48,7 @@ class MemberTransport(Transport):
         self._lock = threading.Lock()
         self._listener: Listener | None = None
         if address:
-            self._listener = Listener(bind(0, [address], has_key=True), self._greet, self._admit)
+            self._listener = Listener(bind(address), self._greet, self._admit)
         for other in others:
             if not address or other < address:
                 threading.Thread(

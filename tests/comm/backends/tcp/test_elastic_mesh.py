@@ -138,9 +138,7 @@ def test_an_evicted_rank_does_not_continue_alone_after_the_others_have_exited(la
 
     def stand_still():
         while any(
-            mesh._listener._servers[0].fileno() >= 0
-            for rank, mesh in meshes.items()
-            if rank != late
+            mesh._listener._server.fileno() >= 0 for rank, mesh in meshes.items() if rank != late
         ):
             time.sleep(0.05)
 

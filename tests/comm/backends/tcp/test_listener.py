@@ -6,7 +6,6 @@ import errno
 import random
 import socket
 import tracemalloc
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -114,31 +113,11 @@ def test_a_generated_key_is_shared_and_required():
 
 
 @pytest.mark.parametrize(
-    ("resolved", "peer", "has_key", "expected"),
-    [
-        (["192.0.2.1", "192.0.2.2"], "b", False, ["192.0.2.1", "192.0.2.2"]),
-        (["192.0.2.1"], "b", True, [""]),
-        (["127.0.1.1"], "a", False, ["127.0.1.1"]),
-        (["127.0.1.1"], "b", False, [""]),
-        (["service"], "b", False, [""]),
-        ([], "b", False, [""]),
-    ],
+    ("host", "expected"), [("localhost", "127.0.0.1"), ("127.0.0.2", "127.0.0.2"), ("a", None)]
 )
-def test_where_a_rank_listens(monkeypatch, caplog, resolved, peer, has_key, expected):
-    def create_server(address, **options):
-        if address[0] == "service":
-            raise OSError(errno.EADDRNOTAVAIL, "")
-        bound.append(address[0])
-        return mock.MagicMock()
-
-    bound = []
-    addresses = [(socket.AF_INET, 0, 0, "", (address, 1)) for address in resolved]
-    monkeypatch.setattr(
-        socket, "getaddrinfo", mock.Mock(side_effect=[addresses or socket.gaierror()])
-    )
-    monkeypatch.setattr(socket, "create_server", create_server)
-    bind(0, ["a:1", f"{peer}:2"], has_key=has_key)
-    assert (bound, caplog.text.count("TFDIST_KEY")) == (expected, not has_key)
+def test_only_a_loopback_address_is_bound_as_it_is(host, expected):
+    with bind(f"{host}:0") as server:
+        assert server.getsockname()[0] in ([expected] if expected else ["::", "0.0.0.0"])
 
 
 def test_a_passing_lack_of_file_descriptors_is_forgotten(monkeypatch):

@@ -16,7 +16,7 @@ from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.p2p.plan_runner import PlannedAllReduce, PlanRunner
 from tfdist.comm.backends.tcp.backend import connect
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.handshake import call, ServerHandshake
+from tfdist.comm.backends.tcp.handshake import _REFUSAL, call, ServerHandshake
 from tfdist.comm.backends.tcp.mesh import _HELLO, _MAGIC, SocketMesh
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import CommunicationError, InvalidArgumentError
@@ -180,7 +180,7 @@ def test_an_unauthenticated_client_gets_no_proof():
         with answerer:
             stranger.sendall(b"hello" + bytes(16 + 32))  # its random number, and a wrong proof
             assert not answer(answerer, b"short")
-        assert len(stranger.recv(1024)) == 16  # a random number
+        assert stranger.recv(1024)[16:] == _REFUSAL  # after a random number
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """The exchange of addresses through a master, between threads on loopback."""
 
+import os
 import socket
 import time
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
@@ -7,10 +8,11 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 import pytest
 
 from tests.support.errors import refused
+from tfdist.cluster.key_file import home_key
 from tfdist.cluster.launch import KEY, Launch, MASTER_PORT
 from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.comm.backends.tcp import rendezvous
-from tfdist.comm.backends.tcp.handshake import call
+from tfdist.comm.backends.tcp.handshake import authenticate
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import LaunchError
 
@@ -103,10 +105,28 @@ def test_the_users_key_is_required_and_never_sent(start, monkeypatch):
     monkeypatch.setenv(KEY, "secret")
     master = start(0, 2)
     with monkeypatch.context() as patch:
-        patch.setattr(rendezvous, "call", lambda sock, hello, key: call(sock, hello, b"mistyped"))
-        with refused(LaunchError, cause=...):
-            start(1, 2, timeout_s=0.2).result()
+        patch.setattr(
+            rendezvous, "authenticate", lambda sock, hello, key: authenticate(sock, hello, b"typo")
+        )
+        with refused(LaunchError, peer=...):
+            start(1, 2).result()
     assert start(1, 2).result().key == master.result().key == ""
+
+
+def test_no_key_crosses_the_network_and_each_job_has_its_own(start, monkeypatch):
+    sent = []
+    send = rendezvous.send_message
+
+    def record(connection, message):
+        sent.append(message)
+        send(connection, message)
+
+    monkeypatch.setattr(rendezvous, "send_message", record)
+    keys = {home_key(os.environ)}
+    for _ in range(2):
+        keys |= {task.result().key for task in (start(0, 2), start(1, 2))}
+    assert (len(keys), len(sent)) == (3, 4)
+    assert not any(key in str(sent) for key in keys)
 
 
 def test_a_port_in_use_can_be_replaced(start, port, monkeypatch):

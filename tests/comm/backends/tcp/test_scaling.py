@@ -132,7 +132,7 @@ def test_a_port_that_is_blocked_after_the_start_is_named(firewall, monkeypatch):
         elif firewall == "drops":
             monkeypatch.setattr(ClientHandshake, "advance", mock.Mock(side_effect=BlockingIOError))
         else:
-            mesh._is_expected = lambda hello: False
+            mesh._is_expected = lambda connection, hello: False
 
     def work(mesh):
         transport = TcpTransport(mesh)

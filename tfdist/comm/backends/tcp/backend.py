@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import cast
 
+from tfdist.cluster.authentication import find_key, wrong_key_error
 from tfdist.cluster.launch import (
     DROP_SLOW,
     JOINING,
@@ -16,13 +17,17 @@ from tfdist.cluster.launch import (
     start_timeout_s,
     TOO_FEW,
 )
+from tfdist.cluster.variables import is_loopback
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+from tfdist.comm.backends.tcp.handshake import WrongKeyError
+from tfdist.comm.backends.tcp.hosts import is_this_machine
 from tfdist.comm.backends.tcp.mesh import SocketMesh
+from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.comm.backends.tcp.rendezvous import find_peers, warn_if_slow
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
@@ -35,6 +40,7 @@ def connect(launch: Launch | None) -> tuple[TcpControlPlane, HostBackend]:
 
     Raises:
         OSError: If this process's port is taken, or another process does not start in time.
+        LaunchError: If the processes cannot authenticate each other.
     """
     mesh = _mesh(launch)
     interrupt = Interrupt()
@@ -106,18 +112,34 @@ def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> 
                 "Other nodes use `tfdist run`, so this one must too.", ranks=len(addresses)
             )
         timeout_s = start_timeout_s(os.environ, launch.size, all_started=True)
+    elif not key:
+        key = find_key(launch, os.environ)
+    # Our launchers may add workers on other hosts to an elastic job, and choose the addresses.
+    if not os.environ.get(MIN_RANKS):
+        addresses = _prefer_loopback(addresses)
 
-    with warn_if_slow(launch, timeout_s):
-        if not is_elastic:
-            return SocketMesh(launch.rank, addresses, timeout_s, key)
-        return ElasticMesh(
-            launch.rank,
-            addresses,
-            timeout_s,
-            key,
-            is_joining=bool(os.environ.get(JOINING)),
-            silence_s=_seconds(SILENCE, 15.0),
-        )
+    try:
+        with warn_if_slow(launch, timeout_s):
+            if not is_elastic:
+                return SocketMesh(launch.rank, addresses, timeout_s, key)
+            return ElasticMesh(
+                launch.rank,
+                addresses,
+                timeout_s,
+                key,
+                is_joining=bool(os.environ.get(JOINING)),
+                silence_s=_seconds(SILENCE, 15.0),
+            )
+    except WrongKeyError as error:
+        raise wrong_key_error(launch, os.environ, str(error)) from None
+
+
+def _prefer_loopback(addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Replaces the host in all addresses by loopback, if it is this machine."""
+    hosts, ports = zip(*map(split_address, addresses), strict=True)
+    if is_loopback(hosts[0]) or not is_this_machine(hosts):
+        return addresses
+    return tuple(f"127.0.0.1:{port}" for port in ports)
 
 
 def _seconds(variable: str, default_s: float) -> float:

@@ -4,8 +4,10 @@
 client    hello, a                    a and b are random nonces
 server    b
 client    HMAC(key, "1" hello a b)    first, or any client would get material for an offline guess
-server    HMAC(key, "2" hello a b)
+server    HMAC(key, "2" hello a b)    or a fixed refusal, if the client's proof is wrong
 ```
+
+An empty key proves nothing, so the server then checks the client's address as well.
 """
 
 import hashlib
@@ -19,14 +21,28 @@ from tfdist.errors import CommunicationError
 HANDSHAKE_S = 20.0  # a busy process answers late
 _NONCE_BYTES = 16
 _PROOF_BYTES = 32
+_REFUSAL = b"tfdist: wrong key".ljust(_PROOF_BYTES)
+
+
+class RefusedError(CommunicationError):
+    """A client has asked to join this job, but has another key or is on another host."""
+
+
+class WrongKeyError(CommunicationError):
+    """The server has refused this client's key, so another attempt is useless."""
+
+
+def authenticate(connection: socket.socket, hello: bytes, key: bytes) -> None:
+    """Sends `hello` as the client, and raises `OSError` unless both sides prove the key."""
+    handshake = ClientHandshake(connection, hello, key)
+    while not handshake.advance():
+        pass
 
 
 def call(connection: socket.socket, hello: bytes, key: bytes) -> bool:
     """Sends `hello` as the client, and returns whether both sides have proved the key."""
-    handshake = ClientHandshake(connection, hello, key)
     try:
-        while not handshake.advance():
-            pass
+        authenticate(connection, hello, key)
     except CommunicationError:
         return False
     return True
@@ -68,13 +84,18 @@ class ClientHandshake:
             self.connection.sendall(_prove(self._key, b"1" + transcript))
             return False
         proof = self._received[_NONCE_BYTES:]
+        if proof == _REFUSAL:
+            raise WrongKeyError("The server has refused this key.")
         if not hmac.compare_digest(proof, _prove(self._key, b"2" + transcript)):
             raise CommunicationError("The server has a different key.")
         return True
 
 
 class ServerHandshake:
-    """The server's side, one read at a time, for a `hello` of `hello_bytes` that `is_expected`."""
+    """The server's side, one read at a time, for a `hello` of `hello_bytes` that `is_expected`.
+
+    That function may raise `RefusedError`.
+    """
 
     def __init__(
         self,
@@ -116,7 +137,8 @@ class ServerHandshake:
             return None
         transcript = self._received[:first] + self._nonce
         if not hmac.compare_digest(self._received[first:], _prove(self._key, b"1" + transcript)):
-            raise CommunicationError("The client has a different key.")
+            self._connection.sendall(_REFUSAL)
+            raise RefusedError("it has a different key")
         self._connection.sendall(_prove(self._key, b"2" + transcript))
         return hello
 

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import math
 import os
 import resource
@@ -12,9 +13,16 @@ import time
 import zlib
 from collections.abc import Collection, Iterable, Sequence
 
-from tfdist.cluster.launch import secret
+from tfdist.cluster.launch import KEY, secret
 from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_part, send_message
-from tfdist.comm.backends.tcp.handshake import call, ClientHandshake, HANDSHAKE_S, ServerHandshake
+from tfdist.comm.backends.tcp.handshake import (
+    authenticate,
+    ClientHandshake,
+    HANDSHAKE_S,
+    ServerHandshake,
+    WrongKeyError,
+)
+from tfdist.comm.backends.tcp.hosts import HostCheck
 from tfdist.comm.backends.tcp.listener import bind, Listener, NO_FILES_LEFT
 from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.errors import CommunicationError
@@ -44,7 +52,8 @@ class SocketMesh:
         rank: This process's rank, from 0.
         addresses: The host:port of each rank.
         timeout_s: How long to wait for all ranks to start.
-        key: The job's key, unless TFDIST_KEY sets one.
+        key: The job's key, unless TFDIST_KEY sets one. Without any, a rank is admitted only from
+            the host in its address.
 
     Attributes:
         alarm: A file descriptor that becomes readable when `check_peers` should be called, or None.
@@ -64,6 +73,7 @@ class SocketMesh:
         self._addresses = dict(enumerate(addresses))
         self._job = zlib.crc32(" ".join(addresses).encode())
         self._secret = (secret(os.environ) or key).encode()
+        self._host_check = HostCheck()
         self._next_channel = 0
         self._accepted: dict[tuple[int, int], socket.socket] = {}
         self._opened: list[socket.socket] = []
@@ -76,9 +86,7 @@ class SocketMesh:
         self._mail_lock = threading.Lock()
         self._lost_ranks: list[int] = []
         raise_file_limit()
-        self._listener = Listener(
-            bind(rank, addresses, has_key=bool(self._secret)), self._greet, self._admit
-        )
+        self._listener = Listener(bind(addresses[rank]), self._greet, self._admit)
         self._watched: dict[int, socket.socket] = {}
         try:
             self._watched = self._rendezvous(timeout_s)
@@ -101,6 +109,7 @@ class SocketMesh:
 
         Raises:
             TimeoutError: If a rank does not connect in time.
+            WrongKeyError: If a rank refuses this one's key while the job starts.
             ConnectionError: If a rank has died.
         """
         channel = self._next_channel
@@ -124,11 +133,16 @@ class SocketMesh:
                 # Ranks that connected and left again have timed out too, and are not to blame.
                 raise TimeoutError(
                     f"All processes must start within {timeout_s:g} s (TFDIST_START_TIMEOUT_S), "
-                    f"and firewalls must allow their ports. Received by rank {self.rank}: nothing "
-                    f"from {self.describe(wanted - seen or missing)}."
+                    f"and firewalls must allow their ports.{self._keyless_hint()} Received by "
+                    f"rank {self.rank}: nothing from {self.describe(wanted - seen or missing)}."
                 )
             self.check_peers(missing)
             time.sleep(self.pause_s)
+
+    def _keyless_hint(self) -> str:
+        if self._secret:
+            return ""
+        return f" Set {KEY} if they connect from other addresses than those listed, as behind NAT."
 
     def reserve_channel(self) -> int:
         """Takes the number of the next channel without opening it.
@@ -282,25 +296,34 @@ class SocketMesh:
             if error.errno in NO_FILES_LEFT:
                 raise
             return None
-        with contextlib.suppress(OSError):
+        try:
             connection.settimeout(HANDSHAKE_S)
-            if call(connection, self._hello(channel), self._secret):
-                host, _ = socket.getnameinfo(connection.getpeername(), _NUMERIC)
-                self._resolved[rank] = connection.family, host
-                return configure(connection)
-        connection.close()
-        return None
+            authenticate(connection, self._hello(channel), self._secret)
+            host, _ = socket.getnameinfo(connection.getpeername(), _NUMERIC)
+            self._resolved[rank] = connection.family, host
+            return configure(connection)
+        except OSError as error:
+            connection.close()
+            # Later, the port may have passed from a lost rank to another job.
+            if isinstance(error, WrongKeyError) and channel == 0:
+                raise WrongKeyError(self.describe([rank])) from None
+            return None
 
     def _hello(self, channel: int) -> bytes:
         return _HELLO.pack(_MAGIC, self._job, channel, self.rank)
 
     def _greet(self, connection: socket.socket) -> ServerHandshake:
-        return ServerHandshake(connection, self._secret, _HELLO.size, self._is_expected)
+        is_expected = functools.partial(self._is_expected, connection)
+        return ServerHandshake(connection, self._secret, _HELLO.size, is_expected)
 
-    def _is_expected(self, hello: bytes) -> bool:
-        magic, job, channel, _ = _HELLO.unpack(hello)
+    def _is_expected(self, connection: socket.socket, hello: bytes) -> bool:
+        magic, job, channel, rank = _HELLO.unpack(hello)
         if (magic, job) != (_MAGIC, self._job):
             return False
+        if not self._secret:
+            # A joining worker is not listed yet, and may be on any of the job's hosts.
+            ranks = [rank] if rank in self._addresses else list(self._addresses)
+            self._host_check.require(connection, [self.host_of(rank) for rank in ranks])
         # A restarted rank asks for channel 0, which is used up, and must wait until the others
         # restart too.
         return bool(channel >= self._next_channel or channel in self._channels)

@@ -17,7 +17,9 @@ def free_ports(count: int) -> list[int]:
             continue
         tried.add(port)
         try:
-            socket.create_server(("", port)).close()
+            with socket.socket() as probe:  # it never listens, so nobody can connect
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(("", port))
         except OSError:
             continue
         ports.append(port)
