@@ -189,7 +189,7 @@ def test_any_list_of_sizes_is_refused_or_usable(json_file, sizes):
 @pytest.mark.parametrize(
     ("piece", "times", "ending", "limit"),
     [
-        ("[", 50_000, "", 100),
+        pytest.param("[", 50_000, "]" * 50_001, 100, id="nested"),
         (" ", gradients.MAX_BYTES, "4]", gradients.MAX_BYTES),
         ("4,", gradients.MAX_GRADIENTS, "4]", gradients.MAX_GRADIENTS),
     ],
