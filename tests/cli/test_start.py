@@ -7,7 +7,7 @@ from tfdist.cli.start import choose_launcher, command, Job
 from tfdist.errors import InvalidArgumentError
 
 SCRIPT = ("train.py", "--epochs", "3")
-BOTH = {"mpirun": True, "horovodrun": True}
+ALL = {"pmix": True, "mpirun": True, "horovodrun": True}
 
 
 @pytest.mark.parametrize(
@@ -43,22 +43,24 @@ def test_invalid_jobs(processes, hosts, facts):
 
 
 @pytest.mark.parametrize(
-    ("job", "works", "gpus", "launcher"),
+    ("job", "works", "launcher"),
     [
-        (Job(0, (), SCRIPT), BOTH, 0, "none"),
-        (Job(0, (), SCRIPT), {}, 0, "none"),
-        (Job(2, (), SCRIPT), BOTH, 0, "mpirun"),
-        (Job(2, (), SCRIPT), BOTH, 2, "mpirun"),
-        (Job(2, (), SCRIPT), {"horovodrun": True, "nccl": True}, 2, "horovodrun"),
-        (Job(2, (), SCRIPT), {"horovodrun": True}, 2, "tensorflow"),
-        (Job(2, (), SCRIPT, "eth0"), {"mpirun": True}, 2, "mpirun"),
-        (Job(2, (), SCRIPT), {"horovodrun": True}, 0, "horovodrun"),
-        (Job(0, ("a",), SCRIPT), BOTH, 0, "mpirun"),
-        (Job(2, (), SCRIPT), {"mpirun": False}, 0, "tensorflow"),
+        (Job(0, (), SCRIPT), ALL, "none"),
+        (Job(0, (), SCRIPT), {}, "none"),
+        (Job(2, (), SCRIPT), ALL, "pmix"),
+        (Job(2, (), SCRIPT, "eth0"), ALL, "pmix"),
+        (Job(0, ("localhost:2",), SCRIPT), ALL, "pmix"),
+        (Job(2, (), SCRIPT), ALL | {"pmix": False}, "tensorflow"),
+        (Job(2, (), SCRIPT, "eth0"), {"horovodrun": True}, "tensorflow"),
+        (Job(2, (), SCRIPT, min_processes=1), ALL, "tensorflow"),
+        (Job(2, (), SCRIPT, is_node=True), ALL, "tensorflow"),
+        (Job(0, ("localhost", "a"), SCRIPT), ALL, "mpirun"),
+        (Job(0, ("a",), SCRIPT), {"horovodrun": True}, "tensorflow"),
+        (Job(0, ("a",), SCRIPT, "eth0"), {"horovodrun": True}, "horovodrun"),
     ],
 )
-def test_launcher(job, works, gpus, launcher):
-    assert choose_launcher(job, works, gpus) == launcher
+def test_launcher(job, works, launcher):
+    assert choose_launcher(job, works) == launcher
 
 
 def test_hostfile():
@@ -96,7 +98,7 @@ def command_line(job, launcher, environ=None, root=False):
         (
             Job(0, ("a:2", "b"), SCRIPT, ssh_port=22),
             "tensorflow",
-            "tensorflow -m tfdist.cli.workers -np 3 -H a:2,b:1 -p 22 py train.py --epochs 3",
+            "py -m tfdist.cli.workers -np 3 -H a:2,b:1 -p 22 py train.py --epochs 3",
         ),
         (
             Job(2, (), SCRIPT),
@@ -126,10 +128,19 @@ def test_nccl_gets_the_interface(launcher, interface, variables):
     assert command_line(Job(0, ("a", "b"), SCRIPT, interface), launcher)[1] == variables
 
 
+@pytest.mark.parametrize("launcher", ["pmix", "mpirun", "tensorflow"])
+def test_nccl_stays_on_loopback_on_one_host_unless_the_user_names_an_interface(launcher):
+    name = "NCCL_SOCKET_IFNAME"
+    assert command_line(Job(2, (), SCRIPT), launcher)[1] == {name: "=lo"}
+    assert command_line(Job(2, (), SCRIPT, "eth1"), launcher)[1] == {name: "=eth1"}
+    assert command_line(Job(2, (), SCRIPT), launcher, {name: "ib0"})[1] == {}
+    assert command_line(Job(2, (), SCRIPT, is_node=True), launcher)[1] == {}
+
+
 def test_root_is_allowed_by_mpirun_only():
     allowed = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    assert command_line(Job(2, (), SCRIPT), "mpirun", root=True)[1] == allowed
-    assert command_line(Job(2, (), SCRIPT), "horovodrun", root=True)[1] == {}
+    assert command_line(Job(2, ("a",), SCRIPT), "mpirun", root=True)[1] == allowed
+    assert command_line(Job(2, ("a",), SCRIPT), "horovodrun", root=True)[1] == {}
 
 
 @pytest.mark.parametrize(

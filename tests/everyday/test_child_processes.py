@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not KERAS_3, reason="the programs are written fo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["mpirun", "tensorflow", "horovodrun"])
+@pytest.mark.parametrize("launcher", ["auto", "mpirun", "tensorflow", "horovodrun"])
 def test_children_neither_join_nor_end_the_job(launcher, tmp_path):
     skip_unless_installed(launcher.removesuffix("run"))
     script = str(ROOT / "tests/everyday/child_processes.py")

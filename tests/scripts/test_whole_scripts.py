@@ -14,7 +14,7 @@ from tests.support.scripts.whole_scripts import (
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(REPEATS * TIMEOUT_S)]
-each_launcher = pytest.mark.parametrize("launcher", ["mpirun", "horovodrun", "tensorflow"])
+each_launcher = pytest.mark.parametrize("launcher", ["auto", "mpirun", "horovodrun", "tensorflow"])
 
 
 @each_launcher

@@ -4,7 +4,8 @@
 which has a module or package of that name. Start with `run`: `start` builds a launcher's command
 line, `follow` runs it and merges the output, and `rank` wraps the script in each process. `workers`
 is the built-in launcher, which needs only Python and ssh: through `remote` it runs an `agent` on
-each other host. `environ` and `horovodrun` keep forwarded variables off command lines.
+each other host, and through `pmix` it starts MPI ranks on this one. `environ` and `horovodrun` keep
+forwarded variables off command lines.
 """
 
 import sys

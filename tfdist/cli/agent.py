@@ -57,7 +57,7 @@ def main() -> None:
 
 
 def start_rank(
-    argv: Sequence[str], variables: Mapping[str, str], stdin: int = subprocess.DEVNULL
+    argv: Sequence[str], variables: Mapping[str, str], stdin: int | None = subprocess.DEVNULL
 ) -> subprocess.Popen[bytes]:
     """Starts a rank on this host; on Linux it does not outlive the calling thread."""
     # The wrapper kills its script.

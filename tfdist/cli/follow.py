@@ -1,6 +1,7 @@
 """Runs a launcher and merges the output of its ranks into one log."""
 
 import codecs
+import errno
 import math
 import os
 import pathlib
@@ -13,14 +14,16 @@ import sys
 import tempfile
 import threading
 import time
+import tty
 from collections.abc import Iterator, Mapping, Sequence
 from typing import IO
 
 from tfdist.cli.hosts import split_user
+from tfdist.cli.listeners import restrict_to_loopback
 from tfdist.cli.output import Output, summarize
 from tfdist.cli.rank import end_with_parent
-from tfdist.cli.signals import CTRL_C, kill_tree, send, STOP
-from tfdist.cli.start import Job, raise_file_limit, ssh_command
+from tfdist.cli.signals import CTRL_C, KILL, kill_tree, send, STOP
+from tfdist.cli.start import BUILT_IN, Job, raise_file_limit, ssh_command
 from tfdist.cluster.launch import FAILED_AFTER, LEFT_OUT, NOBODY_LEFT, PREEMPTED, STATE_REFUSED
 from tfdist.cluster.outcome import exit_code
 
@@ -28,7 +31,9 @@ _TIMEOUT_S = 1.0
 _PAUSE_S = 0.05
 _DUPLICATE_S = 0.1
 _MARGIN_S = 3.0  # for a signal to reach other hosts
+_EVICTED_S = 5.0  # for an evicted rank to exit by itself, after all members have
 _EXIT_S = 15.0  # for a terminated launcher; horovodrun takes up to 10 s
+_NO_CONTROLLER = "Unsupported controller type"  # Horovod's error: see `job_command`
 
 
 def follow(
@@ -41,25 +46,30 @@ def follow(
 ) -> int:
     """Runs a launcher whose processes are started by `tfdist.cli.rank`; returns its exit code."""
     received = _record_signals()
-    process = subprocess.Popen(
-        command,
-        env=environ,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        preexec_fn=lambda: _preexec(launcher),
-        bufsize=0,
-    )
+    reader, writer = _open_terminal() if launcher in BUILT_IN else os.pipe()
+    try:
+        process = subprocess.Popen(
+            command,
+            env=environ,
+            stdout=writer,
+            stderr=subprocess.PIPE,
+            preexec_fn=lambda: _preexec(launcher),
+            bufsize=0,
+        )
+    finally:
+        os.close(writer)
     # For stdout and stderr. The wrappers report their events on stderr, so `outputs[1]` has them.
     outputs = [Output(launcher, keeps_prefixes=all_output) for _ in range(2)]
-    streams = zip((process.stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
-    pumps = [
-        threading.Thread(target=_pump, args=(*stream, process, received)) for stream in streams
-    ]
-    for pump in pumps:
-        pump.start()
-    code = _wait(process, received, launcher, job, outputs[1])
-    for pump in pumps:
-        pump.join()
+    with open(reader, "rb", buffering=0) as stdout:
+        streams = zip((stdout, process.stderr), (sys.stdout, sys.stderr), outputs, strict=True)
+        pumps = [
+            threading.Thread(target=_pump, args=(*stream, process, received)) for stream in streams
+        ]
+        for pump in pumps:
+            pump.start()
+        code = _wait(process, received, launcher, job, outputs[1])
+        for pump in pumps:
+            pump.join()
 
     first_code = next(filter(None, outputs[1].exited.values()), 0)
     by_outcomes = exit_code(outputs[1].outcomes)
@@ -73,7 +83,7 @@ def follow(
         if code or first_code or by_outcomes or is_unknown or _is_forced(received):
             return 128 + signal.SIGINT
         return 0
-    if signal.SIGTERM in received and launcher != "tensorflow":
+    if signal.SIGTERM in received and launcher not in BUILT_IN:
         return first_code or by_outcomes or 128 + signal.SIGTERM
     # horovodrun has one code for all failures, and an elastic mpirun may have none.
     if PREEMPTED in (first_code, by_outcomes):
@@ -87,6 +97,11 @@ def follow(
         if not begins_line:
             reason = "\n" + reason
         sys.stderr.write(reason)
+    if code and launcher == "tensorflow" and _NO_CONTROLLER in reason + outputs[1].shown:
+        sys.stderr.write(
+            "The script initializes Horovod's own library, which this launcher does not connect: "
+            "import tfdist.horovod instead, or pass --launcher horovodrun.\n"
+        )
     if code == by_outcomes == FAILED_AFTER:
         sys.stderr.write(
             "The chief did not finish its script after training, so the model may not have been "
@@ -101,6 +116,19 @@ def remove_stale_session() -> None:
     Open MPI names that directory by the process id, and fails if it exists.
     """
     shutil.rmtree(pathlib.Path(tempfile.gettempdir(), f"ompi.{os.getpid()}"), ignore_errors=True)
+
+
+def _open_terminal() -> tuple[int, int]:
+    """Returns both ends of a pseudo-terminal, or of a pipe if the system has none.
+
+    mpirun gives its ranks one too. On a pipe, Python would hold back what a script prints.
+    """
+    try:
+        reader, writer = os.openpty()
+    except OSError:
+        return os.pipe()
+    tty.setraw(writer)
+    return reader, writer
 
 
 def _record_signals() -> list[int]:
@@ -150,17 +178,29 @@ def _wait(
     """Waits for the launcher's exit code, and handles signals as they appear in `received`.
 
     Signals go to the ranks' wrappers first, so that scripts can save. Only at `terminate_s` is the
-    launcher terminated, and at `kill_s` it is killed with its descendants.
+    launcher terminated, and at `kill_s` it is killed with its descendants. At `evict_s`, it is told
+    to kill the ranks that have outlived the members of an elastic job.
     """
     handled = 0
     terminate_s = math.inf
     kill_s = math.inf
+    evict_s = None
+    is_exposed = launcher == "mpirun" and job.is_local
     while process.poll() is None:
         time.sleep(_PAUSE_S)
         now_s = time.monotonic()
         # Until all ranks have started, a signal would miss some of them, or kill a launcher that
         # has no handler yet.
-        is_up = launcher == "tensorflow" or len(ranks.started) >= job.size
+        is_up = launcher in BUILT_IN or len(ranks.started) >= job.size
+        if is_exposed and ranks.started:  # by now mpirun has opened its sockets
+            is_exposed = False
+            _close_to_other_hosts(process)
+        if evict_s is None:
+            evict_s = now_s + _EVICTED_S if ranks.have_members_left() else None
+        elif now_s >= evict_s:
+            evict_s = math.inf
+            _write(sys.stderr, "Killing the evicted ranks that have not exited.\n")
+            process.send_signal(KILL)
         for number in received[handled:]:
             if number == signal.SIGINT:
                 if is_up:
@@ -170,7 +210,7 @@ def _wait(
                 else:
                     _write(sys.stderr, "\nInterrupting all ranks. Ctrl-C again kills them.\n")
             elif number == signal.SIGTERM and number not in received[:handled]:
-                stop_signal = number if launcher == "tensorflow" else STOP
+                stop_signal = number if launcher in BUILT_IN else STOP
                 _signal_ranks(process, stop_signal, launcher, job, ranks)
                 delay_s = job.grace_period_s + _MARGIN_S if is_up else 0
                 terminate_s = min(terminate_s, now_s + delay_s)
@@ -189,6 +229,18 @@ def _wait(
             process.terminate()
             kill_s = now_s + _EXIT_S
     return process.returncode
+
+
+def _close_to_other_hosts(mpirun: subprocess.Popen[bytes]) -> None:
+    try:
+        restrict_to_loopback(mpirun.pid)
+    except OSError as error:
+        if mpirun.poll() is None:
+            _write(
+                sys.stderr,
+                "WARNING: mpirun listens on all interfaces, and this system does not let tfdist "
+                f"restrict it ({error.strerror}). Omit --launcher to listen on loopback only.\n",
+            )
 
 
 def _signal_ranks(
@@ -242,7 +294,12 @@ def _read(source: IO[bytes], process: subprocess.Popen[bytes]) -> Iterator[bytes
     """Reads until EOF or the launcher's exit, since a child like ssh may hold the pipe open."""
     while True:
         if select.select([source], [], [], _TIMEOUT_S)[0]:
-            data = os.read(source.fileno(), 65_536)
+            try:
+                data = os.read(source.fileno(), 65_536)
+            except OSError as error:
+                if error.errno != errno.EIO:  # how a pseudo-terminal ends on Linux
+                    raise
+                return
             if not data:
                 return
             yield data

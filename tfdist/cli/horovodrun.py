@@ -12,7 +12,7 @@ import logging
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from tfdist.cli.environ import export_line, is_shell_name, with_exports
 from tfdist.cli.hosts import own_user, split_host, split_user
@@ -40,6 +40,8 @@ def main() -> None:
         # A Horovod that was built with MPI would leave the logins to mpirun.
         sys.argv.insert(1, "--gloo")
         _log_in_as(users)
+    if _is_local(sys.argv):
+        _listen_on_loopback()
     _hide_environ(users)
     run_commandline()
 
@@ -74,6 +76,29 @@ def _take_users(argv: list[str]) -> dict[str, str]:
         hosts.append(f"{name}:{slots}")
     argv[index + 1] = ",".join(hosts)
     return {name: user for name, user in users.items() if user}
+
+
+def _is_local(argv: list[str]) -> bool:
+    """Returns whether Horovod will have its ranks meet at 127.0.0.1."""
+    from horovod.runner.util.lsf import LSFUtils
+    from horovod.runner.util.network import filter_local_addresses
+
+    index = argv.index("-np") + 2
+    hosts = argv[index + 1].split(",") if argv[index] == "-H" else []
+    remote = filter_local_addresses([split_host(host)[0] for host in hosts])
+    return not remote and not LSFUtils.using_lsf()
+
+
+def _listen_on_loopback() -> None:
+    """Keeps Horovod's rendezvous server, which checks no key, from listening on all interfaces."""
+    from horovod.runner.http import http_server
+
+    original = http_server.find_port
+
+    def find_port(create_server: Callable[[tuple[str, int]], object]) -> object:
+        return original(lambda address: create_server(("127.0.0.1", address[1])))
+
+    http_server.find_port = find_port
 
 
 def _log_in_as(users: Mapping[str, str]) -> None:

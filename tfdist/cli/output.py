@@ -52,6 +52,7 @@ class Output:
         self.started: dict[int, Event] = {}  # by rank
         self.exited: dict[int, int] = {}
         self.outcomes: set[str] = set()
+        self.left: dict[int, Event] = {}  # the ranks that have exited from an elastic job
         self._has_prefixes = launcher == "horovodrun"  # each line begins with its rank
         self._partial = ""
         self._begins_line = True
@@ -80,6 +81,15 @@ class Output:
         self._partial = ""
         text = self._filter(partial) if partial else ""
         return text + self._rule
+
+    def have_members_left(self) -> bool:
+        """Returns whether all ranks of an elastic job's latest agreement have exited."""
+        left = self.left.copy()  # another thread adds to it
+        latest = max(left.values(), key=lambda event: event.epoch, default=None)
+        if latest is None or not latest.members:
+            return False
+        members = int(latest.members, 16)
+        return all(rank in left for rank in range(members.bit_length()) if members >> rank & 1)
 
     def _may_be_special(self, part: str) -> bool:
         at_begin = self._begins_line and (self._has_prefixes or bool(self._rule) or part[0] == "-")
@@ -111,6 +121,8 @@ class Output:
                 self._latest[event.rank].tail.append(event.text)
             case Kind.OUTCOME:
                 self.outcomes.add(event.outcome)
+            case Kind.LEFT if re.fullmatch(r"[0-9a-f]*", event.members):
+                self.left[event.rank] = event
             case Kind.EXITED:
                 self.exited[event.rank] = event.code
 

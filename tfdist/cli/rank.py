@@ -29,11 +29,13 @@ from tfdist.cluster.events import CAPTURED, Event, Kind, MARKER, split_events
 from tfdist.cluster.launch import (
     FAILED_AFTER,
     LEFT_OUT,
+    MIN_RANKS,
     RANK_CLAIM,
     read_launch,
     SAVES,
     STATE_REFUSED,
 )
+from tfdist.cluster.outcome import MEMBERS_SUFFIX
 
 _MAX_LINES = 60  # the last ones of a failing rank
 _LINE_LENGTH = 2_000
@@ -78,8 +80,9 @@ def main() -> None:
         _report(Event(Kind.STARTED, rank, pid=os.getpid(), host=host, address=address))
     if mode == "exec":
         supervisor.watch(script, lambda: os.getppid() == script)
-        if outcome := _take_outcome(saves):
+        if outcome := _take_file(saves):
             _report(Event(Kind.OUTCOME, rank, outcome=outcome))
+        _report(_last_agreement(rank, saves))
         return
 
     stdout = subprocess.PIPE if captures_output else None
@@ -101,7 +104,7 @@ def main() -> None:
         _report(Event(Kind.FAILED, rank, host=socket.gethostname(), code=code), lines)
         time.sleep(_GRACE_S if rank else 0)
 
-    outcome = _take_outcome(saves)
+    outcome = _take_file(saves)
     if outcome and code not in (LEFT_OUT, STATE_REFUSED):
         if outcome in ("saving", "saved"):  # a script cannot see its own exit code
             outcome = "saving" if code else "saved"
@@ -109,6 +112,9 @@ def main() -> None:
                 code = FAILED_AFTER
         if launcher:
             _report(Event(Kind.OUTCOME, rank, outcome=outcome))
+    agreement = _last_agreement(rank, saves)
+    if launcher and os.environ.get(MIN_RANKS):
+        _report(agreement)
 
     if code < 0:
         code = 128 - code  # killed by a signal: 128 plus its number, as in a shell
@@ -131,7 +137,13 @@ def _is_due_to_signal(code: int, received: set[int]) -> bool:
     return bool(received)
 
 
-def _take_outcome(path: str) -> str:
+def _last_agreement(rank: int, saves: str) -> Event:
+    """Returns the event with which a rank leaves an elastic job: see `record_members`."""
+    epoch, _, members = _take_file(saves + MEMBERS_SUFFIX).partition(" ")
+    return Event(Kind.LEFT, rank, epoch=int(epoch or 0), members=members)
+
+
+def _take_file(path: str) -> str:
     with contextlib.suppress(FileNotFoundError), open(path) as file:
         os.remove(path)
         return file.read()

@@ -2,7 +2,7 @@
 
 ```
 tfdist run                  `follow.py`: filters the output, and passes signals on
-  the launcher              mpirun, horovodrun or `workers.py`; `start.py` builds its command
+  the launcher              `workers.py`, mpirun or horovodrun; `start.py` builds its command
     a wrapper per rank      `rank.py`: holds back output, and reports how the script has ended
       the script
 ```
@@ -36,10 +36,10 @@ from tfdist.cli.node import (
     resolve_node,
     without_outer_launcher,
 )
+from tfdist.cli.pmix import find_library, shared_memory_environ
 from tfdist.cli.signals import GRACE_PERIOD_S
-from tfdist.cli.start import choose_launcher, command, Job, remarks, script_argv
+from tfdist.cli.start import choose_launcher, command, Job, PMIX, remarks, script_argv
 from tfdist.cluster.backends import LAUNCHERS
-from tfdist.cluster.driver import count_gpus
 from tfdist.cluster.launch import KEY, PREEMPTED, STALL_TIMEOUT, timeout_s
 from tfdist.cluster.slurm import read_allocation
 from tfdist.errors import InvalidArgumentError, LaunchError
@@ -187,12 +187,11 @@ def run(
         )
         # A platform may run this command on each of its nodes, which then form one job.
         node = None if job.hosts else read_node(os.environ, job.size)
-        joined = None
+        node_variables: dict[str, str] = {}
         if node is not None:
             if not (dry_run or as_json):
                 _check_script(job)  # before a long wait
-            joined = resolve_node(job, launcher, node, dry_run=dry_run or as_json)
-        job, node_variables = joined or (job, {})
+            job, node_variables = resolve_node(job, launcher, node, dry_run=dry_run or as_json)
         chosen = choose(job, launcher)
     except (LaunchError, OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
@@ -202,8 +201,7 @@ def run(
     launched = job
     if follows:
         launched = _with_rank_wrapper(job, chosen, all_output=all_output)
-    is_separate = follows or (node is not None and joined is None)
-    start, variables = job_command(launched, chosen, settings, is_separate=is_separate)
+    start, variables = job_command(launched, chosen, settings, is_separate=follows)
     if as_json:
         _print_json(job, chosen, start, variables)
         return
@@ -211,7 +209,7 @@ def run(
     line = shlex.join([*(f"{name}={value}" for name, value in variables.items()), *start])
     if verbose or dry_run:
         typer.echo(f"+ {line}", err=True)
-    _print_warnings(job)
+    _print_warnings(job, chosen)
     environ = _launcher_environ(job, chosen, variables | node_variables)
     if dry_run:
         return
@@ -238,8 +236,8 @@ def _print_json(job: Job, launcher: str, start: list[str], variables: dict[str, 
     typer.echo(json.dumps(summary, indent=1))
 
 
-def _print_warnings(job: Job) -> None:
-    for remark in remarks(job, _read_script(job)):
+def _print_warnings(job: Job, launcher: str) -> None:
+    for remark in remarks(job, launcher, _read_script(job)):
         typer.echo(remark, err=True)
     warning = duplicate_job_warning(os.environ) if job.hosts else ""
     if warning:
@@ -313,6 +311,11 @@ def job_command(
         # mpirun gives a script a terminal even if its output goes to a file.
         defaults |= {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
     extra = {name: value for name, value in defaults.items() if name not in os.environ}
+    if launcher == "tensorflow" and job.size > 1 and importlib.util.find_spec("horovod"):
+        # Horovod's own `init` would make each process a job by itself. This value makes it fail.
+        extra["HOROVOD_CONTROLLER"] = "none"
+    if launcher in (PMIX, "mpirun") and job.is_local:
+        extra |= shared_memory_environ(job.size, os.environ)
     if settings:
         extra |= settings
     if is_separate:
@@ -356,10 +359,13 @@ def _read_script(job: Job) -> str:
 def find_program(name: str) -> str | None:
     """Finds a program, in this Python's environment first.
 
-    The launcher "tensorflow" is a module that Python runs.
+    The launcher "tensorflow" is a module that Python runs, and `PMIX` is a library of Open MPI.
     """
     if name == "tensorflow":
         return sys.executable
+    if name == PMIX:
+        mpirun = find_program("mpirun")
+        return (mpirun and find_library(mpirun)) or None
     folders = [str(pathlib.Path(sys.executable).parent), os.environ.get("PATH", "")]
     return shutil.which(name, path=os.pathsep.join(folders))
 
@@ -375,11 +381,10 @@ def installed() -> dict[str, bool]:
 def choose(job: Job, launcher: str) -> str:
     """Resolves "auto", and refuses a launcher that cannot start the job."""
     if launcher == "auto":
-        gpus = count_gpus()
-        launcher = choose_launcher(
-            job, installed() | {"nccl": bool(gpus) and _horovod_has_nccl()}, gpus
-        )
-    if launcher not in ("none", *LAUNCHERS):
+        works = installed()
+        works[PMIX] = works["mpirun"] and job.size > 1 and bool(find_program(PMIX))
+        launcher = choose_launcher(job, works)
+    elif launcher not in ("none", *LAUNCHERS):
         raise InvalidArgumentError(
             f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.",
             launcher=launcher,
@@ -401,19 +406,10 @@ def choose(job: Job, launcher: str) -> str:
             launcher=launcher,
             np=job.size,
         )
-    if launcher == "tensorflow" and job.interface:
+    if launcher == "tensorflow" and job.interface and not job.is_local:
         message = (
             "With this launcher, --interface applies only to NCCL: other traffic uses the "
             "addresses of -H."
         )
         typer.echo(message, err=True)
     return launcher
-
-
-def _horovod_has_nccl() -> bool:
-    """Looks for NCCL in the symbols of Horovod's library, since importing it takes seconds."""
-    spec = importlib.util.find_spec("horovod")
-    if spec is None or not spec.origin:
-        return False
-    libraries = pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so")
-    return any(b"ncclAllReduce" in library.read_bytes() for library in libraries)

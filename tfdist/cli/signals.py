@@ -19,6 +19,8 @@ CTRL_C = signal.SIGVTALRM
 """Asks a wrapper to send SIGINT to its script, or to kill one that was already asked to end. mpirun
 forwards this one too, and `prepare_script_signals` makes scripts ignore it.
 """
+KILL = signal.SIGALRM
+"""Asks the launcher to kill all ranks without waking them. mpirun forwards it to their wrappers."""
 # Programs that wait for a command without passing SIGINT on, since a terminal would signal both.
 _SHELLS = ("sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "time", "zsh")
 _ORPHAN_S = 2.0
@@ -110,7 +112,8 @@ class Supervisor:
         self._forwards = forwards_user_signals
         self._stderr = select.poll()
         self._stderr.register(2, 0)
-        for number in (STOP, CTRL_C, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        user_signals = (signal.SIGUSR1, signal.SIGUSR2)
+        for number in (STOP, CTRL_C, KILL, signal.SIGINT, signal.SIGTERM, *user_signals):
             signal.signal(number, lambda number, frame: self._pending.append(number))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
@@ -151,6 +154,9 @@ class Supervisor:
             return
         if number == CTRL_C:
             self._interrupt(pid)
+            return
+        if number == KILL:
+            self._kill_s = time.monotonic()
             return
         if number == signal.SIGINT or not self.received & {STOP, signal.SIGTERM}:
             send(pid, signal.SIGTERM if number == STOP else number)

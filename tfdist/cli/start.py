@@ -14,6 +14,9 @@ from tfdist.cluster.launch import DROP_SLOW, KEY, MIN_RANKS
 from tfdist.cluster.platforms import NCCL_INTERFACES
 from tfdist.errors import InvalidArgumentError
 
+PMIX = "pmix"
+"""The built-in launcher with MPI ranks: the default on one host if Open MPI is installed."""
+BUILT_IN = ("tensorflow", PMIX)
 _HOROVODRUN = ("-m", "tfdist.cli.horovodrun")
 _MPI_FAN_OUT = 64  # mpirun logs in to so many hosts, and by default has those start the rest
 _MAX_FILES = 65_536
@@ -103,6 +106,12 @@ class Job:
         return any(":" in name for name, _ in self.slots)
 
     @property
+    def is_local(self) -> bool:
+        """Whether all ranks run on this host, including any that join later."""
+        has_others = self.is_node or bool(self.host_script)
+        return not has_others and all(name in local_names() for name, _ in self.slots)
+
+    @property
     def size(self) -> int:
         """The number of processes that will run."""
         return self.processes or sum(count for _, count in self.slots) or self.min_processes or 1
@@ -125,26 +134,23 @@ def raise_file_limit() -> float:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
-def choose_launcher(job: Job, works: Mapping[str, bool], gpus: int) -> str:
-    """Returns the best installed launcher; "tensorflow", which needs nothing installed, comes last.
-
-    `works` says whether each launcher is installed, and under "nccl" whether Horovod was built with
-    it.
-    """
+def choose_launcher(job: Job, works: Mapping[str, bool]) -> str:
+    """Returns the best launcher that works; "tensorflow", which needs nothing, comes last."""
     if job.min_processes:
         return "tensorflow"  # other launchers end all processes when one fails
     if job.has_ipv6 or job.is_node:
         return "tensorflow"
     if job.size == 1 and not job.hosts:
         return "none"
-    # On GPUs, TensorFlow's NCCL serves every launcher but horovodrun, which has to bring its own.
-    candidates = ["mpirun"]
-    if not gpus or works.get("nccl") or job.interface:
+    # On one host, mpirun and horovodrun would listen on all interfaces too.
+    candidates = [PMIX] if job.is_local else ["mpirun"]
+    # Horovod's backend is slower than ours, but only it and MPI can choose an interface.
+    if job.interface and not job.is_local:
         candidates.append("horovodrun")
     return next((launcher for launcher in candidates if works.get(launcher)), "tensorflow")
 
 
-def remarks(job: Job, script: str) -> Iterator[str]:
+def remarks(job: Job, launcher: str, script: str) -> Iterator[str]:
     """Yields warnings about a job; `script` is its source code, or "" if unknown."""
     own_options = ("-np", "-H", "--hostfile", "--launcher")
     late = next((argument for argument in job.argv[1:] if argument in own_options), "")
@@ -163,6 +169,11 @@ def remarks(job: Job, script: str) -> Iterator[str]:
             "imports does, each trains a separate model. Call tfdist.distribute() before "
             "creating the data and the model."
         )
+    if launcher == "tensorflow" and job.size > 1 and re.search(r"(from|import) mpi4py", script):
+        yield (
+            f"WARNING: {job.argv[0]} imports mpi4py, but this launcher does not connect MPI's "
+            "ranks. If the script communicates through it, pass --launcher mpirun."
+        )
 
 
 def command(
@@ -175,8 +186,8 @@ def command(
 ) -> tuple[list[str], dict[str, str]]:
     """Returns the command line that starts a job, and the extra environment variables to set.
 
-    `program` is the launcher's path, by which Open MPI finds its own files on other hosts. mpirun
-    must be told to allow `root`.
+    `program` is the launcher's path, by which Open MPI finds its own files on other hosts; for
+    `PMIX`, that of its library. mpirun must be told to allow `root`.
 
     Example:
         >>> command(Job(2, ("a", "b"), ("train.py",)), "tensorflow", "python", "python", {})[0]
@@ -188,8 +199,9 @@ def command(
         return script, {}
 
     variables = nccl_environ(job, environ)
-    if launcher == "tensorflow":
+    if launcher in BUILT_IN:
         options = {
+            "--pmix": program if launcher == PMIX else "",
             "-np": job.size,
             "--min-np": job.min_processes,
             "--max-np": job.max_processes,
@@ -204,7 +216,7 @@ def command(
         arguments = _set_options(options)
         if job.is_node:
             arguments.append("--node")
-        return [program, "-m", "tfdist.cli.workers", *arguments, *script], variables
+        return [python, "-m", "tfdist.cli.workers", *arguments, *script], variables
     if launcher == "horovodrun":
         options = {
             "-np": job.size,
@@ -227,11 +239,13 @@ def command(
 
 def nccl_environ(job: Job, environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variable that gives NCCL the job's interface, unless the user has set it."""
+    # NCCL always listens for its bootstrap, by default on an interface that other hosts reach.
+    interface = job.interface or ("lo" if job.is_local else "")
     # Open MPI also accepts a subnet, which NCCL does not.
-    if not job.interface or "/" in job.interface or environ.get(NCCL_INTERFACES):
+    if not interface or "/" in interface or environ.get(NCCL_INTERFACES):
         return {}
     # Without the equals sign, eth1 would also select eth10.
-    return {NCCL_INTERFACES: f"={job.interface}"}
+    return {NCCL_INTERFACES: f"={interface}"}
 
 
 def _mpirun_options(job: Job, hosts: str, environ: Mapping[str, str]) -> list[str]:

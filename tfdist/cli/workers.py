@@ -3,10 +3,12 @@
     python -m tfdist.cli.workers -np 2 python train.py
     python -m tfdist.cli.workers -H a:2,b:2 python train.py
 
-When one fails, the others are stopped; with --min-np 1, only when none is left.
+When one fails, the others are stopped; with --min-np 1, only when none is left. With --pmix and the
+path of that library, the ranks are all on this host, and connect by MPI instead.
 """
 
 import argparse
+import contextlib
 import functools
 import json
 import os
@@ -23,8 +25,9 @@ from tfdist.cli.agent import signal_rank, start_rank
 from tfdist.cli.host_pool import discover, HostPool
 from tfdist.cli.hosts import local_names, read_hosts, split_user
 from tfdist.cli.node import node_rank_environ
+from tfdist.cli.pmix import PmixServer, serve
 from tfdist.cli.remote import FILES_PER_HOST, RemoteHost, RemoteRank
-from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S
+from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, KILL
 from tfdist.cli.start import Job, raise_file_limit
 from tfdist.cluster.launch import (
     DROP_SLOW,
@@ -45,6 +48,7 @@ from tfdist.errors import LaunchError
 
 _Process: TypeAlias = subprocess.Popen[bytes] | RemoteRank
 _GRACE_S = 3.0  # for other ranks to report their own failure
+_MPI_GRACE_S = 1.0  # MPI's ranks do not notice a lost one, and would only wait
 _SAVING_S = 600.0  # for the remaining ranks to checkpoint, when they are too few
 _SURVIVED_S = 30.0  # a job that runs so long after a rank was preempted ends for another reason
 _REMOTE_S = 1.0  # for a signal to take effect on another host
@@ -60,7 +64,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description="Starts processes that find each other by TF_CONFIG."
     )
-    # Each `dest` is a field of `Job`.
+    parser.add_argument("--pmix", default="")
+    # Each other `dest` is a field of `Job`.
     parser.add_argument("-np", dest="processes", type=int, default=0)
     parser.add_argument("-H", dest="hosts", type=lambda text: read_hosts([text]), default=())
     parser.add_argument("-p", dest="ssh_port", type=int, default=0)
@@ -72,8 +77,15 @@ def main() -> int:
     parser.add_argument("--grace-period", dest="grace_period_s", type=float, default=GRACE_PERIOD_S)
     parser.add_argument("--node", dest="is_node", action="store_true")
     parser.add_argument("argv", nargs=argparse.REMAINDER)
+    options = vars(parser.parse_args())
+    library = options.pop("pmix")
+    # Unless nohup ignores it, a closed terminal must still let us remove MPI's shared memory.
+    if library and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, lambda number, frame: sys.exit(128 + number))
     try:
-        return Workers(Job(**vars(parser.parse_args()))).run()
+        job = Job(**options)
+        with serve(library, job.size) if library else contextlib.nullcontext() as pmix:
+            return Workers(job, pmix).run()
     except LaunchError as error:
         sys.exit(str(error))
 
@@ -126,8 +138,10 @@ def peer_names(job: Job, hosts: Sequence[str]) -> list[str]:
 class Workers:
     """Supervises the processes of a job, including workers that join later."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, pmix: PmixServer | None = None) -> None:
         self._job = job
+        self._pmix = pmix
+        self._succeeded = list[int]()
         self._stop_signals = list[int]()
         self._running: dict[_Process, int] = {}
         self._connections: dict[str, RemoteHost] = {}
@@ -162,8 +176,11 @@ class Workers:
         self._reserve_files()
         for rank in range(self._job.size):
             self._start(rank)
-        for number in (*_TERMINATING, CTRL_C, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (*_TERMINATING, CTRL_C, KILL, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, self._forward_signal)
+        if self._pmix is not None:
+            for number in (signal.SIGTSTP, signal.SIGCONT):
+                signal.signal(number, self._forward_job_control)
 
         min_ranks = self._job.min_processes or self._job.size
         self._supervise(min_ranks)
@@ -203,6 +220,8 @@ class Workers:
                 self._codes = [code for code in self._codes if code != PREEMPTED]
             time.sleep(_PAUSE_S)
             self._reap()
+            if self._has_abandoned_mpi():
+                return
             if self._is_over and not self._stop_signals:
                 self._stop_joining_workers()
             elif (
@@ -212,6 +231,24 @@ class Workers:
                 and self._is_joinable()
             ):
                 self._add_worker()
+
+    def _has_abandoned_mpi(self) -> bool:
+        """Returns whether a rank has exited with 0, but the others would wait for it forever."""
+        if self._pmix is None or any(self._codes):
+            return False
+        rank = next(filter(self._pmix.is_awaited, self._succeeded), None)
+        if rank is None:
+            return False
+        # All ranks may be leaving in this way.
+        _wait(list(self._running), _GRACE_S, lambda: bool(self._stop_signals))
+        self._reap()
+        if self._running and not any(self._codes) and not self._stop_signals:
+            sys.stderr.write(
+                f"Rank {rank} has exited without finalizing MPI, while others still use it. Every "
+                "rank must call tfdist.distribute(), and none may end by os._exit.\n"
+            )
+            self._codes.append(1)
+        return True
 
     def _exit_code(self, min_ranks: int) -> int:
         if (
@@ -238,7 +275,7 @@ class Workers:
     def _end(self) -> None:
         """Ends the remaining ranks, after time to report or checkpoint, or the grace period."""
         processes = list(self._running)
-        wait_s = _GRACE_S
+        wait_s = _MPI_GRACE_S if self._pmix else _GRACE_S
         if self._job.min_processes:
             wait_s = _SAVING_S
         elif self._is_interrupted:
@@ -259,6 +296,11 @@ class Workers:
         end_processes(processes, _REMOTE_S)
 
     def _start(self, rank: int) -> None:
+        if self._pmix is not None:
+            stdin = _idle_stdin() if rank else None  # rank 0 reads ours, as under mpirun
+            self._running[start_rank(self._job.argv, self._pmix.add_rank(rank), stdin)] = rank
+            return
+
         argv, variables = rank_command(
             self._job, self._hosts, self._ports, rank, self._take_slot(rank)
         )
@@ -303,6 +345,8 @@ class Workers:
                 self._preempted_s = time.monotonic()
             if code:
                 self._pool.note_failure(self._hosts[rank], time.monotonic())
+            else:
+                self._succeeded.append(rank)
             # A worker that found no peers may only have been cut off from older ones, which still
             # run.
             is_oldest = all(rank < other for other in self._running.values())
@@ -349,6 +393,13 @@ class Workers:
             self._ports += free_ports(1)
             self._start(len(self._hosts) - 1)
 
+    def _forward_job_control(self, number: int, frame: object) -> None:
+        """Lets Ctrl-Z and `fg` reach MPI's ranks, as mpirun does; they have their own sessions."""
+        for process in self._running:
+            if not isinstance(process, RemoteRank):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGSTOP if number == signal.SIGTSTP else number)
+
     def _forward_signal(self, number: int, frame: object) -> None:
         if number == signal.SIGTERM and number in self._stop_signals:
             return
@@ -356,8 +407,10 @@ class Workers:
             self._stop_signals.append(number)
         if number == CTRL_C:
             self._is_interrupted = True
+        if number == KILL:
+            self._is_over = True
         for process in self._running:
-            _signal_rank(process, number)
+            _signal_rank(process, signal.SIGKILL if number == KILL else number)
             if number in (*_TERMINATING, CTRL_C):
                 _signal_rank(process, signal.SIGCONT)
 

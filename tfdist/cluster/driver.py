@@ -8,13 +8,7 @@ import os
 import pathlib
 from collections.abc import Mapping
 
-_GPUS = pathlib.Path("/proc/driver/nvidia/gpus")
 _DEVICES = pathlib.Path("/dev")
-
-
-def count_gpus() -> int:
-    """Returns how many GPUs the driver has."""
-    return sum(1 for _ in _GPUS.glob("*"))
 
 
 def accessible_gpus() -> list[str]:

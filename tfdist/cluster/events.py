@@ -35,6 +35,7 @@ class Kind(str, enum.Enum):
     FAILED = "failed"  # `host` and `code`, which is negative for a signal
     OUTPUT = "output"  # `text`, one of the last lines of a rank that has raised or failed
     OUTCOME = "outcome"  # `outcome`, as in `tfdist.cluster.outcome`
+    LEFT = "left"  # an elastic rank has exited; `epoch` and `members` of its last agreement, if any
     EXITED = "exited"  # `code`, as a shell would give it
 
 
@@ -55,6 +56,8 @@ class Event(NamedTuple):
     code: int = 0
     outcome: str = ""
     text: str = ""
+    epoch: int = 0
+    members: str = ""  # a bit for each rank, in hexadecimal, so that the line stays short
 
     def encode(self) -> str:
         """Returns the event as a line."""

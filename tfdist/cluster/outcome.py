@@ -6,11 +6,12 @@ Exit codes cannot tell: such a job survives ranks that fail.
 import contextlib
 import os
 import pathlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Literal
 
 from tfdist.cluster.launch import FAILED_AFTER, SAVES, TOO_FEW
 
+MEMBERS_SUFFIX = ".members"  # of the file beside that of the outcome
 Outcome = Literal["training", "interrupted", "trained", "saving", "saved"]
 """After `fit`, the chief is "saving" until its script ends, and the others have "trained".
 "interrupted" is for the whole job.
@@ -24,6 +25,17 @@ def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> No
             file = pathlib.Path(os.environ[SAVES])
             if only_after is None or file.read_text() == only_after:
                 file.write_text(outcome)
+
+
+def record_members(epoch: int, ranks: Iterable[int]) -> None:
+    """Writes the ranks that continue after an agreement, so that `tfdist run` waits for no others.
+
+    The file holds the `epoch` and `members` of an event.
+    """
+    if os.environ.get(SAVES):
+        with contextlib.suppress(OSError):
+            file = pathlib.Path(os.environ[SAVES] + MEMBERS_SUFFIX)
+            file.write_text(f"{epoch} {sum(1 << rank for rank in ranks):x}")
 
 
 def exit_code(outcomes: Collection[str]) -> int:

@@ -8,6 +8,7 @@ from typing import cast, Generic, Protocol, TypeVar
 import numpy as np
 
 from tfdist.cluster.events import Kind, tell_wrapper
+from tfdist.cluster.outcome import record_members
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.serialization import Codec, dumps, loads
@@ -162,6 +163,7 @@ class Retrier:
                     None if self._lacks_state else self.num_committed, admits=admits
                 )
                 admits = False
+            record_members(self._members.mesh.epoch, (rank for rank, _ in reports))
             try:
                 counts = [count for _, count in reports if count is not None]
                 self.is_aligned = min(counts) == max(counts)

@@ -6,6 +6,7 @@ import time
 import psutil
 
 JOBS = {
+    "mpi-default": "auto",
     "mpi": "mpirun",
     "mpi-elastic": "mpirun --min-np 1",
     "horovod": "horovodrun",
