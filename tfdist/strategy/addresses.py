@@ -26,7 +26,7 @@ from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import CommunicationError
 
 _MPI_INTERFACES = "OMPI_MCA_btl_tcp_if_include"  # how mpirun passes on `tfdist run --interface`
-_LOOPBACK = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 _SIOCGIFADDR = 0x8915
 _CONNECT_S = 5.0
 _POLL_S = 0.05
@@ -68,7 +68,7 @@ def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str
         for host, text in zip(hosts, control.all_gather_strings(json.dumps(own)), strict=True):
             endpoint = _Endpoint(*json.loads(text))
             if host == own_host:
-                endpoint.hosts.insert(0, _LOOPBACK)
+                endpoint.hosts.insert(0, LOOPBACK)
             by_host.setdefault(host, []).append(endpoint)
 
         addresses: dict[int, str] = {}
@@ -97,7 +97,7 @@ def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
         ]
     if chosen:
         return chosen
-    external = [address for address in addresses.values() if address != _LOOPBACK]
+    external = [address for address in addresses.values() if address != LOOPBACK]
     return [name.strip("[]"), *external]
 
 
@@ -156,6 +156,8 @@ def _answering(endpoint: _Endpoint) -> Iterator[None]:
             yield
         finally:
             stopped.set()
+            with contextlib.suppress(OSError):
+                server.shutdown(socket.SHUT_RDWR)  # on Linux, this ends the wait for a client
             thread.join()
 
 

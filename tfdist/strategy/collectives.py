@@ -28,6 +28,7 @@ from tfdist.data.datasets.iterator import are_gpus
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.strategy.devices import Devices
 from tfdist.strategy.gradient_path import GradientPath, Library
+from tfdist.strategy.tensorflow_cluster import keep_nccl_on_loopback
 
 _log = logging.getLogger(__name__)
 _HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
@@ -62,6 +63,8 @@ def create_executor(
     small: BucketReducer = SmallReducer(backend)
     collectives = Collectives(devices.replicas) if path.has_local_collectives else None
     local = LocalDevices()
+    if on_gpus and backend.is_alone and len(devices.replicas) > 1:
+        keep_nccl_on_loopback()
     if collectives is not None:
         local = LocalCollectives(collectives.local_group(), options.fusion_bytes)
     is_on_devices = (

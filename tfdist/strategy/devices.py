@@ -14,7 +14,6 @@ from tfdist.cluster.devices import (
     default_devices,
     find_devices,
     gpu_identity,
-    has_started,
     share_gpus,
     short_name,
 )
@@ -29,7 +28,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
 from tfdist.strategy.checks import check_same_device_type
 from tfdist.strategy.gradient_path import choose_path, GradientPath
-from tfdist.strategy.tensorflow_cluster import connect_cluster, is_cluster_connected
+from tfdist.strategy.tensorflow_cluster import can_connect_cluster, connect_cluster
 
 _log = logging.getLogger(__name__)
 _FALLBACK_REASONS = (
@@ -98,8 +97,7 @@ def agree_on_devices(
             control.rank,
         )
 
-    is_connected = is_cluster_connected()
-    is_ready = is_connected or not has_started()
+    is_ready = can_connect_cluster(on_gpus=on_gpus)
     can_connect = all(coordinator.gather("see whether TensorFlow has started", int(is_ready)))
     local_fallback_reason = _nccl_fallback_reason(names, is_shared=is_shared) if on_gpus else 0
     fallback_reason = max(coordinator.gather("check the devices for NCCL", local_fallback_reason))
@@ -114,12 +112,11 @@ def agree_on_devices(
         "HierarchicalStrategy",
         {COLLECTIVES: {"library": path.between_ranks.value, "reason": path.reason}},
     )
-    if path.connects and not is_connected:
-        connect_cluster(control, backend.hosts or hosts)
+    if path.connects:
+        connect_cluster(control, coordinator, backend.hosts or hosts, on_gpus=on_gpus)
     coordinator.monitor.aborts_on_lost_rank = path.connects
     own = find_devices(names) if names or devices is not None else default_devices()
     replicas = own[:1] if pipelined else own
-    # This is also the barrier after which every rank's server is up.
     topology = Topology(hosts, tuple(coordinator.gather("count devices", len(replicas))))
     if len(set(topology.devices)) > 1:
         raise UnsupportedError(

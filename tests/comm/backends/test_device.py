@@ -7,7 +7,6 @@ from unittest import mock
 
 import keras
 import numpy as np
-import psutil
 import pytest
 import tensorflow as tf
 
@@ -15,6 +14,7 @@ import tfdist
 from tests.support.comm.backends.device import device_strategy
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
+from tests.support.servers import accepted_connections
 from tests.support.training import (
     assert_equal_on_all_ranks,
     assert_same_training,
@@ -235,11 +235,7 @@ def test_a_given_port_and_a_proxy():
         ):
             group = device_strategy().extended.group  # the port after a free one may be taken
         assert float(group.all_reduce([[tf.ones([])]])[0]) == 2
-    assert group.rank or port in [
-        connection.laddr.port
-        for connection in psutil.Process().net_connections()
-        if connection.status == "LISTEN"
-    ]
+    assert group.rank or port in [entry.laddr.port for entry in accepted_connections()]
 
 
 @pytest.mark.slow
