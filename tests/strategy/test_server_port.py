@@ -118,12 +118,12 @@ def test_a_stranger_right_after_the_start_stops_a_horovod_script():
     hvd.init()
     strangers = []
 
-    def close_late(port):
+    def close_late(self, original=ServerPort.take_over):
         strangers.append(connect_stranger())
-        return ServerPort(port)
+        original(self)
 
     with (
-        mock.patch.object(tensorflow_cluster, "ServerPort", close_late),
+        mock.patch.object(ServerPort, "take_over", close_late),
         refused(LaunchError, connections=1, expected=0),
     ):
         tf.constant(1.0)

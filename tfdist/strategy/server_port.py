@@ -24,22 +24,27 @@ _TCP_OPTIONS = {
 
 
 class ServerPort:
-    """The port of a running server. Creating this object closes it.
+    """The port of a server. Create it before that starts, so that closing waits for no disk.
 
     The closed port stays bound, so that no other program can take the server's place.
-
-    Raises:
-        OSError: If nothing in this process listens on the port, or it cannot be closed.
     """
 
     def __init__(self, port: int) -> None:
         self.port = port
-        # Without dual-stack sockets, IPv4 and IPv6 each have a listener.
-        descriptors = [handle.fileno() for handle in _sockets_on(port) if _is_listening(handle)]
-        self._listeners = {descriptor: _wrap(os.dup(descriptor)) for descriptor in descriptors}
-        if not self._listeners:
-            raise OSError(errno.ENOENT, "this process has no listener on that port")
         self._decoy = _unreachable_listener()
+        self._listeners: dict[int, socket.socket] = {}  # our copies, by gRPC's descriptors
+
+    def take_over(self) -> None:
+        """Finds the listeners of the server, which has just started, and closes them.
+
+        Raises:
+            OSError: If nothing in this process listens on the port, or it cannot be closed.
+        """
+        # Without dual-stack sockets, IPv4 and IPv6 each have a listener.
+        found = [handle.fileno() for handle in _sockets_on(self.port) if _is_listening(handle)]
+        if not found:
+            raise OSError(errno.ENOENT, "this process has no listener on that port")
+        self._listeners = {descriptor: _wrap(os.dup(descriptor)) for descriptor in found}
         self._close()
 
     @contextlib.contextmanager

@@ -105,8 +105,6 @@ class _Server:
     The definition has the GPUs and threads that are set when TensorFlow starts and reads it.
     """
 
-    _port: ServerPort
-
     def __init__(self, addresses: Sequence[str], rank: int) -> None:
         self._definition = tensorflow_server_pb2.ServerDef(
             cluster=tf.train.ClusterSpec({"worker": addresses}).as_cluster_def(),
@@ -117,6 +115,8 @@ class _Server:
         self._addresses = addresses
         self._rank = rank
         self._port_number = split_address(addresses[rank])[1]
+        with self._explaining_errors():
+            self._port = ServerPort(self._port_number)
         self.is_connected = False
         self.connects_all_pairs = False
 
@@ -130,7 +130,7 @@ class _Server:
     def close_after_start(self) -> None:
         """Closes the server, to which no rank has connected yet."""
         with self._explaining_errors():
-            self._port = ServerPort(self._port_number)
+            self._port.take_over()
             self._check_clients(0)
 
     def connect(self, coordinator: Coordinator, *, all_pairs: bool) -> None:
