@@ -55,6 +55,8 @@ class Facts:
     locked_bytes: int | None = None  # the limit on locked memory; None if there is none
     has_rdma: bool = False  # whether there is an InfiniBand, RoCE or EFA device
     failed_import: Diagnosis | None = None  # of TensorFlow; then only the versions are known
+    built_with_cuda: str = ""  # the version; empty for another build of TensorFlow
+    capabilities: tuple[tuple[int, int], ...] = ()  # the compute capability of each GPU
 
     def has(self, package: str, *versions: str) -> bool:
         """Returns whether a package is installed, optionally with one of some version prefixes."""
@@ -72,6 +74,7 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
 
     from tfdist.cluster.devices import short_name
     from tfdist.comm.backends.horovod.backend import own_name_resolves
+    from tfdist.strategy.gpu_support import build_cuda, visible_capabilities
 
     devices = tf.config.list_physical_devices("GPU") or tf.config.list_physical_devices("CPU")
     names = [short_name(device.name) for device in devices]
@@ -83,6 +86,8 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
         packages=read_packages(),
         programs={name: find_program(name) for name in ("mpirun", "horovodrun", "ssh")},
         devices=tuple(names),
+        built_with_cuda=build_cuda(),
+        capabilities=tuple(visible_capabilities()),
         expects_gpus=expects_gpus(os.environ),
         cpus=len(os.sched_getaffinity(0)),
         shared_bytes=shutil.disk_usage("/dev/shm").total if os.path.exists("/dev/shm") else 0,

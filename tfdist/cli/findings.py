@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from tfdist._compat.versions import is_keras_too_old, name_stack, OLDEST_KERAS, STACKS
 from tfdist.cli.facts import Facts, Trial
 from tfdist.cluster.backends import LAUNCHERS
+from tfdist.cluster.capability import find_conflict
 
 _SHARED_BYTES = 256 * 2**20
 _LOCKED_BYTES = 2**30  # far above the usual defaults of 64 KiB to 64 MiB
@@ -27,6 +28,7 @@ def find(facts: Facts) -> list[Finding]:
         return [Finding("failure", *facts.failed_import)]
     findings = [
         *_versions(facts),
+        *_gpu_support(facts),
         *_backends(facts),
         *_machine(facts),
         *_network(facts),
@@ -72,6 +74,12 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             f"'{name}=={newest}.*'" for name, (_, newest) in STACKS["current"].items()
         )
         yield Finding("warning", f"tfdist is not tested with {have}.", f"pip install {tested}")
+
+
+def _gpu_support(facts: Facts) -> Iterator[Finding]:
+    tensorflow = facts.packages.get("tensorflow", "")
+    if conflict := find_conflict(tensorflow, facts.built_with_cuda, facts.capabilities):
+        yield Finding("failure", conflict.problem, conflict.remedy)
 
 
 def _backends(facts: Facts) -> Iterator[Finding]:

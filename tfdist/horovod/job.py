@@ -22,7 +22,9 @@ from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer,
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices
+from tfdist.strategy.gpu_support import check_gpus_before_pinning
 from tfdist.strategy.one_api import api_in_use
+from tfdist.strategy.startup_check import send_test_bucket
 from tfdist.strategy.tensorflow_cluster import configure_cluster
 
 _log = logging.getLogger(__name__)
@@ -57,6 +59,7 @@ class Job:
                 '`if __name__ == "__main__":`, and pass the rank to your workers.',
                 pid=os.getpid(),
             )
+        check_gpus_before_pinning()
         self._communicator = create_communicator()
         self.control, backend = self._communicator
         self.backend_name = backend.name
@@ -111,6 +114,7 @@ class Job:
             )
             reduction = Reduction("auto", "none", DEFAULT_FUSION_BYTES, [])
             executor = create_executor(self._communicator, self.coordinator, devices, reduction)
+            send_test_bucket(self._group_of(executor))
         is_slow, line = describe_path(devices, self.backend_name, "auto", [])
         if self.rank == 0 and is_slow:
             _log.warning("%s Pin one GPU to each rank, right after `init`.", line)
@@ -129,7 +133,11 @@ class Job:
         executor = self.executor
         self.coordinator.barrier("begin its first compressed all-reduce")
         with tf.init_scope():
-            return self._group_of(executor.with_compression("fp16"))
+            compressing = executor.with_compression("fp16")
+            group = self._group_of(compressing)
+            if compressing.compresses:  # it has communicators of its own
+                send_test_bucket(group)
+        return group
 
     def _group_of(self, executor: Executor) -> ProcessGroup:
         world = World(self.rank, executor.factory.topology)

@@ -28,6 +28,7 @@ from tfdist.data.datasets.iterator import are_gpus
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.strategy.devices import Devices
 from tfdist.strategy.gradient_path import GradientPath, Library
+from tfdist.strategy.startup_check import starting_up
 from tfdist.strategy.tensorflow_cluster import keep_nccl_on_loopback
 
 _log = logging.getLogger(__name__)
@@ -75,7 +76,8 @@ def create_executor(
     if is_on_devices:
         everyone = None
         if collectives is not None and path.connects:
-            with collectives.watchdog.starting_up():  # it sends the job's first message
+            # It sends the job's first message.
+            with starting_up(devices.replicas[0], topology.num_replicas, control.rank):
                 backend = DeviceBackend(backend, collectives, control.rank)
             everyone = collectives.group(devices.replicas, topology.num_replicas)
         else:

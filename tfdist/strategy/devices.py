@@ -27,6 +27,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.errors import UnsupportedError
 from tfdist.integration.tensorflow_settings import prepare_tensorflow
 from tfdist.strategy.checks import check_same_device_type
+from tfdist.strategy.gpu_support import check_visible_gpus
 from tfdist.strategy.gradient_path import choose_path, GradientPath
 from tfdist.strategy.tensorflow_cluster import can_connect_cluster, connect_cluster
 
@@ -88,6 +89,8 @@ def agree_on_devices(
     sharer_index, sharers = place_among_sharers(control, hosts, is_elastic=backend.is_elastic)
     names = _claim(devices, sharer_index, sharers, hide_other_gpus=hide_other_gpus)
     on_gpus = isinstance(names, list | tuple) and any("GPU" in name.upper() for name in names)
+    if on_gpus:
+        check_visible_gpus()
     check_same_device_type(coordinator.gather("look for GPUs", int(on_gpus)))
     if not tf.config.list_physical_devices("GPU") and expects_gpus(os.environ):
         _log.warning(

@@ -5,19 +5,21 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute.values import PerReplica
 
 from tfdist._compat.keras_version import keras
+from tfdist.cluster.launch import COLLECTIVES
 from tfdist.comm.backends.device.watchdog import start_watchdog
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.process_group import group_of, ProcessGroup
 from tfdist.errors import CommunicationError, RankMismatchError
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 
+_NCCL_ERRORS = (tf.errors.InternalError, tf.errors.UnknownError)  # of TensorFlow, and of Horovod
 _KNOWN = np.arange(1, 8, dtype=np.float32)
 _TIMES = (1, 2000)
 _MAX_BUCKET_BYTES = 128 * 2**20
@@ -34,12 +36,51 @@ def check_reduction(strategy: tf.distribute.Strategy, model: keras.Model | None 
         model: The model that will run, if it is known. It decides on the size of a full bucket.
     """
     group = group_of(strategy)
-    with start_watchdog().starting_up() if group.device else contextlib.nullcontext():
-        if group.global_world.has_peers:
+    world = group.global_world
+    with starting_up(group.device, world.num_replicas, world.rank):
+        if world.has_peers:
             _check_known_values(strategy)
-        if "GPU" in group.device and group.global_world.has_other_replicas:
+        if "GPU" in group.device and world.has_other_replicas:
             length = group.all_reduce_max(_bucket_bytes(model) // 4, "size the start-up check")
-            _send_full_bucket(strategy, int(length))
+            _send_full_bucket(group, strategy.extended.worker_devices, int(length), strategy)
+
+
+def send_test_bucket(group: ProcessGroup) -> None:
+    """Sends a bucket of the default size over NCCL, for ranks with one GPU and no strategy.
+
+    This is a collective: every rank must call it.
+    """
+    world = group.global_world
+    if "GPU" in group.device and world.has_peers:
+        with starting_up(group.device, world.num_replicas, world.rank):
+            _send_full_bucket(group, [group.device], DEFAULT_FUSION_BYTES // 4, None)
+
+
+@contextlib.contextmanager
+def starting_up(device: str, num_devices: int, rank: int) -> Iterator[None]:
+    """Gives a job's first collectives a short time limit, and explains the errors of NCCL.
+
+    Args:
+        device: The device that sends them; empty if they go through host memory.
+        num_devices: The number of devices of all ranks.
+        rank: This process's rank.
+    """
+    try:
+        with start_watchdog().starting_up(num_devices) if device else contextlib.nullcontext():
+            yield
+    except _NCCL_ERRORS as error:
+        if "GPU" not in device:
+            raise
+        raise CommunicationError(
+            "NCCL has failed to connect the GPUs. Run with NCCL_DEBUG=INFO to see why. One usual "
+            "cause is that cgroups hide a host's other GPUs from each rank, as with `srun "
+            "--gpus-per-task`: use `--gpus-per-node` instead. The other is that two ranks have "
+            "MIG slices of one card: give each a whole GPU. If NCCL is out of memory, leave it "
+            f"more with TF_DEVICE_MIN_SYS_MEMORY_IN_MB=4096. {COLLECTIVES}=host does without "
+            "TensorFlow's NCCL, and is slower.",
+            cause=error.message,
+            rank=rank,
+        ) from error
 
 
 def _check_known_values(strategy: tf.distribute.Strategy) -> None:
@@ -79,16 +120,21 @@ def _bucket_bytes(model: keras.Model | None) -> int:
     return min(total_bytes or DEFAULT_FUSION_BYTES, _MAX_BUCKET_BYTES)
 
 
-def _send_full_bucket(strategy: tf.distribute.Strategy, length: int) -> None:
+def _send_full_bucket(
+    group: ProcessGroup,
+    devices: Sequence[str],
+    length: int,
+    strategy: tf.distribute.Strategy | None,
+) -> None:
     """Makes each NCCL communicator allocate its buffers, before activations fill the GPU.
 
     NCCL does so when it first uses an algorithm, from the memory that TensorFlow has left.
     """
-    group = group_of(strategy)
+    rank = group.global_world.rank
 
     def send(one: tf.Tensor) -> list[tf.Tensor]:
         copies = []
-        for device in strategy.extended.worker_devices:
+        for device in devices:
             with tf.device(device):
                 copies.append(tf.fill([length], one))
         with tf.device(group.device):
@@ -107,18 +153,18 @@ def _send_full_bucket(strategy: tf.distribute.Strategy, length: int) -> None:
     try:
         # Grappler would store a constant bucket in the graph.
         means = np.array(_traced(strategy, send, tf.TensorSpec([]))(tf.constant(1.0)))
-    except (tf.errors.InternalError, tf.errors.UnknownError) as error:
+    except _NCCL_ERRORS as error:
         raise CommunicationError(
             "NCCL has failed to send a test bucket. Run with NCCL_DEBUG=INFO to see why. If it is "
             "out of memory, leave it more with TF_DEVICE_MIN_SYS_MEMORY_IN_MB=4096.",
             bucket_bytes=4 * length,
-            rank=strategy.rank,
+            rank=rank,
         ) from error
     if not np.allclose(means, 1):
         raise RankMismatchError(
-            f"A test all-reduce of a full bucket of ones is wrong: NCCL is faulty in {strategy}.",
+            "A test all-reduce of a full bucket of ones is wrong: NCCL is faulty.",
             means=means.tolist(),
-            rank=strategy.rank,
+            rank=rank,
         )
 
 
@@ -134,8 +180,10 @@ def _send_in_subgroup(
 
 
 def _traced(
-    strategy: tf.distribute.Strategy, function: Callable[..., list[object]], *specs: tf.TensorSpec
+    strategy: tf.distribute.Strategy | None,
+    function: Callable[..., list[object]],
+    *specs: tf.TensorSpec,
 ) -> Callable[..., list[object]]:
     # Without `get_concrete_function`, TensorFlow warns that each strategy retraces the function.
-    with strategy.scope():
+    with strategy.scope() if strategy is not None else contextlib.nullcontext():
         return tf.function(function, autograph=False).get_concrete_function(*specs)

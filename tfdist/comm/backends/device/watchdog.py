@@ -25,6 +25,7 @@ _Result = TypeVar("_Result")
 TIMEOUT = "TFDIST_COLLECTIVE_TIMEOUT_S"
 _DEFAULT_TIMEOUT_S = 600  # as PyTorch's for NCCL
 _DEFAULT_STARTUP_TIMEOUT_S = 120  # no rank compiles a step then
+_DEVICES_PER_STARTUP_S = 4  # NCCL takes minutes to connect thousands of GPUs
 _EXIT_AFTER_S = 30.0
 _POLL_S = 0.5
 _STDERR = 2
@@ -49,8 +50,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.timeout_s = 0.0
-        self.startup_timeout_s = 0.0
-        self._is_starting_up = False
+        self._startup_timeout_s: float | None = None  # set while the job starts up
         self._numbers: dict[str, int] = {}  # of the collectives' names, from 1
         self._started = host_variable(0, tf.int64)
         self._pending = host_variable(0, tf.int64)
@@ -76,17 +76,17 @@ class Watchdog:
         return result
 
     @contextlib.contextmanager
-    def starting_up(self) -> Iterator[None]:
+    def starting_up(self, num_devices: int) -> Iterator[None]:
         """Applies `startup_timeout_s` to the collectives in this block."""
-        self._is_starting_up = True
+        self._startup_timeout_s = startup_timeout_s(num_devices)
         try:
             yield
         finally:
-            self._is_starting_up = False
+            self._startup_timeout_s = None
 
     @property
     def _limit_s(self) -> float:
-        return self.startup_timeout_s if self._is_starting_up else self.timeout_s
+        return self.timeout_s if self._startup_timeout_s is None else self._startup_timeout_s
 
     def _calls(self) -> set[FrameType]:
         """Returns the calls into TensorFlow that are running.
@@ -126,7 +126,7 @@ class Watchdog:
 
     def _abort(self, name: str, calls: set[FrameType]) -> None:
         cause = "a rank, a GPU or the network hangs"
-        if self._is_starting_up:
+        if self._startup_timeout_s is not None:
             cause = (
                 "this is the start-up check, so the devices probably cannot reach each other. The "
                 "usual causes are a firewall, a wrong NCCL_SOCKET_IFNAME, and faulty peer-to-peer "
@@ -154,8 +154,13 @@ _shared = functools.cache(Watchdog)
 def start_watchdog() -> Watchdog:
     """Returns the one watchdog of this process, with the time-out that the environment gives."""
     _shared().timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_TIMEOUT_S)
-    _shared().startup_timeout_s = timeout_s(os.environ, TIMEOUT, _DEFAULT_STARTUP_TIMEOUT_S)
     return _shared()
+
+
+def startup_timeout_s(num_devices: int) -> float:
+    """Returns the time-out of the first collectives of a job with this many devices in all."""
+    default_s = _DEFAULT_STARTUP_TIMEOUT_S + num_devices // _DEVICES_PER_STARTUP_S
+    return timeout_s(os.environ, TIMEOUT, default_s)
 
 
 def _note(

@@ -2,6 +2,7 @@
 #include <nvml.h>
 
 #include "common.h"
+#include "settings.h"
 
 namespace mockgpu {
 
@@ -11,6 +12,20 @@ API_RETURNING(const char*, nvmlErrorString) {
 
 API(nvmlDeviceGetHandleByPciBusId_v2, Unused bus, u64* out) {
   return output(out, 1);
+}
+
+API(nvmlDeviceGetCount_v2, u32* out) {
+  return output(out, integer_setting("MOCKGPU_DEVICES", 2));
+}
+
+API(nvmlDeviceGetHandleByIndex_v2, u32 index, u64* out) {
+  return output(out, 1);
+}
+
+API(nvmlDeviceGetCudaComputeCapability, Unused device, int* major, int* minor) {
+  int capability = integer_setting("MOCKGPU_CAPABILITY", 75);
+  *major = capability / 10;
+  return output(minor, capability % 10);
 }
 
 API(nvmlDeviceGetCurrPcieLinkGeneration, Unused device, u32* out) {
