@@ -1,7 +1,6 @@
 """tfdist refuses exactly the GPUs on which this TensorFlow would abort, before it does."""
 
 import json
-import signal
 import subprocess
 import sys
 
@@ -23,10 +22,8 @@ aborts_on_b200 = pytest.mark.skipif(
     reason="this TensorFlow compiles for a B200",
 )
 COMPILE = """
-import resource
 import tensorflow as tf
 
-resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 with tf.device("GPU:0"):
     function = tf.function(lambda x: tf.tanh(x) * 2, jit_compile=True)
     function.experimental_get_compiler_ir(tf.constant([1.0, 2.0]))(
@@ -45,7 +42,8 @@ def run(command, folder, environ):
 def test_the_rule_predicts_the_abort(capability, tmp_path):
     job = run([sys.executable, "-c", COMPILE], tmp_path, {"MOCKGPU_CAPABILITY": str(capability)})
     conflict = find_conflict(tf.__version__, build_cuda(), [divmod(capability, 10)])
-    assert job.returncode == (-signal.SIGABRT if conflict else 0), job.stderr[-2000:]
+    assert bool(job.returncode) == bool(conflict), job.stderr[-2000:]
+    assert ("LLVM Fatal Error" in job.stderr) == bool(conflict)
 
 
 def distribute_on_b200():

@@ -29,13 +29,24 @@ def look_while_training():
     model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0, callbacks=[callback])
     assert listeners == [[]]
     assert "(NCCL)" in strategy.gradient_path
-    assert os.environ["NCCL_SOCKET_IFNAME"] == "lo"
+    assert os.environ["NCCL_SOCKET_IFNAME"] == "=lo"
     return len(servers.accepted_connections())
 
 
 @pytest.mark.smoke
 def test_a_job_on_one_host_listens_only_on_loopback():
     assert on_gpus(Layout(3, 1, "tensorflow"), look_while_training) == [2, 0, 0]
+
+
+def read_interfaces_of_nccl():
+    tfdist.distribute()
+    return os.environ["NCCL_SOCKET_IFNAME"]
+
+
+@pytest.mark.parametrize("chosen", [{}, {"NCCL_SOCKET_IFNAME": "^docker"}], ids=["unset", "set"])
+def test_nccl_of_one_process_stays_on_loopback_by_default(chosen):
+    expected = chosen.get("NCCL_SOCKET_IFNAME", "=lo")
+    assert on_gpus(Layout(1, 2), read_interfaces_of_nccl, environ=chosen) == [expected]
 
 
 def look_in_a_horovod_script():

@@ -15,6 +15,7 @@ from tensorflow.python.eager import context
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.devices import has_started
 from tfdist.cluster.launch import COLLECTIVES
+from tfdist.cluster.platforms import NCCL_INTERFACES
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.comm.coordinator import Coordinator
@@ -91,7 +92,7 @@ def configure_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
 
 def keep_nccl_on_loopback() -> None:
     """For a job on one host, where NCCL would still listen on the first external interface."""
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+    os.environ.setdefault(NCCL_INTERFACES, "=lo")
 
 
 def _needs_all_pairs(*, on_gpus: bool) -> bool:
