@@ -249,7 +249,10 @@ CASES = {
         reference=Reference.ONE_DEVICE,
         host_bytes=[4 * width**2 for width in (65, 72, 73, 32)],  # the factors to invert
     ),
-    "dgc": Case(optimizer=dgc(rampup=(0.75,), rampup_steps=2), reference=Reference.SAME_LAYOUT),
+    "dgc": Case(
+        optimizer=dgc(rampup=(0.75,), rampup_steps=2, flush_momentum=False),
+        reference=Reference.SAME_LAYOUT,
+    ),
     "dgc_lars": between_hosts(
         options(),
         ("2x1",),
@@ -356,7 +359,7 @@ CASES = {
     ),
     "spectrain": Case(
         options(pipelined=True),
-        pipeline={"async_microbatches": 2},
+        pipeline={"schedule": "spectrain", "async_microbatches": 2},
         layouts=("1x2", "2x2"),
         reference=Reference.SAME_LAYOUT,
     ),
@@ -367,7 +370,7 @@ CASES = {
         uses_host=True,
     ),
     "spectrain_over_ranks": between_hosts(
-        options(pipelined=2), ("2x1",), pipeline={}, uses_host=True
+        options(pipelined=2), ("2x1",), pipeline={"schedule": "spectrain"}, uses_host=True
     ),
     "pipeline_int8": between_hosts(
         options(pipelined=2, compression="int8", shard_optimizer=True),

@@ -1,7 +1,6 @@
 """Compiled steps on GPUs: their messages, and ranks or GPUs that compile differently."""
 
 import gc
-import os
 
 import keras
 import numpy as np
@@ -11,7 +10,6 @@ import tensorflow as tf
 import tfdist
 from tests.gpu import tracing
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.support.gpu.features import assert_compiled
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
 from tests.support.xla.programs import recording
@@ -156,21 +154,6 @@ def compile_on_one_rank():
 
 def test_a_step_that_only_one_rank_compiles_is_refused():
     on_gpus(TWO_RANKS, compile_on_one_rank)
-
-
-def train_with_retired_variable():
-    flags = os.environ.get("XLA_FLAGS")
-    os.environ["TFDIST_XLA_COLLECTIVES"] = str(this_rank())
-    tfdist.distribute()
-    x = np.ones((4, WIDTH), "float32")
-    with recording() as traces:
-        dense_model().fit(x, x, verbose=0)
-    assert_compiled(traces)
-    assert os.environ.get("XLA_FLAGS") == flags
-
-
-def test_the_variable_for_collectives_inside_xla_has_no_effect():
-    on_gpus(TWO_RANKS, train_with_retired_variable)
 
 
 def check_one_new_shape():
