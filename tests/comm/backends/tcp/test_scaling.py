@@ -9,6 +9,7 @@ import time
 from unittest import mock
 
 import numpy as np
+import psutil
 import pytest
 
 from tests.support.comm.backends.tcp.elastic_mesh import exchange, run
@@ -98,10 +99,17 @@ def test_an_unanswered_handshake_is_subject_to_patience_and_interrupts(monkeypat
     assert run_ranks(addresses(2), work) == [None] * 2
 
 
+def test_the_rendezvous_server_of_horovod_stays_on_loopback_on_one_machine():
+    elastic = pytest.importorskip("tfdist.comm.backends.horovod.elastic")
+    with elastic._rendezvous_server([0, 1], "127.0.0.1") as port:
+        sockets = psutil.Process().net_connections("tcp")
+        assert [sock.laddr.ip for sock in sockets if sock.laddr.port == port] == ["127.0.0.1"]
+
+
 @pytest.mark.slow
 def test_horovod_does_not_restart_if_a_rank_was_lost_after_the_agreement(monkeypatch):
     elastic = pytest.importorskip("tfdist.comm.backends.horovod.elastic")
-    monkeypatch.setattr(elastic, "_rendezvous_server", lambda ranks: contextlib.nullcontext(0))
+    monkeypatch.setattr(elastic, "_rendezvous_server", lambda *_: contextlib.nullcontext(0))
     monkeypatch.setattr(elastic.ElasticHorovod, "_settings", lambda *arguments: {})
     init = mock.Mock()
     monkeypatch.setattr(elastic.ElasticHorovod, "_init", init)

@@ -11,8 +11,9 @@ from types import ModuleType
 import numpy as np
 import psutil
 from horovod.runner.common.util.hosts import SlotInfo
-from horovod.runner.http.http_server import RendezvousHandler, RendezvousServer
+from horovod.runner.http.http_server import RendezvousHandler, RendezvousHTTPServer
 
+from tfdist.cluster.variables import is_loopback
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
@@ -51,7 +52,7 @@ class ElasticHorovod:
         control.all_gather_array(np.zeros(1, np.int8))
         server: contextlib.AbstractContextManager[int] = contextlib.nullcontext(0)
         if control.rank == 0:
-            server = _rendezvous_server(ranks)
+            server = _rendezvous_server(ranks, own_address)
         with server as port:
             server_address = json.loads(
                 control.broadcast_bytes(json.dumps((own_address, port)).encode())
@@ -147,8 +148,11 @@ class ElasticHorovod:
 
 
 @contextlib.contextmanager
-def _rendezvous_server(ranks: Sequence[int]) -> Iterator[int]:
-    """Runs Horovod's rendezvous server, and yields its port."""
+def _rendezvous_server(ranks: Sequence[int], own_address: str) -> Iterator[int]:
+    """Runs Horovod's rendezvous server, and yields its port.
+
+    The server checks no key, so it listens only on loopback while all ranks are on this machine.
+    """
     rank_by_name = {str(number): rank for rank, number in enumerate(ranks)}
     size = len(ranks)
 
@@ -159,18 +163,19 @@ def _rendezvous_server(ranks: Sequence[int]) -> Iterator[int]:
             rank = rank_by_name[key.partition(":")[0]]  # a restarted rank asks for its new rank
             return f"{rank},{size},0,1,{rank},{size}".encode()
 
-    server = RendezvousServer()
-    port = server.start(Handler)
+    host = own_address if is_loopback(own_address) else ""
+    server = RendezvousHTTPServer((host, 0), Handler, verbose=0)
     server.init(
         [SlotInfo(name, rank, 0, rank, size, 1, size) for name, rank in rank_by_name.items()]
     )
+    threading.Thread(target=server.serve_forever, daemon=True).start()
 
     def stop_server() -> None:
-        server.stop()
-        server._httpd.server_close()
+        server.shutdown()
+        server.server_close()
 
     try:
-        yield port
+        yield server.server_port
     finally:
         # In a thread, since the server polls for shutdown only twice a second.
         threading.Thread(target=stop_server, daemon=True).start()
