@@ -61,6 +61,23 @@ def test_no_process_of_a_local_job_listens_beyond_loopback(name, tmp_path):
     assert not beyond_loopback(listeners)
 
 
+@pytest.mark.slow
+def test_a_running_selftest_listens_on_loopback_only(tmp_path):
+    # It starts TensorFlow's server even on CPUs, which is open until the ranks have connected.
+    command = [*TFDIST, "selftest", "-np", "2", "--only", "bandwidth"]
+    environ = launch_environ(tmp_path)
+    with subprocess.Popen(command, cwd=tmp_path, env=environ, stdout=subprocess.PIPE) as job:
+        try:
+            assert b"devices" in job.stdout.readline()
+            listeners = listening_sockets(job.pid)
+            job.communicate(timeout=200)
+        finally:
+            job.terminate()
+    assert job.returncode == 0
+    assert listeners
+    assert not beyond_loopback(listeners)
+
+
 def test_horovodrun_is_not_the_default(tmp_path):
     skip_unless_installed("horovod")
     command = [*WITHOUT_MPI, "run", "-np", "2", "--json", "x.py"]
