@@ -1,6 +1,8 @@
-"""A collective after 35 idle minutes, longer than gRPC keeps a connection by default.
+"""A collective after 65 idle minutes, longer than gRPC keeps a connection by default.
 
     python -m tests.gpu tests/gpu/idle.py
+
+gRPC checks every 30 minutes for a call since its previous check, so it may take 60 to drop one.
 
 The file's name keeps it out of the other test runs. TFDIST_TEST_IDLE_S sets another time.
 """
@@ -13,7 +15,7 @@ from tests.gpu.launch import on_gpus, TIMEOUT_S
 from tests.support.harness import Layout
 from tests.support.servers import train_around_a_pause
 
-IDLE_S = float(os.environ.get("TFDIST_TEST_IDLE_S", 35 * 60))
+IDLE_S = float(os.environ.get("TFDIST_TEST_IDLE_S", 65 * 60))
 
 
 @pytest.mark.timeout(IDLE_S + 2 * TIMEOUT_S)

@@ -229,7 +229,7 @@ def patch_server_start(patch: Patch) -> None:
 
 
 def _keep_idle_connections() -> None:
-    """Keeps gRPC from dropping a connection after 30 minutes, since it could not be reopened."""
+    """Keeps gRPC from dropping a connection after 30 to 60 minutes, which would be for good."""
     options = os.environ.get(_GRPC_OPTIONS, "").split(",")
     others = [option for option in options if option.partition("=")[0] not in ("", _IDLE_TIMEOUT)]
     os.environ[_GRPC_OPTIONS] = ",".join([*others, f"{_IDLE_TIMEOUT}={_NEVER}"])
