@@ -24,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic epochs equality features gpu input rates stacks sweeps
+SOAKS = checkpoint elastic epochs equality features gpu idle input rates stacks sweeps
 SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -62,7 +62,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, features, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
+soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, features, idle, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -235,6 +235,10 @@ soak-gpu-current: .venv-gpu/tested
 
 soak-gpu-pair: $(PAIR)-gpu/ready
 	$(PAIR)-gpu/bin/$(GPU_SOAK)
+
+# Run a collective after 65 idle minutes, with TensorFlow's server closed.
+soak-idle: .venv-gpu/ready
+	.venv-gpu/bin/python -m tests.gpu tests/gpu/idle.py
 
 # Compare 500 random input pipelines with plain Keras, in both modes, and interrupt and resume 200 under `shard_input`; on 2 and 3 ranks.
 # Then train 5,000 steps in each mode, and check that nothing leaks.

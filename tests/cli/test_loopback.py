@@ -43,6 +43,7 @@ LAUNCHES = {
     "notebook": [sys.executable, "notebook.py"],
     "verify": [*TFDIST, "verify", "--steps", "1", "train.py"],
     "probe": [*TFDIST, "run", "-np", "2", "-m", "tfdist.cli.probe"],
+    "check": [*TFDIST, "check"],
     "horovodrun": [*TFDIST, "run", "-np", "2", "--launcher", "horovodrun", "train.py"],
 }
 

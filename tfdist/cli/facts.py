@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from tfdist._compat.installation import diagnose_installed, Diagnosis
 from tfdist.cli.probe import Interface, ProbeResult, read_interfaces, RESULT_PREFIX
 from tfdist.cli.run import find_program, inherited_environ, installed, job_command
-from tfdist.cli.start import Job
+from tfdist.cli.start import Job, PMIX
 from tfdist.cluster.driver import expects_gpus
 
 _PACKAGES = (
@@ -97,11 +97,18 @@ def collect(hosts: tuple[str, ...], interface: str, ssh_port: int, timeout_s: fl
         interfaces=tuple(read_interfaces()),
         hosts=hosts,
         trials=tuple(
-            try_launcher(name, job, timeout_s, variables)
+            _try_backend(name, job, timeout_s, variables)
             for name, is_installed in installed().items()
             if is_installed
         ),
     )
+
+
+def _try_backend(launcher: str, job: Job, timeout_s: float, environ: Mapping[str, str]) -> Trial:
+    """Tries a launcher's backend as `tfdist run` would start it: on one host, without mpirun."""
+    is_replaced = launcher == "mpirun" and job.is_local and find_program(PMIX)
+    trial = try_launcher(PMIX if is_replaced else launcher, job, timeout_s, environ)
+    return dataclasses.replace(trial, launcher=launcher)
 
 
 def read_locked_bytes() -> int | None:
