@@ -60,7 +60,7 @@ def make_dgc(tf):
             for shape in shapes
         ]
         weights = [tf.Variable(tf.zeros(shape)) for shape in shapes]
-        optimizer = tfdist.optimizers.DGC(0.001, rampup=())
+        optimizer = tfdist.optimizers.DGC(0.001, rampup=(), flush_momentum=False)
         optimizer.build(weights)
 
     def replica():

@@ -28,6 +28,7 @@ from tfdist.callbacks._parts.resumption import (
     Resumption,
 )
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
+from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules
 from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
@@ -219,6 +220,8 @@ class CheckpointAndResume(ControlCallback):
 
         name, stored = latest
         checkpoint = adapt(stored, self.model, self.directory)
+        keep_rules(self.model, checkpoint.about)
+        self._script = script_settings(running_fit())  # with those rules
         self._resumed = Resumption(self.model, checkpoint, self.params["epochs"], shuffles)
         self._resumed.report(str(self.directory), name, self._script)
         self._saved = self._resumed.position.epoch
@@ -462,6 +465,7 @@ class CheckpointAndResume(ControlCallback):
             "model": signature(self.model),
             "rates": rate_indices(self.model),
             "script": self._script,
+            **describe_rules(self.model),
             "input_shares": input_shares(),
             "input_seed": get_input_seed(),
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},

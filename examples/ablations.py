@@ -157,8 +157,9 @@ class DropResiduals(keras.callbacks.Callback):
             slot.assign(tf.zeros_like(slot))
 
 
-def dgc(**settings: Any) -> Any:
-    return DGC(0.03, momentum=0.9, rampup_steps=100, **settings)
+def dgc(*, flush_momentum: bool = False, **settings: Any) -> Any:
+    """Returns DGC with the paper's rule, unless momentum is flushed."""
+    return DGC(0.03, momentum=0.9, rampup_steps=100, flush_momentum=flush_momentum, **settings)
 
 
 METHODS = {

@@ -7,8 +7,7 @@ import pytest
 
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
-from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit, fit_plain
-from tests.support.training import some_data
+from tests.support.pipeline.pipeline_model import chain, compiled
 from tfdist.cli.start import Job
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -36,17 +35,18 @@ def test_an_explicit_minimum_loss_scale_is_kept():
     assert optimizer.get_config()["min_scale"] == 1
 
 
-@pytest.mark.slow(except_for=["options0-spectrain"])
 @pytest.mark.parametrize(
-    ("options", "with_adam"), [({}, "spectrain"), ({"schedule": "stash"}, "stash")]
+    ("arguments", "flushes"),
+    [
+        ({}, True),
+        ({"trust_coefficient": 0.1}, True),
+        ({"flush_momentum": False}, False),
+        ({"momentum_masking": False}, False),
+        ({"momentum_correction": False}, False),
+    ],
 )
-def test_a_saved_schedule_stays_a_default_or_a_choice(tmp_path, options, with_adam):
-    model = compiled(PipelineModel(chain(2), 1, balance=[2], **options), "rmsprop")
-    fit(model, some_data(4), epochs=1)
-    model.save(tmp_path / "model.keras")
-    loaded = keras.models.load_model(tmp_path / "model.keras")
-    assert loaded.schedule == "stash"
-    assert compiled(loaded, "adam").schedule == with_adam
+def test_dgc_flushes_except_in_the_paper_and_its_ablations(arguments, flushes):
+    assert DGC.from_config(DGC(**arguments).get_config()).flush_momentum is flushes
 
 
 def test_a_round_has_a_step_for_each_fragment():
@@ -64,20 +64,10 @@ def test_a_local_job_starts_its_minimum_of_processes():
 
 @pytest.mark.slow
 @on_ranks(Layout(1, 4))
-def test_a_pipeline_follows_its_balance_and_its_optimizer():
+def test_a_pipeline_follows_its_balance():
     model = compiled(PipelineModel(chain(2), balance=[1, 1]), "rmsprop")
     assert model.get_config()["devices"] == ["CPU:0", "CPU:1"]
-    assert model.schedule == "stash"
-
-    # With one batch in an epoch, no weights are stale.
-    fit(model, some_data(4))
-    plain = fit_plain("default schedule", lambda: compiled(chain(2), "rmsprop"), some_data(4))
-    assert_close(model.get_weights(), plain.get_weights())
-    assert compiled(model, DGC()).schedule == "stash"
-    assert compiled(model, "adam").schedule == "spectrain"
-
-    model.schedule = "stale"
-    assert compiled(model, "adam").schedule == "stale"
+    assert model.schedule == "gpipe"
     # The `str` of such a member is not its value.
     schedules = enum.Enum("Schedule", {"GPIPE": "gpipe"}, type=str)
     assert PipelineModel(chain(2), 2, schedules.GPIPE, balance=[1, 1]).schedule == "gpipe"

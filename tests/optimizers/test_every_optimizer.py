@@ -54,7 +54,9 @@ OPTIMIZERS = {
         weight_decay=1e-3,
         use_ema=True,
     ),
-    "DGC, flushed": lambda: DGC(0.05, sparsity=0.5, rampup=(), dense_below=10, flush_momentum=True),
+    "DGC of the paper": lambda: DGC(
+        0.05, sparsity=0.5, rampup=(), dense_below=10, flush_momentum=False
+    ),
     "DGC with LARS": lambda: DGC(
         0.05, 0.9, False, 0.5, (0.0,), 2, dense_below=10, trust_coefficient=0.1, weight_decay=0.01
     ),

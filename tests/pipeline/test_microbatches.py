@@ -115,7 +115,7 @@ def test_adam_counts_the_updates_of_each_stage():
 
 
 def test_ignored_microbatches_are_named_unless_they_are_loaded(caplog):
-    model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, microbatches=4, balance=[1, 1])
+    model = PipelineModel(tanh_chain(2), ["CPU:0"] * 2, "spectrain", 4, balance=[1, 1])
     assert PipelineModel.from_config(model.get_config()).microbatches == 4
     assert caplog.text.count("async_microbatches") == 1
 

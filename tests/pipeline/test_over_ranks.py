@@ -161,7 +161,7 @@ def test_interrupted_minibatches_are_dropped_on_all_ranks():
     expected = tfdist_reference(
         "stopped",
         lambda: stopped(
-            compiled(PipelineModel(chain(), ["CPU:0"] * 4, balance="parameters")), data
+            compiled(PipelineModel(chain(), ["CPU:0"] * 4, "spectrain", balance="parameters")), data
         ),
     )
     assert_close(weights, expected[0])

@@ -246,8 +246,8 @@ def test_bad_input():
             compiled(PipelineModel(chain(), 2, "spectrain"), keras.optimizers.Adagrad()),
             some_data(),
         )
-    with refused(InvalidArgumentError, batch_size=4, microbatches=3):
-        fit(compiled(PipelineModel(chain(), 2, "gpipe", 3)), some_data())
+    with refused(InvalidArgumentError, batch_size=4, microbatches=5):
+        fit(compiled(PipelineModel(chain(), 2, "1f1b", 5)), some_data())
 
 
 def shared():

@@ -15,7 +15,7 @@ from tfdist._compat.variables import unwrap, variable_path
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of
 from tfdist.comm.tensors import Gradient
-from tfdist.errors import InvalidArgumentError
+from tfdist.errors import CheckpointError, InvalidArgumentError
 from tfdist.integration.optimizers.optimizer import LocalOptimizer
 from tfdist.optimizers.dgc_step import LarsStep, Layer, MomentumStep
 from tfdist.optimizers.global_clip import clip
@@ -62,8 +62,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
     process sends nothing, but computes the same rule.
 
     That rule, the paper's, loses accuracy in short runs: masking discards what `u` would have added
-    in later steps, and an element that waits meets a lower learning rate. `flush_momentum=True`
-    avoids both with the same traffic, and is recommended:
+    in later steps, and an element that waits meets a lower learning rate. The default,
+    `flush_momentum=True`, avoids both with the same traffic:
 
     ```
     u = m * u + g;   v = v + gamma * u
@@ -95,8 +95,9 @@ class DGC(LayerAdaptation, LocalOptimizer):
             the sum. Defaults to `True`.
         momentum_masking: `False` is an ablation: `u` is never set to 0. Defaults to `True`.
         name: The optimizer's name. Defaults to `"DGC"`.
-        flush_momentum: Whether an element's remaining momentum is sent with it. Defaults to
-            `False`, the paper's rule.
+        flush_momentum: Whether an element's remaining momentum is sent with it; `False` is the
+            paper's rule. Defaults to `True`, except in the two ablations, and when
+            `CheckpointAndResume` resumes a run that did not flush.
         trust_coefficient: eta of `LARS`, above 0. Defaults to `None`: momentum SGD.
         epsilon: See `LARS`. Defaults to 1e-9.
         exclude_from_layer_adaptation: See `LARS`. Defaults to `None`.
@@ -142,7 +143,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
         momentum_masking: bool = True,
         name: str = "DGC",
         *,
-        flush_momentum: bool = False,
+        flush_momentum: bool | None = None,
         trust_coefficient: float | None = None,
         epsilon: float = 1e-9,
         exclude_from_layer_adaptation: Sequence[str] | None = None,
@@ -196,7 +197,10 @@ class DGC(LayerAdaptation, LocalOptimizer):
         self.values = values
         self.momentum_correction = momentum_correction
         self.momentum_masking = momentum_masking
-        self.flush_momentum = flush_momentum
+        self.flushes_by_default = (
+            flush_momentum is None and momentum_correction and momentum_masking
+        )
+        self.flush_momentum = flush_momentum or self.flushes_by_default
         self._norms = (clipnorm, global_clipnorm)
         decay = 0.0 if decay is None or self.has_decoupled_decay else decay
         self._set_adaptation(
@@ -218,7 +222,7 @@ class DGC(LayerAdaptation, LocalOptimizer):
         if self.trust_coefficient:
             self.add_slots(variables, "shared_velocity")
         elif self.flush_momentum:
-            self.add_number(1, "flushes_momentum")
+            self.flushes_momentum = self.add_number(1, "flushes_momentum")
         self.add_slots(
             variables,
             "velocity",
@@ -230,6 +234,12 @@ class DGC(LayerAdaptation, LocalOptimizer):
         set_placement([self.slot("residual", v) for v in sparse], PARTIAL)
         if self.momentum_correction:
             set_placement([self.slot("velocity", v) for v in sparse], PARTIAL)
+
+    def stop_flushing(self) -> None:
+        """Changes to the paper's rule, before state of that rule is loaded."""
+        if hasattr(self, "flushes_momentum") and not self.remove_number("flushes_momentum"):
+            raise _other_rule()
+        self.flush_momentum = self.flushes_by_default = False
 
     def velocities(self) -> list[tf.Variable]:
         """Returns the velocities that contain past learning rates, as with LARS.
@@ -293,20 +303,37 @@ class DGC(LayerAdaptation, LocalOptimizer):
             **lars,
         }
 
+    @classmethod
+    def from_config(
+        cls, config: dict[str, object], custom_objects: dict[str, object] | None = None
+    ) -> DGC:
+        # Releases before 1.1.0 had only the paper's rule.
+        return super().from_config({"flush_momentum": False, **config}, custom_objects)
+
     # With one file per rank and an unchanged number of ranks, training resumes exactly. With one
     # file for all ranks, the residuals of the other ranks are dropped, but none is counted twice.
 
     def save_own_variables(self, store: MutableMapping[str, np.ndarray]) -> None:
         super().save_own_variables(store)
         group = group_of(self._distribution_strategy)
-        store[_KEY] = np.array([group.rank, group.size])
+        store[_KEY] = np.array([group.rank, group.size, self.flush_momentum])
 
     def load_own_variables(self, store: Mapping[str, np.ndarray]) -> None:
         # Keras's store has no iterator.
         values = {key: store[key] for key in store.keys() if key != _KEY}
+        # Up to 1.4.0 the rule was not stored. Without LARS, flushing shows as one more variable.
+        rank, size, *flushed = map(int, store[_KEY]) if _KEY in store.keys() else (0, 1)
+        num_unflushed = len(self._variables) - hasattr(self, "flushes_momentum")
+        is_built = hasattr(self, "_is_sparse")
+        if (
+            self.flushes_by_default
+            and is_built
+            and not any(flushed)
+            and len(values) == num_unflushed
+        ):
+            raise _other_rule()
         super().load_own_variables(values)
         group = group_of(self._distribution_strategy)
-        rank, size = (int(number) for number in store[_KEY]) if _KEY in store.keys() else (0, 1)
         if (rank, size) == (group.rank, group.size):
             return
         _log.warning(
@@ -318,6 +345,14 @@ class DGC(LayerAdaptation, LocalOptimizer):
             for variable in map(unwrap, self._variables):
                 if placement_of(variable) is PARTIAL:
                     variable.assign(tf.zeros_like(variable))
+
+
+def _other_rule() -> CheckpointError:
+    return CheckpointError(
+        "The stored state of DGC may follow another rule than the default: pass `flush_momentum` "
+        "as it was in that run. It was False by default up to tfdist 1.4.0.",
+        flush_momentum=None,
+    )
 
 
 def _check_sparsity(sparsity: float, rampup: Sequence[float], rampup_steps: int) -> None:

@@ -17,7 +17,7 @@ PLANS: dict[str, Callable[[int, int], list[Slot]]] = {"gpipe": gpipe, "1f1b": ea
 class MicrobatchRunner:
     """A runner that updates all stages once after all micro-batches, like the plain model.
 
-    With "gpipe", one loss is computed over the whole batch.
+    With "gpipe", one loss is computed over the whole batch, which may have any size.
     """
 
     minibatches_under_way = waiting_weight_bytes = loss_lag = 0
@@ -27,7 +27,8 @@ class MicrobatchRunner:
         self._stages = stages
         self._count = microbatches
         self._slots = stages.order(PLANS[schedule], microbatches)
-        self._together = microbatches if schedule == "gpipe" else 1
+        self._has_one_loss = schedule == "gpipe"
+        self._together = microbatches if self._has_one_loss else 1
         self._run = tf.function(
             lambda batches: stages.run(lambda: self._step(batches)),
             reduce_retracing=True,
@@ -36,8 +37,9 @@ class MicrobatchRunner:
 
     def train(self, batches: Sequence[Batch]) -> None:
         """Takes one step for each batch."""
-        for batch in batches:
-            self._stages.check_batch_size(batch, self._count, are_equal=self._together > 1)
+        if not self._has_one_loss:
+            for batch in batches:
+                self._stages.check_batch_size(batch, self._count)
         if self._stages.neighbors is not None:
             self._stages.neighbors.expect(self._count * len(batches), self._count * len(batches))
         self._run(list(batches))

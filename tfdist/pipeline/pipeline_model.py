@@ -37,7 +37,6 @@ from tfdist.pipeline.layers.graph import output_names
 from tfdist.pipeline.layers.subclassed import as_functional
 from tfdist.pipeline.microbatch_runner import MicrobatchRunner, PLANS
 from tfdist.pipeline.placement import place_stages
-from tfdist.pipeline.prediction import can_predict
 from tfdist.pipeline.preprocessing import add_preprocessing
 from tfdist.pipeline.stage_factors import shard_by_layer
 from tfdist.pipeline.stage_ranks import StageRanks
@@ -54,12 +53,12 @@ SCHEDULES = ("spectrain", "stale", "stash", *PLANS)
 
 
 class _DefaultSchedule(str):
-    """A schedule that the caller did not choose, so that `compile` may replace it."""
+    """A schedule that the caller did not choose, which must not replace that of a checkpoint."""
 
     __slots__ = ()
 
 
-_DEFAULT_SCHEDULE = _DefaultSchedule("spectrain")
+_DEFAULT_SCHEDULE = _DefaultSchedule("gpipe")
 
 
 @keras.saving.register_keras_serializable(package="tfdist")
@@ -95,8 +94,8 @@ class PipelineModel(keras.Model):
             modified until `unpipelined`.
         devices: Names such as "CPU:1", a number of this process's devices, or None for all of them
             (for as many as a `balance` list has stages).
-        schedule: One of those above. Defaults to `"spectrain"`, or to `"stash"` with an optimizer
-            whose updates cannot be predicted.
+        schedule: One of those above. Defaults to `"gpipe"`. The asynchronous ones keep the
+            stages busier, and can lose accuracy.
         microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more.
             Defaults to the number of stages.
         balance: What is balanced: "time", measured here, "parameters", or a list of the number of
@@ -148,7 +147,7 @@ class PipelineModel(keras.Model):
         _check_supported(model, strategy)
 
         is_default = schedule is _DEFAULT_SCHEDULE
-        self.schedule = "spectrain" if is_default else schedule
+        self.schedule = str(schedule) if is_default else schedule
         self.preprocess = preprocess
         self.recompute = recompute
         group = group_of(strategy)
@@ -236,7 +235,7 @@ class PipelineModel(keras.Model):
         self._hidden.eager_sums = None
         self._hidden.sums_by_signature = {}
         self._hidden.has_warned_of_averaging = False
-        self._hidden.default_schedule = self.schedule if is_default else None
+        self._hidden.is_default = is_default
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
         self._extra_losses: list[tf.Tensor] | None = None
@@ -291,6 +290,11 @@ class PipelineModel(keras.Model):
         }
 
     @property
+    def has_default_schedule(self) -> bool:
+        """Whether the script has neither passed nor assigned a schedule."""
+        return self._hidden.is_default and self.schedule == _DEFAULT_SCHEDULE
+
+    @property
     def minibatches_under_way(self) -> int:
         """The number of minibatches in flight; 0 outside of an epoch."""
         return 0 if self._hidden.runner is None else int(self._hidden.runner.minibatches_under_way)
@@ -323,23 +327,6 @@ class PipelineModel(keras.Model):
         self._hidden.runner = None
         # Even with `jit_compile=True`, a stage that XLA cannot compile runs uncompiled.
         self._hidden.jit = "auto" if jit else False
-        # The script may have assigned another schedule in the meantime.
-        if self.schedule == self._hidden.default_schedule and self.optimizer is not None:
-            self._choose_schedule()
-            self._hidden.default_schedule = self.schedule
-
-    def _choose_schedule(self) -> None:
-        """Replaces the default schedule if the optimizer does not support it."""
-        if can_predict(self.optimizer) and Feature.DGC not in optimizer_features(self.optimizer):
-            self.schedule = "spectrain"
-            return
-        self.schedule = "stash"
-        if group_of(self.distribute_strategy).rank == 0:
-            notice(
-                _log,
-                'The updates of %s cannot be predicted, so the pipeline uses schedule="stash".',
-                type(self.optimizer).__name__,
-            )
 
     def compile_from_config(self, config: dict[str, object]) -> None:
         self.compile(**keras.saving.deserialize_keras_object(config))
@@ -358,7 +345,6 @@ class PipelineModel(keras.Model):
             "devices": self._hidden.devices if self._hidden.owners is None else None,
             "balance": self._hidden.sizes if self._hidden.owners is None else "parameters",
             "schedule": self.schedule,
-            "is_default_schedule": self.schedule == self._hidden.default_schedule,
             "microbatches": self.microbatches,
             "async_microbatches": self.async_microbatches,
             "recompute": self.recompute,
@@ -377,15 +363,13 @@ class PipelineModel(keras.Model):
             plain.build(config["model"]["build_config"]["input_shape"])
 
         arguments = {name: value for name, value in config.items() if name != "model"}
-        is_default_schedule = arguments.pop("is_default_schedule", False)
+        arguments.pop("is_default_schedule", None)  # stored by 1.2.0 to 1.4.0
         if config["schedule"] not in PLANS:
             # `microbatches` is saved even if it was never passed, and an asynchronous schedule
             # would warn about it.
             del arguments["microbatches"]
         model = cls(plain, **arguments)
         model.microbatches = config["microbatches"] or model.microbatches
-        if is_default_schedule:
-            model._hidden.default_schedule = model.schedule
         return model
 
     def make_test_function(self, force: bool = False) -> object:
@@ -479,7 +463,10 @@ def _check_schedule(schedule: str, microbatches: int | None, async_microbatches:
         "an integer of 1 or more",
     )
     if schedule in PLANS and async_microbatches > 1:
-        message = "A synchronous schedule takes `microbatches`, not `async_microbatches`."
+        message = (
+            '`async_microbatches` needs an asynchronous schedule, such as schedule="spectrain"; a '
+            "synchronous one takes `microbatches`."
+        )
         raise InvalidArgumentError(
             message, schedule=schedule, async_microbatches=async_microbatches
         )

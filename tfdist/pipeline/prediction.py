@@ -36,13 +36,6 @@ def predict_weights(
     ]
 
 
-def can_predict(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Returns whether `smoothed_update` accepts an optimizer."""
-    inner = innermost(optimizer)
-    built_in = (keras.optimizers.SGD, keras.optimizers.Adam, keras.optimizers.AdamW)
-    return hasattr(inner, "smoothed_update") or isinstance(inner, built_in)
-
-
 def smoothed_update(
     optimizer: keras.optimizers.Optimizer,
 ) -> Callable[[tf.Variable], tf.Tensor] | None:

@@ -91,6 +91,8 @@ class Stages:
         # schedules use `unless_empty`.
         if is_asynchronous and self._owners is None and self._replicas > 1:
             may_be_empty = True
+        if model.schedule == "gpipe":  # it takes batches of any size
+            may_be_empty = True
         self._masked = {
             k
             for k, part in enumerate(self._cut.parts)
@@ -389,29 +391,18 @@ class Stages:
             return self._strategy.run(fn) if self._model.has_strategy else fn()
 
     def check_batch_size(
-        self,
-        batch: Batch,
-        microbatches: int = 1,
-        *,
-        are_equal: bool = False,
-        name: str = "microbatches",
+        self, batch: Batch, microbatches: int = 1, *, name: str = "microbatches"
     ) -> None:
-        """Refuses a batch that would leave a micro-batch empty or, with `are_equal`, uneven."""
+        """Refuses a batch that would leave a micro-batch empty."""
         samples = int(tf.nest.flatten(batch[0])[0].shape[0])
         if self._has_own_data:  # whose last batches may have any size
             return
         pipelines = 1 if self._owners is None else len(self._owners.pipelines)
         pieces = microbatches * pipelines
-        if self._runner.inputs.shards_may_change:
-            are_equal = False
-        is_uneven = samples % pieces != 0
-        is_too_small = pieces > 1 and samples < pieces
-        is_refused = is_uneven if are_equal else is_too_small
-        if is_refused:
+        if pieces > 1 and samples < pieces:
             raise InvalidArgumentError(
-                f"Micro-batches must {'be of equal size' if are_equal else 'not be empty'}: "
-                f"change `{name}` or the batch size, or drop the last batch with "
-                "`drop_remainder=True`.",
+                f"Micro-batches must not be empty: change `{name}` or the batch size, or drop the "
+                "last batch with `drop_remainder=True`.",
                 batch_size=samples,
                 **{name: microbatches},
                 pipelines=pipelines,

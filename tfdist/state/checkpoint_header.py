@@ -110,11 +110,13 @@ _FROZEN = _record(
 )
 _OPTIONAL = {
     "dtypes": _dict_of(_is_dtype),
+    "flush_momentum": _list_of(_is(bool)),
     "frozen": _FROZEN,
     "input_seed": _is(int),
     "input_shares": _optional(_list_of(_COUNT)),
     "rates": _list_of(_COUNT),
     "replay": _optional(_is_position),
+    "schedule": _optional(_is(str)),
     "script": _is(dict),
     "shuffles": _dict_of(_list_of(_is(int))),
     "stopped": _is(bool),

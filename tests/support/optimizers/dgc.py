@@ -9,7 +9,9 @@ SHAPE = (20, 30)
 
 
 def make(**kwargs):
-    return DGC(**{"learning_rate": 1.0, "rampup": (), "dense_below": 0, "sparsity": 0.9, **kwargs})
+    """Returns DGC with the paper's rule, unless `flush_momentum` is given."""
+    settings = {"learning_rate": 1.0, "rampup": (), "dense_below": 0, "sparsity": 0.9}
+    return DGC(**{**settings, "flush_momentum": False, **kwargs})
 
 
 def gradients_of(seed, steps, shape=SHAPE):

@@ -283,6 +283,15 @@ class Slots:
             return self.add_variable((), constant, dtype, "only_first_replica", name=name)
         return self.add_variable((), tf.as_dtype(dtype), constant, name)
 
+    def remove_number(self: keras.optimizers.Optimizer, name: str) -> bool:
+        """Removes the attribute that holds a result of `add_number`; returns whether it could."""
+        if not KERAS_3:  # TensorFlow cannot save a tracked list from which an item was removed
+            return False
+        self._tracker.untrack(getattr(self, name))
+        self.number_names = tuple(other for other in self.number_names if other != name)
+        delattr(self, name)
+        return True
+
     def add_zeros(self: keras.optimizers.Optimizer, shape: Sequence[int], name: str) -> tf.Variable:
         """Creates a float32 variable of zeros that belongs to no single weight."""
         if KERAS_3:

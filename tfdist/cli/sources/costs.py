@@ -166,7 +166,7 @@ def trace_probes(shapes: Shapes) -> dict[str, Callable[[], object]]:
             name: _traced(partial(reduce, reducer, ReducerState()), gradients)
             for name, reducer in reducers.items()
         }
-        dgc = DGC(rampup=(), flush_momentum=True)
+        dgc = DGC(rampup=())
         matrices = [gradient for gradient in gradients if _is_sparse(dgc, gradient.shape)]
         if matrices:
             weights = [tf.Variable(tf.zeros_like(matrix)) for matrix in matrices]
