@@ -5,7 +5,6 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist._compat.deprecated import current_ramp_arguments
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.global_batch import BatchControl
 from tfdist.callbacks._parts.plateau import Plateau
@@ -55,7 +54,7 @@ class BatchSizeRamp(RateFactor):
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
         mode: Whether `monitor` should fall, "min", or rise, "max". "auto" means "max" for
             Keras's own scores, such as accuracy and AUC, and "min" for all else. Defaults to
-            `"data"`, which acts as "auto"; "accumulate" is the old spelling of that `method`.
+            `"auto"`.
         ask_for: Called on rank 0 with a number of ranks, to request them from a scheduler, whenever
             an epoch needs more than before to keep the initial batch size per rank. Defaults to
             `None`.
@@ -93,12 +92,11 @@ class BatchSizeRamp(RateFactor):
         factor: float = 2.0,
         patience: int = 3,
         monitor: str = "loss",
-        mode: str = "data",
+        mode: str = "auto",
         ask_for: Callable[[int], object] | None = None,
         momentum_correction: bool = True,
     ) -> None:
         super().__init__(momentum_correction)
-        method, mode = current_ramp_arguments(method, mode)
         check_known("method", method, ("data", "accumulate"))
         for name, size in (
             ("max_batch_size", max_batch_size),

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Sequence
 
-from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.learning_rate import count_updates
 from tfdist._compat.optimizers.nested import innermost, nested
 from tfdist._compat.variables import write_number
@@ -12,7 +11,6 @@ from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 
 
-@accepts_old_arguments
 class OptimizerHandover(ControlCallback):
     """Switches gradually between the optimizers of `tfdist.optimizers.RMSpropToSGD` or `Blend`.
 

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from tfdist._compat.calls import current_call
-from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist._compat.optimizers.slots import check_resettable, reset_moments
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
@@ -16,7 +15,6 @@ from tfdist.integration.fit.loop import fit_callbacks
 _log = logging.getLogger(__name__)
 
 
-@accepts_old_arguments
 class OptimizerRestart(ControlCallback):
     """Resets the optimizer state to its initial values at the start of some epochs.
 

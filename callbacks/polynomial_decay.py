@@ -1,11 +1,9 @@
 """Polynomial learning rate decay."""
 
-from tfdist._compat.deprecated import accepts_old_arguments
 from tfdist.arguments import check_number
 from tfdist.callbacks.rate_factor import RateFactor
 
 
-@accepts_old_arguments
 class PolynomialDecay(RateFactor):
     """Polynomial decay of the learning rate, as in recipes for LARS.
 

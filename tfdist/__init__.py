@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib
 from typing import Any, TYPE_CHECKING
 
-from tfdist._compat.deprecated import install_moved_modules, MOVED_MODULES
 from tfdist._compat.registration import register_lazily
 from tfdist._compat.versions import explain_failed_import
 
@@ -65,7 +64,7 @@ else:
             raise
 
     def __getattr__(name: str) -> Any:
-        if name in _MODULES or f"tfdist.{name}" in MOVED_MODULES:
+        if name in _MODULES:
             return _import(name)
         if name in _NAMES:
             return getattr(_import(_NAMES[name]), name)
@@ -77,5 +76,4 @@ else:
 
 __version__ = "1.4.0"
 
-install_moved_modules()
 register_lazily()

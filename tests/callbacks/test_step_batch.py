@@ -181,12 +181,6 @@ def test_the_direction_of_a_plateau_with_one_fit_per_epoch(monitor, mode, sizes)
         assert history["batch_size"] == [size]
 
 
-def test_the_old_name_of_method():
-    with pytest.warns(DeprecationWarning, match="method="):
-        old = ours.BatchSizeRamp({1: 2}, mode="accumulate")
-    assert old.get_config() == ours.BatchSizeRamp({1: 2}, method="accumulate").get_config()
-
-
 @pytest.mark.essential
 @on_ranks(Layout(2, 2, "mpi"))
 def test_on_ranks():

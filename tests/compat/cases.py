@@ -6,7 +6,6 @@ A case that a release has stored must not change: add another.
 """
 
 import pathlib
-import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -147,11 +146,9 @@ class Counter(keras.callbacks.Callback):
 
 
 def accumulating_ramp():
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # the spelling that all releases take
-        return tfdist.callbacks.BatchSizeRamp(
-            "plateau", mode="accumulate", patience=2, monitor="flat_loss"
-        )
+    return tfdist.callbacks.BatchSizeRamp(
+        "plateau", method="accumulate", patience=2, monitor="flat_loss"
+    )
 
 
 def every_callback(folder):

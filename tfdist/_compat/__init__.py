@@ -5,7 +5,7 @@ Start with `keras_version.py`, which provides the Keras package that the program
 interface. `locations.py` finds what they keep in different places, and `behavior.py` is the table
 of what they do differently.
 
-`calls.py` tracks the running Keras method, `patches.py` records replaced attributes, and
-`deprecated.py` keeps old names working. `versions.py` lists the supported versions, and
-`older_keras.py` holds what differs between releases of Keras 3.
+`calls.py` tracks the running Keras method, and `patches.py` records replaced attributes.
+`versions.py` lists the supported versions, and `older_keras.py` holds what differs between releases
+of Keras 3.
 """

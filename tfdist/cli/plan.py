@@ -11,7 +11,6 @@ from typing import Annotated
 import rich.console
 import typer
 
-from tfdist._compat.deprecated import warn_of_fusion_bytes
 from tfdist.cli import reports
 from tfdist.cli.memory_report import memory_report, read_layers
 from tfdist.cli.sources.gradients import check_model, gradient_bytes, gradient_shapes
@@ -21,14 +20,8 @@ from tfdist.comm.backends.communicator import create_communicator
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.advice import Job
-from tfdist.plans.buckets import DEFAULT_FUSION_BYTES, plan_gradients
+from tfdist.plans.buckets import plan_gradients
 from tfdist.plans.memory import Limits, Training, weights_of
-
-
-def _deprecated_fusion_bytes(context: typer.Context, value: int) -> int:
-    if getattr(context.get_parameter_source("fusion_bytes"), "name", None) == "COMMANDLINE":
-        warn_of_fusion_bytes()
-    return value
 
 
 def plan(
@@ -151,9 +144,6 @@ def plan(
     plot: Annotated[
         pathlib.Path | None, typer.Option(help="Save a plot to this file (needs matplotlib).")
     ] = None,
-    fusion_bytes: Annotated[
-        int, typer.Option(min=0, hidden=True, callback=_deprecated_fusion_bytes)
-    ] = DEFAULT_FUSION_BYTES,
 ) -> None:
     """Predict the time of each all-reduce algorithm for a model's gradients, or its memory.
 
@@ -205,9 +195,7 @@ def plan(
         try:
             if memory and not estimate.rank:
                 layers, caveats = read_layers(model, sequence_length, lora_rank)
-                training = Training(
-                    layers, batch_size, num_slots, num_hosts, devices_per_host, fusion_bytes
-                )
+                training = Training(layers, batch_size, num_slots, num_hosts, devices_per_host)
                 limits = Limits(_to_bytes(memory_gb), _to_bytes(device_memory_gb))
                 sections["memory"] = memory_report(training, limits, max_devices, caveats)
                 shapes = [weight.shape for weight in weights_of(layers) if weight.is_trainable]
@@ -218,7 +206,7 @@ def plan(
                 shapes = _broadcast_shapes(shapes, control)
 
         sizes_bytes = gradient_bytes(shapes)
-        bucket_bytes = _bucket_bytes(sizes_bytes, fusion_bytes)
+        bucket_bytes = _bucket_bytes(sizes_bytes)
         job = Job(bucket_bytes, num_hosts, devices_per_host, step_s, spread_s, num_slots)
         compressions = costs.measure_compressions(shapes, job, control) if advised else {}
         times_update = advised and update_s is None
@@ -337,9 +325,9 @@ def _broadcast_shapes(
     return [tuple(shape) for shape in json.loads(encoded)]
 
 
-def _bucket_bytes(sizes_bytes: list[int], fusion_bytes: int) -> list[int]:
+def _bucket_bytes(sizes_bytes: list[int]) -> list[int]:
     """Returns the sizes of the buckets into which float32 gradients are fused."""
-    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes), fusion_bytes)
+    buckets = plan_gradients(sizes_bytes, ["float32"] * len(sizes_bytes))
     return [sum(sizes_bytes[index] for index in bucket) for bucket in buckets]
 
 

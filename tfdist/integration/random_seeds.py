@@ -18,10 +18,9 @@ from tfdist.data.datasets.unseeded import ignores_global_seed
 from tfdist.data.random_maps import SeedInfo
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
-from tfdist.spmd.op_seeds import record_seed
 from tfdist.state.random_states import is_python_unseeded
 from tfdist.state.seeds import GlobalGenerator
-from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
+from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
 _OWN_STREAMS = (
@@ -135,9 +134,6 @@ def patch_op_seeds(patch: Patch) -> None:
         if op_seed is None and ignores_global_seed() and not tf.executing_eagerly():
             return None, None
         first, second = original(op_seed)
-        # Each replica would number a loop, branch or nested function from 0.
-        if is_tracing_globally() and is_at_top_level() and not step_context().global_randomness:
-            record_seed(is_numbered=first is not None and op_seed is None)
         if first is not None and seed_offset():
             first = (first + seed_offset()) % 2**31
         return first, second

@@ -3,9 +3,7 @@
 import collections
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TYPE_CHECKING
-
-from tfdist._compat.deprecated import warn_deprecated
+from typing import NamedTuple
 
 FORWARD = "F"
 BACKWARD = "B"
@@ -269,18 +267,3 @@ def draw(slots: Iterable[Slot]) -> str:
         for stage in range(stages)
     )
     return "\n".join(f"stage {stage}  {row}" for stage, row in enumerate(rows))
-
-
-def _spectrain_staleness(stages: int) -> object:
-    return count_staleness(one_forward_one_backward, stages)
-
-
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
-
-    def __getattr__(name: str) -> object:
-        if name != "spectrain_staleness":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        warn_deprecated(
-            f"{__name__}.{name}", "use count_staleness(one_forward_one_backward, stages)"
-        )
-        return _spectrain_staleness

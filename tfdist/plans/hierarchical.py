@@ -1,7 +1,7 @@
 """Hierarchical all-reduce: inside the hosts first, then over the slower network between them."""
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -10,9 +10,7 @@ from tfdist.plans.plan import in_each, in_turn, Plan, shard_bounds, side_by_side
 from tfdist.plans.ring import ring, ring_all_gather, ring_reduce_scatter
 
 
-def hierarchical(
-    hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
-) -> Plan:
+def hierarchical(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     """Plans a reduce-scatter in each host, an all-reduce across hosts, and a local all-gather.
 
     ```
@@ -36,8 +34,6 @@ def hierarchical(
         hosts: The ranks of each host; all need the same number, while `hierarchical_master` takes
             any.
         length: The elements of the array.
-        across: Creates the all-reduce between hosts, from their number and a length. Defaults to
-            `ring`.
 
     Example:
         >>> len(hierarchical([[0, 1], [2, 3]], 8).rounds())
@@ -56,7 +52,7 @@ def hierarchical(
         )
     shards = itertools.pairwise(shard_bounds(length, per_host).tolist())
     between = [
-        across(len(hosts), end - start).placed(ranks, start, per_host * len(hosts), length)
+        ring(len(hosts), end - start).placed(ranks, start, per_host * len(hosts), length)
         for ranks, (start, end) in zip(zip(*hosts, strict=True), shards, strict=True)
     ]
     return in_turn(
@@ -66,9 +62,7 @@ def hierarchical(
     )
 
 
-def hierarchical_master(
-    hosts: Sequence[Sequence[int]], length: int, across: Callable[[int, int], Plan] = ring
-) -> Plan:
+def hierarchical_master(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     """Plans a reduce to each host's master, an all-reduce among masters, and a local broadcast.
 
     ```
@@ -99,7 +93,7 @@ def hierarchical_master(
         Jia et al. 2018, arXiv 1807.11205, section 3.3: p = 1024, k = 16 takes 186 rounds where a
         ring takes 2046.
     """
-    masters = across(len(hosts), length).placed(
+    masters = ring(len(hosts), length).placed(
         [ranks[0] for ranks in hosts], 0, sum(map(len, hosts)), length
     )
     return in_turn(

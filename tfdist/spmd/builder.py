@@ -14,7 +14,6 @@ from tfdist.graph.markers import marker_of
 from tfdist.spmd import local_indexing
 from tfdist.spmd.effects import is_assertion, STATELESS_DRAWS
 from tfdist.spmd.markers import Deferred
-from tfdist.spmd.op_seeds import op_seed
 from tfdist.spmd.placement import Batch, Partial, REPLICATED, Sharded, SUMMED
 from tfdist.spmd.plan import Plan
 from tfdist.spmd.program import batch_of, Block, Kind, Locals, Node, Value, Variable
@@ -155,14 +154,9 @@ class Builder:
             seed = node.op.get_attr("seed")
             if seed or node.op.get_attr("seed2"):
                 seed = (seed + self._mesh.seed_offset(replica)) % 2**31
-            seeds = {"seed": tf.compat.v1.AttrValue(i=seed), "seed2": self._op_seed(node, replica)}
-            return self._create(node, own, seeds)
+            return self._create(node, own, {"seed": tf.compat.v1.AttrValue(i=seed)})
 
         return _transposed(self._resharder.map(draw, *inputs))
-
-    def _op_seed(self, node: Node, replica: int = 0) -> tf.compat.v1.AttrValue:
-        """Draws for the whole batch are renumbered too, or one might repeat a shard's numbers."""
-        return tf.compat.v1.AttrValue(i=op_seed(node.op, replica, len(self._mesh.devices)))
 
     def _own_seed(self, value: Value, varied: dict[Node, list[Locals]]) -> Locals:
         """Computes a value again, from a seed with each replica's offset."""
@@ -187,8 +181,7 @@ class Builder:
         if self._shared_seeds is None:
             with on_host():
                 limits = {"minval": tf.constant(0, tf.int64), "maxval": 2**62}
-                own = seeds | {"seed2": self._op_seed(node).i}
-                seed = tf.raw_ops.RandomUniformInt(shape=[2], **limits, **own)
+                seed = tf.raw_ops.RandomUniformInt(shape=[2], **limits, **seeds)
             self._shared_seeds = self._resharder.broadcast(seed, seed.shape)
         # Operations with equal seeds draw equal numbers, as for flipping an image and its mask.
         key = tuple(seeds.values()) if any(seeds.values()) else node
@@ -201,8 +194,7 @@ class Builder:
         return [self._resharder.map(draw, self._shared_seeds, *inputs)]
 
     def _once(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        seeds = {"seed2": self._op_seed(node)} if "seed2" in node.op.node_def.attr else None
-        outputs = self._create(node, [tensors[0] for tensors in inputs], seeds)
+        outputs = self._create(node, [tensors[0] for tensors in inputs])
         results = []
         for value, tensor in zip(node.outputs, outputs, strict=True):
             is_sent = value.needed and not node.is_estimate

@@ -10,7 +10,6 @@ from typing import NamedTuple, TYPE_CHECKING
 
 import numpy as np
 
-from tfdist._compat.deprecated import current_backend_name
 from tfdist.cluster.backends import BACKENDS
 from tfdist.cluster.launch import claim_rank, is_inherited, Launch, read_launch
 from tfdist.cluster.platforms import is_independent, nccl_defaults, TORCHRUN_ID
@@ -67,8 +66,6 @@ def create_communicator(
     """
     if environ is None:
         environ = os.environ
-    if isinstance(name, str):
-        name = current_backend_name(name)
     if name == "local" or is_independent(environ):
         return _connect("local", None)
     os.environ.update(nccl_defaults(environ))

@@ -11,7 +11,6 @@ from tensorflow.python.distribute import distribute_utils
 from tfdist.comm.slices import Lookup, note_lookups, Sharing
 from tfdist.comm.tensors import Gradient
 from tfdist.spmd.markers import defer
-from tfdist.spmd.op_seeds import record_merge_call
 from tfdist.spmd.placement import is_sum, Placement, REPLICATED, Sharded
 from tfdist.spmd.program import batch_of, Locals, Value
 from tfdist.spmd.resharding import Resharder
@@ -34,7 +33,6 @@ def defer_update(apply: Apply, gradients: Sequence[Gradient | None]) -> None:
         elif gradient is not None:
             tensors.append(tf.convert_to_tensor(gradient))
         spans.append(range(start, len(tensors)))
-    record_merge_call()
     defer(_OptimizerCall(apply, spans), tensors or [tf.zeros([])])
 
 

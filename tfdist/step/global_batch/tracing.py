@@ -15,7 +15,6 @@ from tfdist._compat.variables import unwrap
 from tfdist.attached import Field, Record
 from tfdist.data.batches import is_batched
 from tfdist.graph.user_code import is_library_module
-from tfdist.spmd.op_seeds import record_merge_call
 from tfdist.step.mode import Reason
 from tfdist.step.replicas import as_one_process
 
@@ -171,7 +170,6 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
     @tf.autograph.experimental.do_not_convert
     def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
         _record_if_user(Reason.COLLECTIVES)
-        record_merge_call()
         return value
 
     @tf.autograph.experimental.do_not_convert
@@ -187,7 +185,6 @@ class _OnlyReplica(tf.distribute.ReplicaContext):
         kwargs: dict[str, object] | None = None,
     ) -> object:
         _record_if_user(Reason.COLLECTIVES)
-        record_merge_call()
         return merge_fn(self.strategy, *args, **(kwargs or {}))
 
 
