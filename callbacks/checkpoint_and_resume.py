@@ -219,9 +219,9 @@ class CheckpointAndResume(ControlCallback):
             return
 
         name, stored = latest
+        keep_rules(self.model, stored.about)  # they decide which variables an optimizer has
+        self._script = script_settings(running_fit())
         checkpoint = adapt(stored, self.model, self.directory)
-        keep_rules(self.model, checkpoint.about)
-        self._script = script_settings(running_fit())  # with those rules
         self._resumed = Resumption(self.model, checkpoint, self.params["epochs"], shuffles)
         self._resumed.report(str(self.directory), name, self._script)
         self._saved = self._resumed.position.epoch

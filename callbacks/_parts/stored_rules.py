@@ -15,7 +15,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.errors import CheckpointError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.optimizers.dgc import DGC
-from tfdist.state.checkpoint_file import About
+from tfdist.state.checkpoint_file import About, READABLE_FORMATS
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
 
@@ -30,6 +30,8 @@ def describe_rules(model: keras.Model) -> About:
 
 def keep_rules(model: keras.Model, about: About) -> None:
     """Applies a checkpoint's rules where the script names none, or refuses to resume."""
+    if about["format"] not in READABLE_FORMATS:  # which is refused with its own message
+        return
     _check_schedule(model, about.get("schedule"))
     for index, dgc in enumerate(_dgc_optimizers(model)):
         if dgc.flushes_by_default and not _has_flushed(about, index):

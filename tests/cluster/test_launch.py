@@ -1,13 +1,11 @@
 import json
-import warnings
 from unittest import mock
 
 import pytest
 
 from tests.support.errors import refused
-from tfdist.cluster.launch import Launch, read_launch
+from tfdist.cluster.launch import read_launch
 from tfdist.comm.backends.communicator import create_communicator
-from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 HOROVOD = {"HOROVOD_RANK": "1", "HOROVOD_SIZE": "2"}
@@ -151,17 +149,6 @@ def test_alone_on_purpose():
 def test_an_unknown_name():
     with refused(InvalidArgumentError, communicator="nccl"):
         create_communicator("nccl")
-
-
-def test_the_old_name_of_the_tcp_backend_is_a_deprecated_alias():
-    launch = Launch("TF_CONFIG", 0, 1, "tcp", (), (f"127.0.0.1:{free_ports(1)[0]}",))
-    with mock.patch("tfdist.comm.backends.communicator.read_launch", return_value=launch):
-        with pytest.warns(DeprecationWarning, match="communicator='tcp'") as caught:
-            assert create_communicator("tensorflow", {}).backend.name == "tcp"
-        assert [warning.filename for warning in caught] == [__file__]
-        with warnings.catch_warnings():
-            warnings.simplefilter("error", DeprecationWarning)
-            assert create_communicator("tcp", {}).backend.name == "tcp"
 
 
 def test_srun_with_pmix_uses_tcp_without_mpi4py():

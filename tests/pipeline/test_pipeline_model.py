@@ -227,7 +227,7 @@ def test_bad_input():
             {"balance": "bytes"},
         ),
         (
-            lambda: PipelineModel(shared(), 2, balance=[2, 3]),
+            lambda: PipelineModel(shared(), 2, "spectrain", balance=[2, 3]),
             UnsupportedError,
             {"layer": "twice", "stages": (0, 1)},
         ),
