@@ -7,7 +7,7 @@ import pytest
 from tests.support.cli.run import run
 from tests.support.errors import refused
 from tfdist.cli.host_pool import discover
-from tfdist.cli.hosts import own_user, read_hostfile, read_hosts
+from tfdist.cli.hosts import local_names, own_user, read_hostfile, read_hosts
 from tfdist.cli.start import Job, ssh_command
 from tfdist.cli.text import decode
 from tfdist.errors import InvalidArgumentError
@@ -73,6 +73,11 @@ def test_launchers_get_clean_hosts(launcher):
         "--json", "--launcher", launcher, "-H", "a, b: 2", "-H", "LOCALHOST", "x.py"
     ).output
     assert "a:1,b:2,localhost:1" in json.loads(output)["command"]
+
+
+def test_this_host_is_known_by_its_short_name(monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "n1.example.org")
+    assert {"n1", "n1.example.org"} <= set(local_names())
 
 
 def test_users(tmp_path):

@@ -66,8 +66,9 @@ def split_user(host: str) -> tuple[str, str]:
 
 
 def local_names() -> tuple[str, ...]:
-    """Returns the names of this host."""
-    return "127.0.0.1", "localhost", socket.gethostname()
+    """Returns the names of this host, including the short one that Slurm uses."""
+    name = socket.gethostname()
+    return "127.0.0.1", "localhost", name, name.partition(".")[0]
 
 
 def own_user() -> str:
