@@ -151,6 +151,12 @@ def test_an_unknown_name():
         create_communicator("nccl")
 
 
+def test_an_empty_tf_config_does_not_hide_another_launcher():
+    environ = {"TF_CONFIG": "{}", "RANK": "1", "WORLD_SIZE": "2"}
+    with pytest.raises(LaunchError, match="MASTER_ADDR"):
+        create_communicator("auto", environ, is_elastic=True)
+
+
 def test_srun_with_pmix_uses_tcp_without_mpi4py():
     with mock.patch("importlib.util.find_spec", return_value=None):
         assert read_launch({**SLURM, "PMIX_RANK": "1", "PMIX_NAMESPACE": "x"}) == read_launch(SLURM)

@@ -13,6 +13,7 @@ import numpy as np
 from tfdist.cluster.backends import BACKENDS
 from tfdist.cluster.launch import claim_rank, is_inherited, Launch, read_launch
 from tfdist.cluster.platforms import is_independent, nccl_defaults, TORCHRUN_ID
+from tfdist.cluster.tf_config import read_tf_config, TfConfig
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
@@ -79,7 +80,12 @@ def create_communicator(
         }
         name = "auto"
         environ = {"TF_CONFIG": json.dumps(config)}
-    elif environ.get("TF_CONFIG") and TORCHRUN_ID not in environ and (name == "tcp" or is_elastic):
+    elif (
+        (name == "tcp" or is_elastic)
+        and environ.get("TF_CONFIG")
+        and TORCHRUN_ID not in environ
+        and read_tf_config(environ["TF_CONFIG"]) != TfConfig()  # an empty one describes no job
+    ):
         # TF_CONFIG overrides a surrounding launcher, which may describe other processes.
         if name == "tcp":
             name = "auto"
