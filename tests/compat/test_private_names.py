@@ -37,6 +37,8 @@ OTHERS |= {"_clear_futures"}
 OTHERS |= {"_save_checkpoint"}
 # Of NumPy, whose public names for them are newer than the oldest supported release.
 OTHERS |= {"_bit_generator", "_rand", "_seed_seq"}
+# The end of a variable of Open MPI.
+OTHERS |= {"_backing_directory"}
 # tfdist does without these names on earlier releases of Keras 3.
 ADDED_IN = {"_remat_mode": "3.9", "_flush_futures": "3.12", "_autoconvert_optionals": "3.12"}
 
