@@ -218,7 +218,7 @@ def test_a_failed_rank_aborts_if_the_others_do_not_reach_the_barrier(
 ):
     monkeypatch.setattr(coordinator, "_LEAVE_AFTER_ERROR_S", 0.1)
     first, _ = create_ranks(2)
-    first._failure = "ValueError: boom"
+    first._record_failure(ValueError("boom"))
     first._leave_at_exit()
     assert first._control._shared["aborted"]
     assert "Rank 0 failed (ValueError: boom)" in caplog.text

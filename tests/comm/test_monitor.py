@@ -223,7 +223,8 @@ def test_a_failed_rank_may_finish_its_checkpoint_after_the_others_have_raised(ru
             coordinator.barrier("step")
         if rank:
             have_raised.wait(5)
-        coordinator._leave_or_abort()
+        coordinator._record_failure(KeyError())
+        coordinator._leave_at_exit()
 
     monkeypatch.setenv(STALL_TIMEOUT, "0")
     monkeypatch.setattr("tfdist.comm.coordinator._LEAVE_AFTER_ERROR_S", 0.5)

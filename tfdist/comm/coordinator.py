@@ -93,6 +93,8 @@ class Coordinator:
         self.advice = SAME_STEPS
         self._is_closed = control.size == 1 and not is_elastic
         self._failure = ""
+        self._leaver: threading.Thread | None = None  # leaves the job after that failure
+        self._is_exiting = threading.Event()
         self._peer_has_left = False
         self.has_join_requests = False
         self.is_preempted = False
@@ -427,6 +429,19 @@ class Coordinator:
         """Whether an uncaught exception is ending this process."""
         return bool(self._failure)
 
+    def _record_failure(self, error: BaseException) -> None:
+        """Notes an uncaught exception, and starts the thread on which this rank will leave."""
+        self._failure = describe_error(error)
+
+        def leave_at_exit() -> None:
+            self._is_exiting.wait()
+            self.leave(self._failure)
+
+        # Python 3.12.0 to 3.12.2 start no thread in an exit handler.
+        if self._leaver is None:
+            self._leaver = threading.Thread(target=leave_at_exit, daemon=True, name="tfdist-leave")
+            self._leaver.start()
+
     def _watch_exit(self) -> None:
         patch_excepthook()
         _coordinators.append(self)
@@ -462,17 +477,16 @@ class Coordinator:
 
         if self.were_all_interrupted and self._failure.startswith(KeyboardInterrupt.__name__):
             self.leave(self._failure)  # no rank is in a step, and some may be saving
-        elif self._failure:
-            self._leave_or_abort()
+        elif self._leaver is not None:
+            self._leave_or_abort(self._leaver)
         else:
             self.leave()
         time.sleep(delay_s)
 
-    def _leave_or_abort(self) -> None:
+    def _leave_or_abort(self, thread: threading.Thread) -> None:
         # After an error the others may be in a step that this rank will never finish: then they
         # never reach the barrier.
-        thread = threading.Thread(target=self.leave, args=(self._failure,), daemon=True)
-        thread.start()
+        self._is_exiting.set()
         end_s = time.monotonic() + _LEAVE_AFTER_ERROR_S
         limit_s = time.monotonic() + self.monitor.timeout_s
         while thread.is_alive() and time.monotonic() < end_s:
@@ -505,7 +519,7 @@ def patch_excepthook(patch: Patch) -> None:
         kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
         for coordinator in _coordinators:
-            coordinator._failure = describe_error(error)
+            coordinator._record_failure(error)
         previous(kind, error, trace)
         if _coordinators and isinstance(error, Exception):  # Ctrl-C is no failure
             # Exiting can take seconds, in which the others fail and the launcher kills this rank.
