@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import operator
 from collections.abc import Callable
 
 import numpy as np
@@ -40,7 +42,8 @@ class OwnBatches:
         if length is None and _has_hooks(dataset):  # its one pass is compared only at the start
             raise CannotSplitError(Unsplit.ENDLESS_WITH_HOOKS)
         # Not the first: a dataset that shuffles when that is read would give it the same samples.
-        self._probe = Probe(dataset, lambda: dataset[1])
+        # Nor a lambda, since worker processes unpickle this object on Python 3.14.
+        self._probe = Probe(dataset, functools.partial(operator.getitem, dataset, 1))
         with seeded(dataset, self._seed):
             self._empty = [
                 tf.nest.map_structure(_without_rows, dataset[index])
