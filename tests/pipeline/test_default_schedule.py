@@ -9,7 +9,7 @@ from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.pipeline.pipeline_model import assert_close, chain, compiled, fit, fit_plain
 from tests.support.training import dense, some_data
-from tfdist.errors import InvalidArgumentError
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline import PipelineModel
 
 
@@ -59,7 +59,7 @@ def test_empty_microbatches_leave_batch_normalization_alone():
         return keras.Sequential([keras.Input((6,)), *layers, keras.layers.Flatten(), dense(1, 2)])
 
     plain = fit_plain("one normalized sample", lambda: compiled(build()), some_data(1))
-    model = compiled(PipelineModel(build(), ["CPU:0"] * 2, balance=[2, 3]))
+    model = compiled(PipelineModel(build(), ["CPU:0"] * 2, "gpipe", balance=[2, 3]))
     assert_close(fit(model, some_data(1))["loss"], plain.history["loss"])
     assert_close(model.model.get_weights(), plain.get_weights())
 
@@ -67,3 +67,23 @@ def test_empty_microbatches_leave_batch_normalization_alone():
 def test_an_asynchronous_schedule_must_be_named():
     with refused(InvalidArgumentError, schedule="gpipe", async_microbatches=2):
         PipelineModel(chain(), 1, async_microbatches=2)
+
+
+@pytest.mark.essential
+@on_ranks(Layout(1, 2))
+def test_batch_normalization_of_micro_batches_must_be_chosen():
+    normalization = keras.layers.BatchNormalization(name="normalization")
+    plain = keras.Sequential(
+        [keras.Input((2,)), keras.layers.Dense(2), normalization, keras.layers.Dense(1)]
+    )
+
+    def train(**arguments):
+        model = PipelineModel(plain, 2, balance="parameters", **arguments)
+        model.compile("sgd", "mse")
+        return model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0).epoch
+
+    with refused(UnsupportedError, layers=["normalization"], microbatches=2):
+        train()
+    assert train(schedule="gpipe") == [0]
+    normalization.trainable = False
+    assert train() == [0]

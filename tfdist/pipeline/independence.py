@@ -11,12 +11,31 @@ from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_user_code
+from tfdist.errors import UnsupportedError
 from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.effects import is_random
 from tfdist.spmd.independence import batch_dependencies, for_any_batch_size
 from tfdist.spmd.rules import RULES
 
 _log = logging.getLogger(__name__)
+
+
+def refuse_batch_normalization(model: keras.Model, microbatches: int) -> None:
+    """Refuses to compute a layer's statistics on micro-batches, which the user has not chosen."""
+    layers = [
+        layer.name
+        for layer in model._flatten_layers()
+        if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable
+    ]
+    if layers and microbatches > 1:
+        raise UnsupportedError(
+            "Batch normalization would see only one micro-batch at a time, and train differently "
+            'from the plain model. To accept that, give PipelineModel schedule="gpipe", and keep '
+            "micro-batches at 32 samples or more. Otherwise freeze these layers, or use "
+            "LayerNormalization.",
+            layers=layers[:5],
+            microbatches=microbatches,
+        )
 
 
 def warn_of_batch_dependence(model: keras.Model) -> None:

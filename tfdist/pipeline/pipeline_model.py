@@ -31,7 +31,7 @@ from tfdist.pipeline.balance import cuts_nested_models, stage_starts
 from tfdist.pipeline.draining import begin_steps, discard, drain
 from tfdist.pipeline.evaluation import find_sums, may_split_sums, scale_eager_sums, scale_sums
 from tfdist.pipeline.feeding import BatchReader
-from tfdist.pipeline.independence import warn_of_batch_dependence
+from tfdist.pipeline.independence import refuse_batch_normalization, warn_of_batch_dependence
 from tfdist.pipeline.layers.copying import copy_weights
 from tfdist.pipeline.layers.graph import output_names
 from tfdist.pipeline.layers.subclassed import as_functional
@@ -423,6 +423,8 @@ class PipelineModel(keras.Model):
                 self.tfdist_features(),
                 optimizer_features(self.optimizer),
             )
+            if self.has_default_schedule:
+                refuse_batch_normalization(self.model, self.microbatches)
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
