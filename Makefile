@@ -87,12 +87,13 @@ bench-quick: .venv/tested ## Compare speed with a git revision, REVISION=HEAD by
 horovod: .venv/ready ## Add Horovod to .venv; it is compiled, about 3 minutes
 	./tools/horovod.sh .venv
 
-lock: .venv/ready ## Lock the newest versions that setup.cfg allows; UPGRADE= changes only what setup.cfg requires
-	.venv/bin/python -m pip install --quiet uv
-	./tools/lock.sh .venv/bin/uv $(UPGRADE)
+lock: ## Lock the newest versions that setup.cfg allows; UPGRADE= changes only what setup.cfg requires
+	$(PYTHON) -m venv .venv-lock
+	.venv-lock/bin/python -m pip install --quiet --upgrade uv
+	./tools/lock.sh .venv-lock/bin/uv $(UPGRADE)
 
 clean: ## Remove all environments and all results
-	rm -rf .venv .venv-oldest .venv-tf* .venv-py* .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-loaders .venv-gpu results docs/_build
+	rm -rf .venv .venv-oldest .venv-tf* .venv-py* .venv-lock .venv-next .venv-addons .venv-hub .venv-peers .venv-torch .venv-loaders .venv-gpu results docs/_build
 
 # ---- make test STACK=...
 

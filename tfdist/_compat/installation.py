@@ -1,6 +1,8 @@
 """Explains why TensorFlow cannot be imported, and finds the command that repairs it."""
 
 import importlib.metadata
+import importlib.util
+import re
 import shlex
 from collections.abc import Iterable, Mapping
 from traceback import walk_tb
@@ -13,7 +15,8 @@ from packaging.utils import canonicalize_name
 from tfdist._compat.versions import is_before, STACKS
 from tfdist.errors import LaunchError
 
-_DISTRIBUTIONS = ("tensorflow", "tensorflow-cpu")
+# Each of these provides the package `tensorflow`.
+_DISTRIBUTIONS = re.compile(r"tensorflow(-(cpu|gpu|rocm|intel|aarch64|cpu-aws))?|tf-nightly(-\w+)?")
 # TensorFlow sets attributes on functions that are built-ins since this version. It does not declare
 # the limit; setup.cfg does.
 _NUMPY_LIMIT = "2.6"
@@ -44,28 +47,33 @@ def diagnose_installed(error: Exception) -> Diagnosis:
         name = canonicalize_name(distribution.name or "")
         if name not in versions:  # the first on the module path hides the others
             versions[name] = distribution.version
-            if name in _DISTRIBUTIONS:
+            if _DISTRIBUTIONS.fullmatch(name):
                 requirements += distribution.requires or []
-    return diagnose(f"{type(error).__name__}: {error}", versions, requirements)
+    # An environment of uv has no pip, so that command would change another environment.
+    pip = "pip" if importlib.util.find_spec("pip") else "uv pip"
+    return diagnose(f"{type(error).__name__}: {error}", versions, requirements, pip)
 
 
-def diagnose(error: str, versions: Mapping[str, str], requirements: Iterable[str]) -> Diagnosis:
+def diagnose(
+    error: str, versions: Mapping[str, str], requirements: Iterable[str], pip: str = "pip"
+) -> Diagnosis:
     """Diagnoses a failed import of TensorFlow.
 
     Args:
         error: What the import has raised.
         versions: The version of each installed package, by its canonical name.
         requirements: Those that the installed TensorFlow declares.
+        pip: The command that installs packages into this environment.
 
     Example:
         >>> diagnose("AttributeError", {"tensorflow": "2.22.1", "numpy": "2.6.0"}, []).command
         "pip install 'numpy<2.6'"
     """
     numpy = f"numpy<{_NUMPY_LIMIT}"
-    installed = [name for name in _DISTRIBUTIONS if name in versions]
+    installed = sorted(filter(_DISTRIBUTIONS.fullmatch, versions))
     if not installed:
         cause = f"TensorFlow is not installed ({error})."
-        return Diagnosis(cause, _install(f"tensorflow=={_NEWEST_TENSORFLOW}.*", numpy))
+        return Diagnosis(cause, _install(pip, f"tensorflow=={_NEWEST_TENSORFLOW}.*", numpy))
 
     name = installed[0]
     version = versions[name]
@@ -79,14 +87,14 @@ def diagnose(error: str, versions: Mapping[str, str], requirements: Iterable[str
             for package in unmet
         )
         cause = f"TensorFlow {version} cannot be imported {found} ({error})."
-        return Diagnosis(cause, _install(*unmet.values()))
+        return Diagnosis(cause, _install(pip, *unmet.values()))
 
     if len(installed) > 1:
-        cause = f"tensorflow and tensorflow-cpu have overwritten each other's files ({error})."
+        cause = f"{' and '.join(installed)} have overwritten each other's files ({error})."
     else:
         cause = f"TensorFlow {version} has what it requires, but cannot be imported ({error})."
-    uninstall = shlex.join(["pip", "uninstall", "-y", *installed])
-    return Diagnosis(cause, f"{uninstall} && {_install(f'{name}=={version}', numpy)}")
+    uninstall = f"{pip} uninstall -y {shlex.join(installed)}"
+    return Diagnosis(cause, f"{uninstall} && {_install(pip, f'{name}=={version}', numpy)}")
 
 
 def _unmet(requirements: Iterable[Requirement], versions: Mapping[str, str]) -> dict[str, str]:
@@ -103,5 +111,5 @@ def _unmet(requirements: Iterable[Requirement], versions: Mapping[str, str]) -> 
     }
 
 
-def _install(*requirements: str) -> str:
-    return shlex.join(["pip", "install", *requirements])
+def _install(pip: str, *requirements: str) -> str:
+    return f"{pip} install {shlex.join(requirements)}"
