@@ -87,10 +87,11 @@ def test_horovodrun_is_not_the_default(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_script_on_horovods_own_library_does_not_train_alone(tmp_path):
+@pytest.mark.parametrize("launcher", ["auto", "mpirun", "tensorflow"])
+def test_a_script_on_horovods_own_library_does_not_train_alone(launcher, tmp_path):
     skip_unless_installed("horovod")
     script = "import horovod.tensorflow as hvd; hvd.init(); print('size', hvd.size())"
-    command = [*WITHOUT_MPI, "run", "-np", "2", "-c", script]
+    command = [*TFDIST, "run", "-np", "2", "--launcher", launcher, "-c", script]
     result = subprocess.run(
         command, cwd=tmp_path, env=launch_environ(tmp_path), capture_output=True, text=True
     )

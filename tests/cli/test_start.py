@@ -50,7 +50,7 @@ def test_invalid_jobs(processes, hosts, facts):
         (Job(2, (), SCRIPT), ALL, "pmix"),
         (Job(2, (), SCRIPT, "eth0"), ALL, "pmix"),
         (Job(0, ("localhost:2",), SCRIPT), ALL, "pmix"),
-        (Job(2, (), SCRIPT), ALL | {"pmix": False}, "tensorflow"),
+        (Job(2, (), SCRIPT), ALL | {"pmix": False}, "mpirun"),
         (Job(2, (), SCRIPT, "eth0"), {"horovodrun": True}, "tensorflow"),
         (Job(2, (), SCRIPT, min_processes=1), ALL, "tensorflow"),
         (Job(2, (), SCRIPT, is_node=True), ALL, "tensorflow"),
@@ -135,6 +135,13 @@ def test_nccl_stays_on_loopback_on_one_host_unless_the_user_names_an_interface(l
     assert command_line(Job(2, (), SCRIPT, "eth1"), launcher)[1] == {name: "=eth1"}
     assert command_line(Job(2, (), SCRIPT), launcher, {name: "ib0"})[1] == {}
     assert command_line(Job(2, (), SCRIPT, is_node=True), launcher)[1] == {}
+
+
+@pytest.mark.parametrize(("interface", "value"), [("", ""), ("eth1", "=eth1")])
+def test_a_job_on_other_hosts_does_not_inherit_nccls_loopback(interface, value):
+    job = Job(0, ("a", "b"), SCRIPT, interface)
+    variables = command_line(job, "tensorflow", {"NCCL_SOCKET_IFNAME": "=lo"})[1]
+    assert variables == {"NCCL_SOCKET_IFNAME": value}
 
 
 def test_root_is_allowed_by_mpirun_only():

@@ -231,3 +231,10 @@ def test_any_json_gives_a_job_with_all_its_addresses_or_a_typed_error(cluster, t
             launch = read_launch(environ)
             if all(address in json.dumps(cluster) for address in TWO):
                 assert set(TWO) <= set(launch.addresses)
+
+
+def test_a_rank_without_a_size_is_refused_in_the_shell_of_a_job():
+    shell = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_NODELIST": "a"}
+    assert read_launch(shell).size == 1
+    with pytest.raises(LaunchError, match="OMPI_COMM_WORLD_SIZE"):
+        read_launch(shell | {"OMPI_COMM_WORLD_RANK": "1"})

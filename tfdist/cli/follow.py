@@ -5,6 +5,7 @@ import errno
 import math
 import os
 import pathlib
+import re
 import select
 import shutil
 import signal
@@ -34,6 +35,7 @@ _MARGIN_S = 3.0  # for a signal to reach other hosts
 _EVICTED_S = 5.0  # for an evicted rank to exit by itself, after all members have
 _EXIT_S = 15.0  # for a terminated launcher; horovodrun takes up to 10 s
 _NO_CONTROLLER = "Unsupported controller type"  # Horovod's error: see `job_command`
+_FAILED_IMPORT = re.compile(r'/tensorflow/__init__\.py", line \d+, in <module>')
 
 
 def follow(
@@ -97,7 +99,13 @@ def follow(
         if not begins_line:
             reason = "\n" + reason
         sys.stderr.write(reason)
-    if code and launcher == "tensorflow" and _NO_CONTROLLER in reason + outputs[1].shown:
+    errors = reason + outputs[1].shown if code else ""
+    if _FAILED_IMPORT.search(errors):
+        sys.stderr.write(
+            "TensorFlow cannot be imported. `tfdist check` names the cause, and the command that "
+            "repairs it.\n"
+        )
+    if _NO_CONTROLLER in errors:
         sys.stderr.write(
             "The script initializes Horovod's own library, which this launcher does not connect: "
             "import tfdist.horovod instead, or pass --launcher horovodrun.\n"

@@ -16,6 +16,7 @@ import socket
 from collections.abc import Iterable
 
 from tfdist.cli.text import read_output, read_text
+from tfdist.cluster.variables import IPV6_ZONE
 from tfdist.errors import InvalidArgumentError
 from tfdist.limits import check_limit, excerpt
 
@@ -39,7 +40,6 @@ _COMMENT = re.compile(
 # Host, slots, queue, processors.
 _GRID_ENGINE = re.compile(r"^(\S+ \d+) [^\s@]+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)$")
 # Python accepts any text as the zone of an IPv6 address; ssh may pass it to a shell.
-_ZONE = re.compile(r"[\w.-]*", re.ASCII)
 
 
 def split_host(host: str) -> tuple[str, int]:
@@ -89,7 +89,7 @@ def _split_slots(host: str) -> tuple[str, int]:
 
     with contextlib.suppress(ValueError):
         address = ipaddress.IPv6Address(name[1:-1] if match else name)
-        if _ZONE.fullmatch(address.scope_id or ""):
+        if IPV6_ZONE.fullmatch(address.scope_id or ""):
             return "localhost" if address.is_loopback else f"[{address}]", slots
     if not match or name.startswith("[") or name.isdecimal():
         raise InvalidArgumentError(

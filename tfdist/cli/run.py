@@ -311,7 +311,7 @@ def job_command(
         # mpirun gives a script a terminal even if its output goes to a file.
         defaults |= {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
     extra = {name: value for name, value in defaults.items() if name not in os.environ}
-    if launcher == "tensorflow" and job.size > 1 and importlib.util.find_spec("horovod"):
+    if job.size > 1 and _cannot_connect_horovod(launcher):
         # Horovod's own `init` would make each process a job by itself. This value makes it fail.
         extra["HOROVOD_CONTROLLER"] = "none"
     if launcher in (PMIX, "mpirun") and job.is_local:
@@ -331,6 +331,18 @@ def job_command(
         root=os.geteuid() == 0,
     )
     return start, extra | variables
+
+
+def _cannot_connect_horovod(launcher: str) -> bool:
+    """Returns whether Horovod's own library is installed, and a launcher cannot connect it."""
+    spec = importlib.util.find_spec("horovod")
+    if spec is None or not spec.origin or launcher == "horovodrun":
+        return False
+    if launcher == "tensorflow":
+        return True
+    # Importing Horovod to ask whether it was built with MPI would take seconds.
+    libraries = pathlib.Path(spec.origin).parent.glob("tensorflow/mpi_lib*.so")
+    return not any(b"MPI_Comm_rank" in library.read_bytes() for library in libraries)
 
 
 def inherited_environ(launcher: str) -> dict[str, str]:

@@ -142,8 +142,8 @@ def choose_launcher(job: Job, works: Mapping[str, bool]) -> str:
         return "tensorflow"
     if job.size == 1 and not job.hosts:
         return "none"
-    # On one host, mpirun and horovodrun would listen on all interfaces too.
-    candidates = [PMIX] if job.is_local else ["mpirun"]
+    # mpirun listens on all interfaces at first, but a script may rely on MPI where it is installed.
+    candidates = [PMIX, "mpirun"] if job.is_local else ["mpirun"]
     # Horovod's backend is slower than ours, but only it and MPI can choose an interface.
     if job.interface and not job.is_local:
         candidates.append("horovodrun")
@@ -241,9 +241,13 @@ def nccl_environ(job: Job, environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variable that gives NCCL the job's interface, unless the user has set it."""
     # NCCL always listens for its bootstrap, by default on an interface that other hosts reach.
     interface = job.interface or ("lo" if job.is_local else "")
-    # Open MPI also accepts a subnet, which NCCL does not.
-    if not interface or "/" in interface or environ.get(NCCL_INTERFACES):
+    # A notebook or a rank may have passed on the setting of its own job on one host.
+    is_leftover = environ.get(NCCL_INTERFACES) == "=lo" and not job.is_local
+    if environ.get(NCCL_INTERFACES) and not is_leftover:
         return {}
+    # Open MPI also accepts a subnet, which NCCL does not.
+    if not interface or "/" in interface:
+        return {NCCL_INTERFACES: ""} if is_leftover else {}
     # Without the equals sign, eth1 would also select eth10.
     return {NCCL_INTERFACES: f"={interface}"}
 

@@ -51,6 +51,8 @@ def read_key(path: pathlib.Path) -> str:
     try:
         status = os.fstat(descriptor)
         if not _is_private(status):
+            if status.st_uid != os.geteuid():  # only its owner can delete it in /tmp
+                remedy = f"set {KEY}, or have its owner delete it"
             raise LaunchError(
                 f"The key file must belong to you, and be closed to all others: {remedy}.",
                 path=str(path),

@@ -202,8 +202,7 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
 
     task = read_task(environ)
     if task is None:
-        if launch is None:
-            _refuse_incomplete_launcher(environ)
+        _refuse_incomplete_launcher(environ)
         return launch
     master = f"{task.master_host}:{task.master_port}"
     variables = (f"task {task.rank} of {task.size}", f"master {task.master_host}")

@@ -15,7 +15,7 @@ MAX_TASKS = 100_000
 
 _MAX_HOST = 255
 _NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
-_ZONE = re.compile(r"[\w.-]*", re.ASCII)
+IPV6_ZONE = re.compile(r"[\w.-]*", re.ASCII)
 
 
 def read_integer(environ: Mapping[str, str], name: str, default: int = 0) -> int:
@@ -60,7 +60,7 @@ def is_host(text: str) -> bool:
         zone = ipaddress.IPv6Address(text).scope_id
     except ValueError:
         return False
-    return _ZONE.fullmatch(zone or "") is not None
+    return IPV6_ZONE.fullmatch(zone or "") is not None
 
 
 def is_loopback(host: str) -> bool:

@@ -2,7 +2,6 @@
 
 import os
 import pathlib
-import socket
 import sys
 import zlib
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ import typer
 
 from tfdist.cli.start import script_argv
 from tfdist.cluster.launch import KEY, secret
+from tfdist.comm.backends.tcp.hosts import is_this_machine
 from tfdist.errors import InvalidArgumentError
 
 
@@ -94,7 +94,7 @@ def _is_address(text: str) -> bool:
 
 def find_own(peers: Sequence[str]) -> str:
     """Returns the peer whose host is this machine."""
-    local = [peer for peer in peers if _is_local(peer.rpartition(":")[0])]
+    local = [peer for peer in peers if is_this_machine([peer.rpartition(":")[0]])]
     if len(local) != 1:
         raise InvalidArgumentError(
             "Cannot tell which peer this machine is: pass --address.",
@@ -102,11 +102,3 @@ def find_own(peers: Sequence[str]) -> str:
             local_peers=local,
         )
     return local[0]
-
-
-def _is_local(host: str) -> bool:
-    try:
-        socket.create_server((socket.gethostbyname(host), 0)).close()
-    except OSError:
-        return False
-    return True

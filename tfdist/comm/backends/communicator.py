@@ -179,6 +179,8 @@ def _connect(backend: str, launch: Launch | None, *, is_elastic: bool = False) -
         module = importlib.import_module(entry.module)
         connect = module.connect_elastic if is_elastic else module.connect
         return Communicator(*connect(launch))
+    except LaunchError:
+        raise  # it has its own remedy
     except Exception as error:
         remedy = f" To install it: `{entry.install}`." if entry.install else ""
         problem = f"the backend failed to start ({type(error).__name__}: {error}).{remedy}"
