@@ -263,7 +263,7 @@ def test_the_reference_shows_real_arguments_and_defaults():
 
 
 def test_the_table_of_tested_features_names_tests_that_exist():
-    page = read_page("tested.md")
+    page = read_page("tested.md").partition("## Python versions")[0]
     rows = re.findall(r"^\| (.*) \|$", page, re.MULTILINE)
     assert rows
     for row in rows:

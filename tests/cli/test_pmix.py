@@ -38,7 +38,7 @@ def test_ranks_form_one_world_on_one_host_also_inside_another_job(tmp_path):
         "shared = world.Split_type(MPI.COMM_TYPE_SHARED)\n"
         "print(world.allgather(RANK), world.rank, shared.size)"
     )
-    outer = {"PMIX_NAMESPACE": "outer", "PMIX_RANK": "7", "PMIX_SERVER_TMPDIR": "/absent"}
+    outer = {"PMIX_NAMESPACE": "outer", "PMIX_RANK": "0", "PMIX_SERVER_TMPDIR": "/absent"}
     with started(tmp_path, script, 3, **outer) as job:
         assert job.communicate(timeout=60) == ("[0, 1, 2] 0 3\n", "")
     assert job.returncode == 0

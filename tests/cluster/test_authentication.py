@@ -2,6 +2,7 @@
 
 import errno
 import os
+import pathlib
 import stat
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -107,17 +108,18 @@ def unusable_home(request, tmp_path, monkeypatch):
     if request.param == "missing":
         yield str(tmp_path / "absent")
     else:
-        name, code = (
-            ("mkdir", errno.EROFS) if request.param == "read-only" else ("link", errno.EPERM)
-        )
-        original = getattr(os, name)
+        owner, name, code = {
+            "read-only": (pathlib.Path, "mkdir", errno.EROFS),
+            "without hard links": (os, "link", errno.EPERM),
+        }[request.param]
+        original = getattr(owner, name)
 
-        def fail_at_home(path, *arguments):
+        def fail_at_home(path, *arguments, **options):
             if str(path).startswith(str(tmp_path)):
                 raise OSError(code, os.strerror(code))
-            return original(path, *arguments)
+            return original(path, *arguments, **options)
 
-        monkeypatch.setattr(os, name, fail_at_home)
+        monkeypatch.setattr(owner, name, fail_at_home)
         yield str(tmp_path)
     assert not (tmp_path / "absent").exists()
     assert not list(tmp_path.rglob("key*"))

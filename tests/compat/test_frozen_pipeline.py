@@ -101,6 +101,12 @@ def numbered(model):
     }
 
 
+def in_format_3(model, arrays):
+    """A checkpoint of these arrays from the end of an epoch."""
+    about = {"format": 3, "model": signature(model), "place": {"step": 0}}
+    return Checkpoint(about, arrays | {"random": np.zeros(())})
+
+
 def load(model, arrays):
     for index, variable in enumerate(training_variables(model)):
         variable.assign(tf.cast(arrays[f"v{index}"], variable.dtype))
@@ -136,11 +142,11 @@ def test_the_state_of_any_optimizer_is_renumbered(name):
         "kept own 0/0, 64 bytes/rest": np.ones(16),
         "kept v 0/steps": np.ones(()),
     }
-    migrated = adapt(Checkpoint({"format": 3, "model": signature(old)}, arrays), new, "")
+    migrated = adapt(in_format_3(old, arrays), new, "")
     shapes = {
         f"v{index}": tuple(variable.shape) for index, variable in enumerate(training_variables(new))
     }
-    assert migrated.shapes == shapes | {"kept v 0/steps": ()}
+    assert migrated.shapes == shapes | {"kept v 0/steps": (), "random": ()}
     load(old, arrays)
     load(new, migrated.arrays)
     if name != "ema":
@@ -189,10 +195,7 @@ def test_changes_that_the_script_repeats_in_the_copy_did_apply(repeated):
     old = built(())
     new = built((0, 3))
     load(old, numbered(old))
-    load(
-        new,
-        adapt(Checkpoint({"format": 3, "model": signature(old)}, numbered(old)), new, "").arrays,
-    )
+    load(new, adapt(in_format_3(old, numbered(old)), new, "").arrays)
     assert state(new) == [
         (weight, 0 if index in (2, 3) else momentum)
         for index, (weight, momentum) in enumerate(state(old))
