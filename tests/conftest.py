@@ -43,6 +43,9 @@ def pytest_configure(config):
     os.environ["TFDIST_PROGRESS_AFTER_S"] = "0"
     # What a script starts with `&` ignores Ctrl-C, and so would the ranks that tests send it to.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Likewise for SIGHUP under `nohup`. Unlike ignoring it, a handler is not inherited.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
     for name, meaning in MARKERS.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
     config.addinivalue_line("filterwarnings", "error")
