@@ -195,6 +195,40 @@ def test_different_settings_are_named(create_ranks):
         assert error.received == {"differences": ["fit.epochs: 2 on ranks 0 and 1, 3 on rank 2"]}
 
 
+MISMATCHES = {
+    "settings": lambda coordinator, rank: coordinator.compare("fit", {"epochs": rank}),
+    "purposes": lambda coordinator, rank: coordinator.barrier(f"step {rank}"),
+    "data": lambda coordinator, rank: coordinator.barrier("step", fingerprint=1 + rank),
+}
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("kind", MISMATCHES)
+def test_after_a_caught_mismatch_a_rank_that_leaves_is_noticed(create_ranks, kind):
+    ranks = create_ranks(2)
+    for error in on_all(ranks, MISMATCHES[kind]):
+        assert isinstance(error, RankMismatchError)
+    error, _ = on_all(
+        ranks, lambda coordinator, rank: coordinator.leave() if rank else coordinator.barrier("fit")
+    )
+    assert "rank 1 left" in error.received["ranks"]
+    with refused(RankMismatchError, call="predict", cause=str(error)):
+        ranks[0].barrier("predict")
+
+
+def test_ranks_learn_whether_their_states_are_equal(create_ranks):
+    def compare(states):
+        def enter(coordinator, rank):
+            coordinator.state = states[rank]
+            coordinator.barrier("step")
+            return coordinator.is_state_equal
+
+        return on_all(create_ranks(3), enter)
+
+    assert compare("aaa") == [True] * 3
+    assert compare("aab") == [False] * 3
+
+
 def test_a_lost_connection_is_explained(create_ranks, monkeypatch):
     first, _ = create_ranks(2)
     monkeypatch.setattr(first._control, "all_reduce_array", lambda array: 1 / 0)

@@ -18,7 +18,6 @@ from tfdist.state.placement import is_sharded
 
 UNDISTRIBUTED = "outside of a distributed step"
 DIFFERENT_AT_EXIT = "end with different weights"
-UNCOMPARED = "runs a distributed step after"
 
 
 def sgd():
@@ -49,16 +48,18 @@ def alternate_with_distributed_steps(strategy):
     undistributed()
     distributed(X, Y)
 
-    # Rank 0 has no reason to warn: it broadcasts one update, and the other is of its own model.
+    # One update is broadcast, and the other is of rank 0's own model.
     if strategy.is_chief:
         undistributed()
     strategy.broadcast(model, optimizer)
     if strategy.is_chief:
         probe = create_model()
         step_of(probe, sgd())()
-    for _ in range(2):
-        if not strategy.is_chief:
-            undistributed()
+    undistributed()
+    distributed(X, Y)
+    if not strategy.is_chief:
+        undistributed()
+    with pytest.raises(tfdist.RankMismatchError, match="not assigned on rank 0"):
         distributed(X, Y)
 
     # Nothing from here may cause the warning at exit.
@@ -88,8 +89,6 @@ def test_ranks_learn_that_their_weights_differ():
     output = run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
     assert output.count("Rank 1 continues with rank 0's weights") == 1
     assert output.count(DIFFERENT_AT_EXIT) == 1
-    assert output.count(f"Rank 1 {UNCOMPARED}") == 1
-    assert f"Rank 0 {UNCOMPARED}" not in output
 
 
 @pytest.mark.slow

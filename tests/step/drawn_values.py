@@ -1,4 +1,4 @@
-"""Programs that capture a number. Their source does not show which process has which value."""
+"""Programs that capture a number."""
 
 import keras
 import numpy as np
@@ -52,6 +52,23 @@ def in_functional_model(value):
 
 def in_hand_written_step(value):
     tfdist.data_parallel(lambda x: tf.reduce_mean(x) * value)(tf.constant(X))
+
+
+def in_step_for_replicas(value):
+    weight = tf.Variable(1.0)
+    optimizer = keras.optimizers.SGD()
+
+    def step():
+        with tf.GradientTape() as tape:
+            loss = weight * value
+        optimizer.apply_gradients([(tape.gradient(loss, weight), weight)])
+
+    tf.function(lambda: tf.distribute.get_strategy().run(step))()
+
+
+def in_permutation(seed):
+    order = np.random.default_rng(seed).permutation(16)
+    fit(transform=as_layer(lambda x: tf.gather(tf.tile(x, [1, 16]), order, axis=1)[:, :1]))
 
 
 def in_seed(value):

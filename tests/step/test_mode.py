@@ -21,7 +21,7 @@ from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, Unsup
 from tfdist.step.mode import Mode, Reason
 
 HEURISTICS = (
-    "calling_files has_local_constant may_compute_with_rank mentions mentions_replicas "
+    "has_local_constant mentions mentions_replicas "
     "seems_written_for_replicas user_frame uses_number uses_replica_count"
 ).split()
 

@@ -1,6 +1,5 @@
 """Code that acts on one rank, as in a Horovod script, works under a strategy or is refused."""
 
-import tempfile
 import time
 
 import keras
@@ -97,41 +96,6 @@ def test_a_reset_on_rank_0_is_refused_after_a_step_for_replicas():
             total.reset_state()
         with refused(RankMismatchError, ranks=[0]):
             step(tf.ones(4))
-
-
-@on_ranks(TWO)
-def test_an_assignment_on_one_rank_is_reported_unless_it_is_broadcast():
-    strategy = tfdist.distribute()
-    lines = logged_lines()
-    beta = tf.Variable(1.0, trainable=False, name="beta")
-    step = tfdist.data_parallel(lambda x: tf.reduce_mean(beta * x))
-    step(tf.ones(4))
-    beta.assign(2.0)
-    step(tf.ones(4))
-    if strategy.is_chief:
-        beta.assign(3.0)
-    strategy.broadcast(beta)
-    assert float(step(tf.ones(4))) == 3
-    assert not [line for line in lines if "beta" in line]
-    if strategy.rank == 1:
-        beta.assign(4.0)
-    step(tf.ones(4))
-    assert sum("beta" in line for line in lines) == strategy.is_chief
-
-
-@on_ranks(TWO)
-def test_rank_0_saves_a_checkpoint_alone_without_a_warning():
-    strategy = tfdist.distribute()
-    lines = logged_lines()
-    beta = tf.Variable(1.0)
-    step = tfdist.data_parallel(lambda x: tf.reduce_mean(beta * x))
-    with tempfile.TemporaryDirectory() as folder:
-        manager = tf.train.CheckpointManager(tf.train.Checkpoint(beta=beta), folder, 1)
-        for _ in range(3):
-            step(tf.ones(4))
-            if strategy.is_chief:
-                manager.save()
-    assert not [line for line in lines if "Only some ranks" in line]
 
 
 @pytest.mark.every_stack

@@ -1,7 +1,7 @@
 """Comparisons between ranks that a step's barrier runs on demand."""
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tfdist.comm.coordinator import Coordinator
 
@@ -15,14 +15,29 @@ _DUE = 2**44
 GatherTexts = Callable[[str], list[str]]
 
 
+class Request(NamedTuple):
+    """What a rank tells the others in a barrier.
+
+    Attributes:
+        is_due: Whether it asks for the comparison.
+        state: A text that makes the comparison due unless all ranks have the same.
+    """
+
+    is_due: bool
+    state: str
+
+
 class Comparison(Protocol):
     """A check that needs its own messages, and so runs only when some rank asks for it."""
 
-    def is_due(self, norm: int) -> bool:
-        """Returns whether this rank asks for it. It is called once before each barrier."""
+    def prepare(self, norm: int) -> Request:
+        """Returns this rank's request. It is called once before each barrier."""
 
     def run(self, norm: int, gather: GatherTexts) -> None:
         """Compares the ranks. This is a collective: every rank must call it."""
+
+    def finish(self) -> None:
+        """Called after each barrier, unless the ranks differ: the next then compares them again."""
 
 
 def barrier_with_comparison(
@@ -41,9 +56,12 @@ def barrier_with_comparison(
         return coordinator.barrier(purpose, value, checksum)
 
     norm = (fingerprint & NORM_MASK) >> NORM_SHIFT
-    if comparison.is_due(norm):
+    request = comparison.prepare(norm)
+    if request.is_due:
         value += _DUE
+    coordinator.state = request.state
     num_due, total = divmod(coordinator.barrier(purpose, value, checksum), _DUE)
-    if num_due:
+    if num_due or not coordinator.is_state_equal:
         comparison.run(norm, coordinator.gather_texts)
+    comparison.finish()
     return total

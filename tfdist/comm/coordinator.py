@@ -56,7 +56,7 @@ class Coordinator:
     """A barrier that raises the same error on all ranks if they disagree.
 
     Mismatched collectives hang, or mix up data. So every step, and every other use of the network,
-    begins with a barrier: an all-reduce of 104 bytes, which shows whether all ranks have the same
+    begins with a barrier: an all-reduce of 136 bytes, which shows whether all ranks have the same
     purpose. If not, they all-gather their purposes. A rank whose script ends or fails also enters a
     barrier, with the reason.
 
@@ -82,6 +82,8 @@ class Coordinator:
             which ranks compare when they leave.
         next_batch: A hash of up to 40 bits that describes the batch that this rank has read ahead.
         common_next_batch: That hash if all ranks had it, as of the last barrier; otherwise 0.
+        state: A text that describes what this rank has changed since its last step.
+        is_state_equal: Whether all ranks had the same `state`, as of the last barrier.
         monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each
             rank; empty for none.
@@ -92,6 +94,7 @@ class Coordinator:
         self.is_elastic = is_elastic
         self.advice = SAME_STEPS
         self._is_closed = control.size == 1 and not is_elastic
+        self._end = ""  # why no barrier can succeed any more
         self._failure = ""
         self._leaver: threading.Thread | None = None  # leaves the job after that failure
         self._is_exiting = threading.Event()
@@ -106,6 +109,8 @@ class Coordinator:
         self.were_all_interrupted = False
         self.next_batch = 0
         self.common_next_batch = 0
+        self.state = ""
+        self.is_state_equal = True
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.weights_checksum: Callable[[], int] = lambda: 0
@@ -151,6 +156,12 @@ class Coordinator:
             self.is_any_interrupted = self.is_interrupted
             self._postpone_joins()
             return value
+        if self._end:
+            raise RankMismatchError(
+                "This call needs all ranks, but one has left the job.",
+                call=purpose,
+                cause=self._end,
+            )
         return self._exchange(purpose, value, fingerprint)
 
     def gather(self, purpose: str, value: int) -> list[int]:
@@ -211,7 +222,6 @@ class Coordinator:
         if len(set(self.gather(f"compare settings: {purpose}", zlib.crc32(text.encode())))) == 1:
             return
         lines = differences([json.loads(text) for text in self.gather_texts(text)])
-        self._is_closed = True
         raise RankMismatchError(
             f"All ranks must run {purpose} with the same settings: check that every host has the "
             "same script, data and packages.",
@@ -324,14 +334,13 @@ class Coordinator:
         if wait.is_request:
             asks += _REQUEST
 
-        state = 1
+        presence = 1
         if wait.leaves:
-            state += _LEAVING
+            presence += _LEAVING
         if stays or self.monitor.interrupt.reason:
-            state += _FAILED
-        return np.array(
-            [value, state, asks, *purpose_terms, flags, *data_terms, self.next_batch], np.int64
-        )
+            presence += _FAILED
+        sums = [*purpose_terms, flags, *data_terms, *terms(self.state)]
+        return np.array([value, presence, asks, *sums, self.next_batch], np.int64)
 
     def _reduce(
         self, wait: Wait, value: int = 0, fingerprint: int = 0, *, stays: bool = False
@@ -365,6 +374,7 @@ class Coordinator:
         num_preempted, num_join_requests = divmod(all_asks % _REQUEST, _PREEMPTED)
         next_batch = int(local[-1])
         self.common_next_batch = next_batch if next_batches == next_batch * count else 0
+        self.is_state_equal = are_equal(sums[9:], count)
         self.is_any_preempted = bool(num_preempted)
         self.has_join_requests = bool(num_join_requests)
         num_interrupted, flags = divmod(sums[4], _INTERRUPTED)
@@ -384,13 +394,13 @@ class Coordinator:
                 np.array([[leaves, stays, has_failed]]), text
             ).T
             self._peer_has_left = bool(left.any()) and not stays
-            if (left != stayed).any() or not left.any():
-                self._is_closed = True
-            raise mismatch(texts, left, self.advice, has_failure=bool(failed.any()))
-        if not are_equal(sums[5:], num_fingerprints):
+            error = mismatch(texts, left, self.advice, has_failure=bool(failed.any()))
+            if (left != stayed).any():
+                self._close(error)
+            raise error
+        if not are_equal(sums[5:9], num_fingerprints):
             facts = self.gather_texts(self.data.facts())
             fingerprints = self._communicate(np.array([fingerprint], np.int64), "compare data")
-            self._is_closed = True
             raise RankMismatchError(self.data.explain(fingerprints.tolist(), facts))
         return int(total)
 
@@ -410,13 +420,20 @@ class Coordinator:
         try:
             yield
         except Exception as error:
-            self._is_closed = True
-            raise RankMismatchError(
+            lost = RankMismatchError(
                 f"Rank {self._control.rank} lost the connection to another rank. That rank died; "
                 "its own output says why.",
                 before=purpose,
                 cause=f"{type(error).__name__}: {error}",
-            ) from error
+            )
+            self._close(lost)
+            raise lost from error
+
+    def _close(self, error: RankMismatchError) -> None:
+        """Notes that a rank is gone for good, so that no later barrier waits for it."""
+        self._is_closed = True
+        if not self.is_elastic:
+            self._end = str(error)
 
     def gather_texts(self, text: str) -> list[str]:
         """Returns the texts of all ranks. This is a collective without a barrier of its own."""

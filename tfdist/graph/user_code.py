@@ -58,8 +58,3 @@ def is_library_module(name: str) -> bool:
 def is_keras_module(name: str) -> bool:
     """Returns whether a module belongs to either Keras package."""
     return owner_of_module(name) is Owner.KERAS
-
-
-def is_installed(path: str) -> bool:
-    """Returns whether a file belongs to an installed package."""
-    return f"-packages{os.sep}" in path

@@ -364,8 +364,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if not isinstance(var, tf.distribute.DistributedValues):
             raise foreign_variable_error(var.name)
         if self.runner.context.step is None:
-            self.runner.initial_values.record_assignment(var)
-        if not self.group.is_serial or self.runner.context.step is None or is_sharded(var):
+            result = super()._update(var, fn, args, kwargs, group)
+            self.runner.record_assignment(var)
+            return result
+        if not self.group.is_serial or is_sharded(var):
             return super()._update(var, fn, args, kwargs, group)
         with after_previous_update(var):
             return super()._update(var, fn, args, kwargs, group)

@@ -31,11 +31,6 @@ from tfdist.per_replica.heuristics.bytecode import (
 )
 from tfdist.per_replica.heuristics.graph_constants import has_local_constant, uses_replica_count
 from tfdist.per_replica.heuristics.python_reads import recording_batch_size_reads
-from tfdist.per_replica.heuristics.rank_use import (
-    calling_files,
-    may_compute_with_rank,
-    modules_beside,
-)
 from tfdist.per_replica.heuristics.replica_count_reads import ReplicaCountReads, user_frame
 from tfdist.per_replica.heuristics.stored_sizes import (
     building_for_global_batch,
@@ -62,7 +57,6 @@ __all__ = [
     "average_loss",
     "building_for_global_batch",
     "building_for_shard",
-    "calling_files",
     "corrected",
     "corrected_all_gather",
     "corrected_all_reduce",
@@ -79,12 +73,10 @@ __all__ = [
     "label_sum",
     "lacks_rule",
     "loss_arguments",
-    "may_compute_with_rank",
     "mentions",
     "mentions_replicas",
     "metric_argument",
     "metric_contribution",
-    "modules_beside",
     "normalize_locally",
     "note_lookups_in_graph",
     "paused",

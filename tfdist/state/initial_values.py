@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
-import re
 import weakref
-from collections.abc import Mapping
 
 import numpy as np
 import tensorflow as tf
@@ -27,6 +25,7 @@ from tfdist._compat.variables import (
 )
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.state.assignments import Assignments, portable_name
 from tfdist.state.broadcast import broadcast_variables
 from tfdist.state.checksums import checksum, checksums_by_copy
 from tfdist.state.chunks import view_of
@@ -50,7 +49,6 @@ class UndistributedUpdates:
         # until its checksum is taken.
         self._updated: dict[int, tuple[weakref.ref[tf.Variable], tf.Variable]] = {}
         self._checksum_of_deleted = 0
-        self._has_new_updates = False
 
     def record(self, variables: list[tf.Variable]) -> None:
         """Notes that an optimizer is about to update variables, and warns the first time."""
@@ -67,15 +65,6 @@ class UndistributedUpdates:
             for variable in replicated(variables):
                 copy = first_copy(variable)
                 self._updated[id(copy)] = (weakref.ref(variable), copy)
-            self._has_new_updates = True
-
-    def poll(self) -> set[int]:
-        """Returns the ids of the tracked variables, if there was an update since the last call."""
-        if not self._has_new_updates:
-            return set()
-        self._has_new_updates = False
-        variables = [reference() for reference, _ in list(self._updated.values())]
-        return {id(variable) for variable in variables if variable is not None}
 
     def forget(self, variables: list[tf.Variable]) -> list[tf.Variable]:
         """Stops tracking variables that ranks will make equal; returns those that were tracked."""
@@ -110,10 +99,8 @@ class InitialValues:
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self.undistributed = UndistributedUpdates(group)
-        self._has_warned = False
+        self.assignments = Assignments(group)
         self._new: list[weakref.ref[tf.Variable]] = []
-        self._assigned_metrics = weakref.WeakValueDictionary[int, tf.Variable]()
-        self._assigned_others = weakref.WeakValueDictionary[int, tf.Variable]()
 
     def add(self, variable: tf.Variable) -> None:
         if self._group.active_world.has_peers and not _is_save_counter(variable):
@@ -121,39 +108,6 @@ class InitialValues:
 
     def discard(self, variable: tf.Variable) -> None:
         self._new = [reference for reference in self._new if reference() is not variable]
-
-    def record_assignment(self, variable: tf.Variable) -> None:
-        """Notes that this rank assigns a variable between steps, which others may not do."""
-        world = self._group.global_world
-        # A worker that joins has run other parts of the script than the rest.
-        if world.size == 1 or world.is_elastic or not tf.executing_eagerly():
-            return
-        if total_of(variable) is not None:
-            self._assigned_metrics[id(variable)] = variable
-        # Keras's methods compare the weights themselves.
-        elif current_call() is None and not _is_save_counter(variable):
-            self._assigned_others[id(variable)] = variable
-
-    def take_assigned_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
-        """Returns the keys of those that were assigned, and forgets that they were."""
-        assigned = self._assigned_metrics
-        if not assigned:
-            return []
-        return [key for key, one in variables.items() if assigned.pop(id(one), None) is not None]
-
-    def take_assigned_others(self) -> list[str]:
-        """Returns the names of the other shared variables that were assigned, and forgets them."""
-        if not self._assigned_others:
-            return []
-        private = {id(reference()) for reference in self._new}
-        shared = [one for key, one in self._assigned_others.items() if key not in private]
-        self._assigned_others.clear()
-        return list(map(_portable_name, replicated(shared)))
-
-    def _forget_assignments(self, variables: list[tf.Variable]) -> None:
-        for key in map(id, variables):
-            self._assigned_metrics.pop(key, None)
-            self._assigned_others.pop(key, None)
 
     def broadcast_new(self) -> None:
         """Broadcasts rank 0's values of the variables that were created since the last call."""
@@ -199,29 +153,6 @@ class InitialValues:
             state.update(map(id, optimizer_variables(optimizer)))
         self._new = [reference for reference in self._new if id(reference()) not in state]
 
-    def warn_if_uncompared(self) -> None:
-        """Warns once if a step follows undistributed updates that ranks have not compared.
-
-        A running step cannot compare them: it already uses the weights, and the other ranks do not
-        know of the updates. This is not a collective.
-        """
-        if self._has_warned:
-            return
-        updated = self.undistributed.poll()
-        if not updated:
-            return
-        # Variables that were never broadcast are this rank's own, such as those of a probe.
-        private = {id(reference()) for reference in self._new}
-        if updated <= private:
-            return
-        self._has_warned = True
-        _log.warning(
-            "Rank %d runs a distributed step after updating weights on its own. Unless all ranks "
-            "made the same updates, they now compute with different weights. Call "
-            "`strategy.broadcast(model, optimizer)` on every rank after an undistributed loop.",
-            self._group.rank,
-        )
-
     def compare(self, model: keras.Model, *, is_thorough: bool) -> None:
         """Broadcasts rank 0's weights if the ranks' differ, as after only rank 0 has loaded a file.
 
@@ -238,7 +169,7 @@ class InitialValues:
         if rate is not None and not any(variable is rate for variable in variables):
             variables = [*variables, rate]
         variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
-        self._forget_assignments(variables)
+        self.assignments.mark_equal(variables)
         rates = [variable for variable in variables if variable is rate]
         rest = [variable for variable in variables if variable is not rate]
         max_words = None if is_thorough else _COMPARED
@@ -302,12 +233,12 @@ class InitialValues:
         `on_devices` avoids host memory but sends more, which would slow down sync policies.
         """
         self.undistributed.forget(variables)
-        self._forget_assignments(variables)
+        self.assignments.mark_equal(variables)
         variables = replicated(variables)
         if self._group.active_world.size == 1 or not variables:
             return
         shapes = ", ".join(
-            f"{_portable_name(variable)} {tuple(variable.shape)}" for variable in variables
+            f"{portable_name(variable)} {tuple(variable.shape)}" for variable in variables
         )
         self._group.barrier(
             lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}"
@@ -323,14 +254,3 @@ class InitialValues:
 def _is_save_counter(variable: tf.Variable) -> bool:
     """Returns whether it counts the saves of a `tf.train.Checkpoint`, which one rank may make."""
     return variable.name.rpartition("/")[2].startswith("save_counter")
-
-
-def _portable_name(variable: tf.Variable) -> str:
-    """Returns a name that is equal on all ranks.
-
-    Keras numbers layers as it creates them, and 3.15 loads a model without its own scope.
-    """
-    name = re.sub(r"_\d+", "", variable.name)
-    # The name of a slot holds the full path of its weight.
-    is_slot = VariableInfo(variable).slot_of is not None
-    return name.rpartition("_")[2] if is_slot else "/".join(name.split("/")[-2:])

@@ -199,7 +199,9 @@ class StepExecution:
         num_earlier_ops = len(graph.get_operations())
         with after_barrier((shards, kwargs), group):
             outputs = self._replicas(fn, shards, kwargs)
-        if step.comparison is not None and not tf.executing_eagerly():
+        # A function that the script runs for another purpose than training may differ by rank.
+        is_of_one_model = step.has_global_batch or bool(step.reduced)
+        if step.comparison is not None and is_of_one_model and not tf.executing_eagerly():
             step.comparison.record(graph.get_operations()[num_earlier_ops:], step.static_counts)
 
         publish_variables(step, context, runner.all_reduce)

@@ -212,7 +212,6 @@ class StepRunner:
         """Begins and ends a step. This is a collective: every rank must call it."""
         group = self.group
         step = Step(fn, call, self.options)
-        step.check_weights = self.initial_values.warn_if_uncompared
         self.context.step = step
         self.has_global_metrics = False
         self.has_global_outputs = False
@@ -229,7 +228,7 @@ class StepRunner:
             step.has_global_batch = is_global
             if call is not None and self.is_called_by_keras:
                 step.has_global_batch = not has_per_rank_data(call)
-            self._add_comparison(step, is_stated=is_stated)
+            self._add_comparison(step)
 
             yield step
 
@@ -307,18 +306,21 @@ class StepRunner:
         has_peers = self.group.global_world.has_peers
         return has_peers and self.options.checks_input and not self.inputs.first_stages
 
-    def _add_comparison(self, step: Step, *, is_stated: bool) -> None:
+    def record_assignment(self, variable: tf.Variable) -> None:
+        """Has the next step check that all ranks have assigned a variable as this one just has."""
+        # Between local steps, the ranks' variables differ anyway.
+        if self.compares_values and not (self.sync.has_local_steps and current_call()):
+            self.initial_values.assignments.record(variable)
+
+    def _add_comparison(self, step: Step) -> None:
         """Makes the step's barrier, or that of its round, compare the ranks' constants."""
         if not self.compares_values or self.sync.has_client_data:
             return
-        may_differ = not step.has_global_batch
-        step.comparison = StepComparison(
-            self.agreement, step.name, may_differ=may_differ, is_stated=is_stated
-        )
+        step.comparison = StepComparison(self.agreement, step.name)
         if self.group.in_local_step:
             self.group.round_comparison = step.comparison
         else:
-            step.comparison.assignments = self.initial_values
+            step.comparison.assignments = self.initial_values.assignments
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

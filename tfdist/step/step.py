@@ -55,7 +55,6 @@ class Step:
         reducer_state: The compression residuals of the last exchange.
         comparison: Compares its constants and input between ranks; None if that is turned off.
         before_barrier: Called each time the step runs, just before its barrier.
-        check_weights: Warns before each barrier if the ranks' weights may differ.
         on_success: Called once it has been traced, or has run eagerly, without an error.
     """
 
@@ -85,7 +84,6 @@ class Step:
         self.static_counts: list[int | None] = []
         self.comparison: StepComparison | None = None
         self.before_barrier: Callable[[], None] = lambda: None
-        self.check_weights: Callable[[], None] = lambda: None
         self.on_success: list[Callable[[], None]] = []
         self.restart()
 
@@ -149,7 +147,6 @@ class Step:
     def enter_barrier(self) -> str:
         """Returns the purpose that each step's barrier compares between ranks."""
         self.before_barrier()
-        self.check_weights()
         return (
             f"{self._description}, on the whole batch" if self.is_whole_batch else self._description
         )

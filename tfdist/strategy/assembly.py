@@ -119,7 +119,7 @@ def assemble(options: Options) -> Assembly:
     runner = StepRunner(ProcessGroup(world, checked, executor), options)
     coordinator.weights_checksum = runner.initial_values.undistributed.checksum
     # A worker that joins may end a round before it has traced a step.
-    runner.group.round_comparison = StepComparison(runner.agreement, "The step", may_differ=True)
+    runner.group.round_comparison = StepComparison(runner.agreement, "The step")
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
     could_split = not (options.shard_input or options.pipelined or options.sync or world.is_elastic)
     if could_split and world.size > 1 and world.rank == 0:

@@ -34,6 +34,7 @@ from tfdist.attached import Field, NotCopied, Record
 from tfdist.comm.tensors import host_variable
 from tfdist.errors import UnsupportedError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
+from tfdist.step.runner import runner_of
 
 TOLERANCE = 1e-6  # the relative rounding error of a float32 variable
 
@@ -58,6 +59,7 @@ class ScaledRate(NotCopied):
     def __init__(self, model: keras.Model) -> None:
         patch_learning_rate()
         self._optimizer = model.optimizer
+        self._runner = runner_of(model.distribute_strategy)
         self._multiplier = _Multiplier.of(model) if has_schedule(model.optimizer) else None
         self.variable = (
             self._multiplier.variable if self._multiplier else rate_variable(model.optimizer)
@@ -104,7 +106,9 @@ class ScaledRate(NotCopied):
         """Puts the base back. If the rate was changed meanwhile, the base changes in proportion."""
         if self._in_view is not None:
             base = _in_proportion(self.base, self._in_view, read_number(self._view))
-            write_number(self.variable, base)
+            if base != self.base:
+                write_number(self.variable, base)
+                self._runner.record_assignment(self.variable)
             self._in_view = None
         if self._applied is not None:
             base, product = self._applied

@@ -63,7 +63,9 @@ def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
 
         def begin() -> None:
             _check_unsharded(name, [*weights, *state])
-            runner_of(strategy).initial_values.undistributed.record(weights)
+            initial_values = runner_of(strategy).initial_values
+            initial_values.undistributed.record(weights)
+            initial_values.assignments.record_updates(weights)
 
         if not in_save_context():
             before_each_call(begin)

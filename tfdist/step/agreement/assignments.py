@@ -1,6 +1,6 @@
-"""Finds the variables that only some ranks have assigned between two steps."""
+"""Compares what the ranks have assigned between two steps."""
 
-import collections
+import itertools
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -10,6 +10,7 @@ import tensorflow as tf
 from tfdist._compat.variables import first_copy
 from tfdist.attached import Field, Record
 from tfdist.errors import RankMismatchError
+from tfdist.step.agreement.constants import are_equal_up_to_rounding, MAX_LINES, Summary
 
 
 class Assigned(NamedTuple):
@@ -17,11 +18,18 @@ class Assigned(NamedTuple):
 
     Attributes:
         metrics: The numbers of the metric variables that the coming step sums.
-        others: The names of weights, learning rates and other variables that all ranks share.
+        others: The names and values of weights, learning rates and other shared variables.
     """
 
     metrics: Sequence[int] = ()
-    others: Sequence[str] = ()
+    others: Sequence[tuple[str, Summary]] = ()
+
+    def by_name(self) -> dict[str, list[Summary]]:
+        """Groups `others`, since several variables may have one name."""
+        groups: dict[str, list[Summary]] = {}
+        for name, summary in self.others:
+            groups.setdefault(name, []).append(Summary(*summary))  # JSON has made a list of it
+        return groups
 
 
 class _MetricInfo(Record):
@@ -60,7 +68,20 @@ class SummedMetrics:
                 )
 
 
-def unequally_assigned(by_rank: Sequence[Assigned]) -> list[str]:
-    """Returns the names of the other variables that some ranks have assigned, but not all."""
-    first, *others = (collections.Counter(assigned.others) for assigned in by_rank)
-    return sorted({name for other in others for name in (first - other) + (other - first)})
+def check_assigned_values(by_rank: Sequence[Assigned]) -> None:
+    """Raises unless all ranks have assigned the same variables and values, up to rounding."""
+    first, *others = (assigned.by_name() for assigned in by_rank)
+    for rank, other in enumerate(others, 1):
+        lines = []
+        for name in sorted(first.keys() | other.keys()):
+            for ours, theirs in itertools.zip_longest(first.get(name, ()), other.get(name, ())):
+                if ours is None or theirs is None or not are_equal_up_to_rounding(ours, theirs):
+                    ours, theirs = (value or "not assigned" for value in (ours, theirs))
+                    lines.append(f"{name}: {ours} on rank 0, {theirs} on rank {rank}")
+        if lines:
+            raise RankMismatchError(
+                "Between two steps, ranks have given a variable different values, or only some "
+                "have assigned it. Run the callback or code that changes it on every rank, with "
+                "the same values, or call `strategy.broadcast(variables)` on all ranks afterwards.",
+                differences=lines[:MAX_LINES],
+            )

@@ -6,35 +6,33 @@ import itertools
 import json
 import logging
 import os
-import sys
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist import per_replica
-from tfdist.comm.comparison import GatherTexts, NORM_RANGE
+from tfdist.comm.comparison import GatherTexts, NORM_RANGE, Request
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays, sources
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import RankMismatchError
-from tfdist.graph.user_code import is_installed
-from tfdist.state.initial_values import InitialValues
+from tfdist.state.assignments import Assignments
 from tfdist.state.random_states import random_state
-from tfdist.step.agreement.assignments import Assigned, SummedMetrics, unequally_assigned
+from tfdist.step.agreement.assignments import Assigned, check_assigned_values, SummedMetrics
 from tfdist.step.agreement.constants import (
     Constant,
     constants_of,
     Difference,
     differences,
+    MAX_LINES,
     origin_of,
+    summarize,
     summarize_tensor,
     Summary,
 )
 
 _log = logging.getLogger(__name__)
-_MAX_LINES = 5
 _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
 _INTERVAL_GROWTH = 16
 _ADVICE = (
@@ -65,21 +63,15 @@ class _Details(NamedTuple):
 
     constants: dict[str, list[Summary]]
     batch_sizes: Sequence[int | None] = ()
-    may_differ: bool = True
-    rank_arguments: Sequence[int] = ()
 
 
 class AgreementChecker:
     """The comparison of a strategy's input, and the warnings that it has logged.
 
     Ranks may augment their input differently, so a difference there is never an error.
-
-    Attributes:
-        joins_running_job: Whether this worker was started after the job.
     """
 
     def __init__(self, group: ProcessGroup, inputs: InputTracker) -> None:
-        self.joins_running_job = group.is_joining
         self._group = group
         self._inputs = inputs
         self._constants: list[Constant] = []
@@ -130,12 +122,12 @@ class AgreementChecker:
         self._constants = []
         checksums = [status.input_checksum for status in statuses]
         if len(set(checksums)) > 1:
-            located, _ = _locate(constants, with_layers=True)
+            located = _locate(constants, with_layers=True)
             is_first = _checksum(constants) not in checksums[: self.rank]
             details = _gather_details(_Details(located), gather, is_first=is_first)
             differing = _differences_from_rank_0(details)
             if differing:
-                self.warn("The input", differing)
+                self._warn(differing)
                 return
         self._compare_norms([status.norm for status in statuses])
 
@@ -154,24 +146,13 @@ class AgreementChecker:
                 _log.warning(_OTHER_SAMPLES, rank)
             return
 
-    def warn_of_assignments(self, names: Sequence[str]) -> None:
-        """Logs them once. It is no error, since a rank may swap weights to save them, and back."""
-        if self.rank == 0 and not set(names) <= self._reported:
-            self._reported.update(names)
-            _log.warning(
-                "Only some ranks have assigned %s, so ranks now train with different values, "
-                "unless they were restored. Assign them on every rank, or call "
-                "`strategy.broadcast(variables)` on every rank afterwards.",
-                ", ".join(names[:_MAX_LINES]),
-            )
-
-    def warn(self, subject: str, differing: Sequence[tuple[int, Difference]]) -> None:
+    def _warn(self, differing: Sequence[tuple[int, Difference]]) -> None:
         """Logs differences on rank 0, once for each location."""
         locations = {difference.location for _, difference in differing}
         if self.rank == 0 and not locations <= self._reported:
             self._reported |= locations
             lines = "; ".join(_describe(differing))
-            _log.warning("%s has values that differ between ranks: %s. %s", subject, lines, _ADVICE)
+            _log.warning("The input has values that differ between ranks: %s. %s", lines, _ADVICE)
 
 
 class StepComparison:
@@ -180,29 +161,21 @@ class StepComparison:
     Args:
         checker: The strategy's checker.
         name: The step's name in messages.
-        may_differ: Whether the step need not mean what it means in one process.
-        is_stated: Whether the user has stated that it does, so that no source is consulted.
 
     Attributes:
         assignments: Says what was assigned between steps, which makes it due too; None to skip.
         metrics: The metric variables that the step sums over the ranks.
     """
 
-    def __init__(
-        self, checker: AgreementChecker, name: str, *, may_differ: bool, is_stated: bool = False
-    ) -> None:
-        self.assignments: InitialValues | None = None
+    def __init__(self, checker: AgreementChecker, name: str) -> None:
+        self.assignments: Assignments | None = None
         self.metrics = checker.metrics_of(name)
         self._assigned = Assigned()
-        self._is_stated = is_stated
         self._checker = checker
         self._name = name
-        # A join may make all ranks trace anew, and must not end the job even then.
-        self._may_differ = may_differ or checker.joins_running_job
         self._constants: list[Constant] = []
         self._checksum = 0
         self._batch_sizes: Sequence[int | None] = ()
-        self._files: set[str] = set()
         self._is_new_trace = False
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
 
@@ -213,24 +186,24 @@ class StepComparison:
             ops: What the step has traced.
             batch_sizes: The static size of each local shard; empty for the global batch.
         """
+        # Noise that Python draws within a step differs with each trace, in one process too.
+        if random_state().tobytes() != self._random_state:
+            return
         # On a shard, integers such as shapes and seeds differ by rank.
         self._constants = constants_of(ops, with_integers=not batch_sizes)
         self._checksum = _checksum(self._constants)
         self._batch_sizes = list(dict.fromkeys(batch_sizes))
-        if not self._is_stated:
-            self._files = per_replica.calling_files()
         self._is_new_trace = True
-        # Noise that Python draws within a step depends on how often each rank has traced it.
-        if random_state().tobytes() != self._random_state:
-            self._may_differ = True
 
-    def is_due(self, norm: int) -> bool:
+    def prepare(self, norm: int) -> Request:
         if self.assignments is not None:
             self._assigned = Assigned(
-                self.assignments.take_assigned_metrics(self.metrics.variables),
-                self.assignments.take_assigned_others(),
+                self.assignments.take_metrics(self.metrics.variables),
+                [(name, summarize(value)) for name, value in self.assignments.values()],
             )
-        return self._checker.is_due(norm) or self._is_new_trace or any(self._assigned)
+        is_due = self._checker.is_due(norm) or self._is_new_trace or bool(self._assigned.metrics)
+        others = self._assigned.others
+        return Request(is_due, json.dumps(others) if others else "")
 
     def run(self, norm: int, gather: GatherTexts) -> None:
         """Compares the input and the constants. This is a collective: every rank must call it."""
@@ -241,41 +214,32 @@ class StepComparison:
         self._checker.compare(statuses, gather)
         assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
         self.metrics.compare(assigned)
-        self._checker.warn_of_assignments(unequally_assigned(assigned))
+        check_assigned_values(assigned)
         if any(status.is_new_trace for status in statuses):
             self._compare_constants(statuses, gather)
+
+    def finish(self) -> None:
         self._is_new_trace = False
+        if self.assignments is not None and self._assigned.others:
+            self.assignments.clear_values()
 
     def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         checksums = [status.step_checksum for status in statuses]
         if len(set(checksums)) == 1:
             return
-        located, files = _locate(self._constants, with_layers=not self._batch_sizes)
-        own = _Details(located, self._batch_sizes, self._may_differ)
-        if not self._is_stated:
-            files |= self._files | per_replica.modules_beside(self._files)
-            own = own._replace(
-                may_differ=self._may_differ or per_replica.may_compute_with_rank(files),
-                rank_arguments=_rank_arguments(self._checker.rank),
-            )
+        located = _locate(self._constants, with_layers=not self._batch_sizes)
         is_first = self._checksum not in checksums[: self._checker.rank]
-        details = _gather_details(own, gather, is_first=is_first)
-        differing = _differences_from_rank_0(details)
-
-        # A rank that traces alone, as one that has just joined does, must not end a running job.
-        is_start = all(status.is_new_trace for status in statuses)
-        is_allowed = any(detail.may_differ for detail in details.values())
-        is_allowed |= _are_given_ranks(details)
-        is_certain = any(
-            difference.is_significant and details[rank].batch_sizes == details[0].batch_sizes
-            for rank, difference in differing
-        )
-        if is_start and is_certain and not is_allowed:
+        details = _gather_details(_Details(located, self._batch_sizes), gather, is_first=is_first)
+        differing = [
+            (rank, difference)
+            for rank, difference in _differences_from_rank_0(details)
+            if difference.is_significant
+        ]
+        if differing:
             raise RankMismatchError(
                 f"All ranks must run {self._name} with the same constants. {_ADVICE}",
                 differences=_describe(differing),
             )
-        self._checker.warn(self._name, differing)
 
 
 def _has_generator(dataset: tf.data.Dataset) -> bool:
@@ -283,39 +247,22 @@ def _has_generator(dataset: tf.data.Dataset) -> bool:
     return any(op.type == "GeneratorDataset" for op in ops)
 
 
-def _are_given_ranks(details: dict[int, _Details]) -> bool:
-    """Returns whether one argument of the script is the rank, which its source does not show."""
-    return bool(details) and bool(
-        set.intersection(*(set(detail.rank_arguments) for detail in details.values()))
-    )
-
-
-def _rank_arguments(rank: int) -> list[int]:
-    """Returns the positions of the script's arguments that equal its rank."""
-    return [index for index, text in enumerate(sys.argv) if text.rpartition("=")[2] == str(rank)]
-
-
 def _checksum(constants: Sequence[Constant]) -> int:
     return zlib.crc32(json.dumps([constant.summary for constant in constants]).encode())
 
 
-def _locate(
-    constants: Sequence[Constant], *, with_layers: bool
-) -> tuple[dict[str, list[Summary]], set[str]]:
-    """Groups constants by name or source line; also returns the script's files among those."""
+def _locate(constants: Sequence[Constant], *, with_layers: bool) -> dict[str, list[Summary]]:
+    """Groups constants by name or source line."""
     located: dict[str, list[Summary]] = {}
-    files = set()
     for constant in constants:
         location = constant.name
         frame = origin_of(constant, with_layers=with_layers)
         if frame is not None:
             # Hosts may keep the script in different folders.
             location = f"{os.path.basename(frame.filename)}:{frame.lineno}"
-            if not is_installed(frame.filename):
-                files.add(frame.filename)
         if location:
             located.setdefault(location, []).append(constant.summary)
-    return located, files
+    return located
 
 
 def _gather_details(own: _Details, gather: GatherTexts, *, is_first: bool) -> dict[int, _Details]:
@@ -363,4 +310,4 @@ def _describe(differing: Sequence[tuple[int, Difference]]) -> list[str]:
     lines: dict[str, str] = {}
     for rank, (location, first, second) in differing:
         lines.setdefault(location, f"{location}: {first} on rank 0, {second} on rank {rank}")
-    return list(lines.values())[:_MAX_LINES]
+    return list(lines.values())[:MAX_LINES]

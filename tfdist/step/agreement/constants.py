@@ -18,12 +18,14 @@ from tfdist.graph.op_types import (
 from tfdist.graph.traversal import with_nested
 from tfdist.graph.user_code import Owner, owner_of_file
 
+MAX_LINES = 5
+"""How many differences a message lists."""
 _MAX_ELEMENTS = 2**14
 _NUM_PROJECTIONS = 3
-# Relative differences: what rounding usually explains, and what it cannot explain even on GPUs.
+# The relative differences that rounding explains. Of integers, only the projections are rounded.
 _ROUNDING = 1e-4
 _HALF_ROUNDING = 2e-2
-_SIGNIFICANT = 1e-2
+_INTEGER_ROUNDING = 1e-12
 # A difference of nearly equal numbers, such as the mean of centered data, is all rounding error.
 _NOISE = 1e-6
 # With a sharded optimizer, each rank runs these on other variables.
@@ -60,10 +62,8 @@ class Difference(NamedTuple):
 
     @property
     def is_significant(self) -> bool:
-        """Whether neither rounding nor a seed, which is an integer, can explain it."""
-        if "float" not in self.first.dtype:
-            return False
-        return not _are_close(self.first, self.second, _SIGNIFICANT, _NOISE)
+        """Whether it is more than the rounding error of a value that should be zero."""
+        return not _are_close(self.first, self.second, 0.0, _NOISE)
 
     def has_ratio(self, ratio: float) -> bool:
         """Returns whether either value is the other times `ratio`."""
@@ -209,7 +209,7 @@ def differences(
     for location, ours in first.items():
         for one, other in _pairs(ours, second.get(location, [])):
             is_same_type = one.dtype == other.dtype and one.shape == other.shape
-            if is_same_type and not _are_close(one, other, _tolerance(one)):
+            if is_same_type and not are_equal_up_to_rounding(one, other):
                 yield Difference(location, one, other)
 
 
@@ -223,7 +223,14 @@ def _pairs(first: Sequence[Summary], second: Sequence[Summary]) -> list[tuple[Su
     return list(zip(first, second, strict=True))
 
 
+def are_equal_up_to_rounding(one: Summary, other: Summary) -> bool:
+    """Returns whether two arrays have one shape, and values that only rounding has changed."""
+    return one.shape == other.shape and _are_close(one, other, _tolerance(one))
+
+
 def _tolerance(summary: Summary) -> float:
+    if "float" not in summary.dtype:
+        return _INTEGER_ROUNDING
     return _HALF_ROUNDING if "float16" in summary.dtype else _ROUNDING
 
 
