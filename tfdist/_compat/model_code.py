@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
+import inspect
+
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.optimizers.nested import inside
+from tfdist._compat.optimizers.nested import inside, nested
 from tfdist.graph.user_code import is_keras_module, is_library_module
 
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
+# Methods of an optimizer that no step calls, or only with gradients that are already reduced.
+_SAFE_OPTIMIZER_METHODS = {
+    "__init__",
+    "_create_slots",
+    "_prepare_local",
+    "_resource_apply_dense",
+    "_resource_apply_sparse",
+    "build",
+    "from_config",
+    "get_config",
+    "update_step",
+}
+# Attributes of a layer whose code sees only weights, or is distributed by patches of its own.
+_SAFE_ATTRIBUTES = ("constraint", "initializer", "regularizer", "loss", "optimizer")
 # Keras layers that run arbitrary functions.
 _WRAPPERS = {
     "AddLoss",
@@ -26,6 +42,43 @@ def user_classes(instance: object) -> list[type]:
         for cls in type(instance).__mro__
         if not is_library_module(cls.__module__) and cls.__module__ not in ("builtins", "abc")
     ]
+
+
+def overridden_methods(instance: object) -> set[str]:
+    """Returns the methods of a library's class that a subclass or the instance has replaced."""
+    subclasses = user_classes(instance)
+    names = {name for cls in subclasses for name in vars(cls)}
+    names |= {name for name, value in vars(instance).items() if _is_user_callable(value)}
+    bases = [cls for cls in type(instance).__mro__ if is_library_module(cls.__module__)]
+    return {name for name in names if any(inspect.isfunction(vars(cls).get(name)) for cls in bases)}
+
+
+def _is_user_callable(value: object) -> bool:
+    function = getattr(value, "func", value)  # of a `functools.partial`
+    return callable(function) and not is_library_module(str(getattr(function, "__module__", "")))
+
+
+def holds_user_code(layer: keras.layers.Layer) -> bool:
+    """Returns whether a layer was given a function, a method or a subclass's object to run."""
+    for name, value in vars(layer).items():
+        if name.endswith(_SAFE_ATTRIBUTES) and "activity" not in name:
+            continue
+        if inspect.isfunction(value) and _is_user_callable(value):
+            return True
+        extends_keras = any(is_keras_module(cls.__module__) for cls in type(value).__mro__)
+        if extends_keras and user_classes(value) and not isinstance(value, keras.metrics.Metric):
+            return True
+    return bool(overridden_methods(layer))
+
+
+def reads_gradients(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Returns whether the user's code in an optimizer may see gradients before the all-reduce."""
+    return bool(overridden_methods(optimizer) - _SAFE_OPTIMIZER_METHODS)
+
+
+def has_custom_optimizer(model: keras.Model) -> bool:
+    """Returns whether that holds for a model's optimizer, or one inside it."""
+    return any(map(reads_gradients, nested(getattr(model, "optimizer", None))))
 
 
 def has_custom_step(model: keras.Model) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tfdist._compat.calls import Call
-from tfdist._compat.model_code import has_user_code
+from tfdist._compat.model_code import has_custom_optimizer, has_user_code
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import extra_optimizers
 from tfdist.data.datasets.per_rank import is_per_rank
@@ -21,6 +21,7 @@ def facts_of(
         caller,
         has_user_code=has_user_code(call.model),
         is_per_sample_model=not options.pipelined and is_per_sample_model(call.model),
+        has_custom_optimizer=_is_training(call) and has_custom_optimizer(call.model),
         is_eager=is_eager,
         is_local_step=is_local_step,
         has_per_rank_data=has_per_rank_data(call),
@@ -34,8 +35,12 @@ def has_per_rank_data(call: Call) -> bool:
     return is_per_rank(data) or type(data).__name__ == "DatasetCreator"
 
 
+def _is_training(call: Call) -> bool:
+    return call.method in ("fit", "train_on_batch")
+
+
 def _trains_with_kfac(call: Call) -> bool:
-    if call.method not in ("fit", "train_on_batch"):
+    if not _is_training(call):
         return False
     optimizers = [getattr(call.model, "optimizer", None), *extra_optimizers(call.model)]
     for optimizer in filter(None, optimizers):

@@ -78,6 +78,8 @@ class Facts:
             and its layers all treat each sample alone. Dropout and batch normalization count as
             such, since they work on each shard unless an option says otherwise.
             Losses and metrics do not matter, except a custom loss with `reduction=None`.
+        has_custom_optimizer: Whether it is a training step, and its optimizer overrides a method
+            that may see gradients before they are reduced.
         is_eager: Whether the step is not traced, as with `run_eagerly=True`.
         is_local_step: Whether it is a training step under a sync policy such as `LocalSGD`.
         has_per_rank_data: Whether each rank has batches of its own: the dataset has
@@ -91,6 +93,7 @@ class Facts:
     has_other_replicas: bool = True
     has_user_code: bool = False
     is_per_sample_model: bool = False
+    has_custom_optimizer: bool = False
     is_eager: bool = False
     is_local_step: bool = False
     has_per_rank_data: bool = False
@@ -191,7 +194,7 @@ def _why_direct(facts: Facts) -> Reason | None:
         return None if facts.has_user_code else Reason.BUILT_IN
     if options.partition_steps == "always" or options.sync_batch_norm or options.global_randomness:
         return None
-    return Reason.BUILT_IN if facts.is_per_sample_model else None
+    return Reason.BUILT_IN if facts.is_per_sample_model and not facts.has_custom_optimizer else None
 
 
 def _why_no_global_batch(facts: Facts) -> Reason | None:

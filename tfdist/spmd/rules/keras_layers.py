@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.model_code import has_user_code
+from tfdist._compat.model_code import has_user_code, holds_user_code
 from tfdist.graph.user_code import is_keras_module
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.spmd.rules.registry import keras_rule, KERAS_RULES, Ranks
@@ -41,6 +41,8 @@ def _is_per_sample_layer(layer: keras.layers.Layer, outer_ranks: Ranks) -> bool:
     """Checks a layer and those within it; `outer_ranks` are those that its container passes."""
     is_per_sample = KERAS_RULES.get(type(layer).__name__)
     if is_per_sample is None or {"call", "predict_step"} & vars(layer).keys():
+        return False
+    if holds_user_code(layer):
         return False
     for name in _FUNCTIONS:
         function = getattr(layer, name, None)
