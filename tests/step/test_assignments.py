@@ -66,7 +66,7 @@ def test_equal_assignments_need_no_message_of_their_own():
     with mock.patch.object(StepComparison, "run", autospec=True, side_effect=run) as spy:
         model.fit(x, x, batch_size=2, verbose=0, callbacks=[setting_rate(model, 0.25)])
     assert spy.call_count <= 4  # in 3,000 steps, for the trace and the input
-    assert not strategy.extended.runner.initial_values.assignments.values()
+    assert not strategy.extended.runner.initial_values.assignments.changed(None)
 
 
 @pytest.mark.slow
@@ -101,6 +101,57 @@ def test_a_loop_is_refused_until_the_variable_is_broadcast():
             step(tf.ones(4))
     strategy.broadcast(beta)
     assert float(step(tf.ones(4))) == 3
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_rank_0_may_assign_what_the_step_does_not_use_or_restore_it():
+    strategy = tfdist.distribute()
+    beta = tf.Variable(1.0, trainable=False, name="beta")
+    best = tf.Variable(0.0, trainable=False, name="best")
+    step = tfdist.data_parallel(lambda x: tf.reduce_mean(beta * x))
+    for _ in range(3):
+        assert float(step(tf.ones(4))) == 1
+        if strategy.is_chief:
+            best.assign_add(1.0)
+            beta.assign(5.0)
+            beta.assign(1.0)
+    with pytest.raises(RankMismatchError, match="best:0: 3 on rank 0, not assigned on rank 1"):
+        tfdist.data_parallel(lambda x: tf.reduce_mean(best * x))(tf.ones(4))
+
+    def drift():
+        for _ in range(20):  # each change alone is as small as rounding
+            if strategy.is_chief:
+                beta.assign_add(1e-6)
+            step(tf.ones(4))
+
+    with pytest.raises(RankMismatchError, match="beta"):
+        drift()
+
+
+@pytest.mark.slow
+@on_ranks(TWO)
+def test_ranks_may_assign_in_any_order_and_to_another_model():
+    strategy = tfdist.distribute()
+    for run_eagerly in (False, True):
+        earlier, model = (
+            keras.Sequential([keras.Input((1,)), keras.layers.Dense(1), keras.layers.Dense(1)])
+            for _ in range(2)
+        )
+        for one in (earlier, model):
+            one.compile("sgd", "mse", run_eagerly=run_eagerly)
+        earlier.fit(X, X, verbose=0)
+        if strategy.is_chief:
+            earlier.set_weights([weight + 1 for weight in earlier.get_weights()])
+
+        def halve(batch, logs, model=model):
+            for weight in model.weights[:: -1 if strategy.rank else 1]:
+                weight.assign(weight / 2)
+
+        callback = keras.callbacks.LambdaCallback(on_train_batch_end=halve)
+        model.fit(X, X, 2, verbose=0, callbacks=[callback])
+        with pytest.raises(RankMismatchError, match="kernel"):
+            model.fit(X, X, 2, verbose=0, callbacks=[tfdist.callbacks.RankZeroOnly(callback)])
 
 
 @on_ranks(TWO)

@@ -78,6 +78,14 @@ def test_a_sharded_optimizer_clips_the_gradient_of_the_global_batch():
     check(["optimizer_apply_gradients", "optimizer_clip_gradients"], ["clip"])
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2's optimizers do not accumulate")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_custom_optimizer_accumulates_in_a_step_on_shards():
+    tfdist.distribute(partition_steps=False)
+    check(["optimizer_that_accumulates"], ["capture"])
+
+
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 gains no classes")
 def test_each_base_class_of_keras_has_a_decision():
     bases = set()

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import inspect
 
+import tensorflow as tf
+
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.interception import is_optimizer
 from tfdist._compat.optimizers.nested import inside, nested
 from tfdist.graph.user_code import is_keras_module, is_library_module
 
+_PYTHON_MODULES = {"abc", "builtins", "collections", "collections.abc", "typing"}
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
 # Methods of an optimizer that no step calls, or only with gradients that are already reduced.
 _SAFE_OPTIMIZER_METHODS = {
@@ -17,8 +21,10 @@ _SAFE_OPTIMIZER_METHODS = {
     "_resource_apply_dense",
     "_resource_apply_sparse",
     "build",
+    "create_slots",
     "from_config",
     "get_config",
+    "update",
     "update_step",
 }
 # Attributes of a layer whose code sees only weights, or is distributed by patches of its own.
@@ -40,7 +46,7 @@ def user_classes(instance: object) -> list[type]:
     return [
         cls
         for cls in type(instance).__mro__
-        if not is_library_module(cls.__module__) and cls.__module__ not in ("builtins", "abc")
+        if not is_library_module(cls.__module__) and cls.__module__ not in _PYTHON_MODULES
     ]
 
 
@@ -76,8 +82,16 @@ def reads_gradients(optimizer: keras.optimizers.Optimizer) -> bool:
     return bool(overridden_methods(optimizer) - _SAFE_OPTIMIZER_METHODS)
 
 
+def needs_reduced_gradients(optimizer: keras.optimizers.Optimizer) -> bool:
+    """Returns whether Keras 3's `apply` may call the user's code before its all-reduce."""
+    if not KERAS_3 or not reads_gradients(optimizer) or getattr(optimizer, "wants_local", False):
+        return False
+    # A wrapper leaves the all-reduce to the optimizers inside it.
+    return not any(map(is_optimizer, tf.nest.flatten(list(vars(optimizer).values()))))
+
+
 def has_custom_optimizer(model: keras.Model) -> bool:
-    """Returns whether that holds for a model's optimizer, or one inside it."""
+    """Returns whether a model's optimizer, or one inside it, `reads_gradients`."""
     return any(map(reads_gradients, nested(getattr(model, "optimizer", None))))
 
 

@@ -364,9 +364,8 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if not isinstance(var, tf.distribute.DistributedValues):
             raise foreign_variable_error(var.name)
         if self.runner.context.step is None:
-            result = super()._update(var, fn, args, kwargs, group)
-            self.runner.record_assignment(var)
-            return result
+            with self.runner.recording_assignment(var):
+                return super()._update(var, fn, args, kwargs, group)
         if not self.group.is_serial or is_sharded(var):
             return super()._update(var, fn, args, kwargs, group)
         with after_previous_update(var):

@@ -127,7 +127,7 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
         self.distribute_total(value)
         runner = self._distribute_strategy.extended.runner
         if runner.context.step is None:
-            runner.initial_values.assignments.record(self)
+            runner.initial_values.assignments.record_metric(self)
         return result
 
     def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import math
 import re
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 
 import numpy as np
 import tensorflow as tf
@@ -17,50 +20,77 @@ from tfdist.state.chunks import view_of
 from tfdist.state.store import replicated
 
 _COMPARED_ELEMENTS = 1024
+_ROUNDING = 1e-5
 
 
-class _SharingInfo(Record):
-    """Whether all ranks are known to have a variable."""
+class _AssignmentInfo(Record):
+    """What a rank knows of a variable. The arrays are its first elements."""
 
-    is_shared = Field[bool](False)
+    shared_number = Field[int | None](None)
+    """Its place among the variables that all ranks have; None for any other."""
+    agreed_elements = Field[np.ndarray | None](None)
+    """A value that all ranks had, from which only assignments have led to the last assigned one."""
+    assigned_elements = Field[np.ndarray | None](None)
 
 
 class Assignments:
-    """The variables that this rank has assigned since the ranks last compared them.
+    """The variables that this rank has changed since the ranks last compared them.
 
-    No method communicates. The barrier of the next step does the comparison.
+    No method communicates. The barrier of the next step that uses a variable compares it.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
+        self._numbers = itertools.count()
         self._metrics = weakref.WeakValueDictionary[int, tf.Variable]()
-        self._variables = weakref.WeakValueDictionary[int, tf.Variable]()
-        self._values: dict[int, np.ndarray | None] = {}
+        self._changed = weakref.WeakValueDictionary[int, tf.Variable]()  # by `handle_id`
 
-    def record(self, variable: tf.Variable) -> None:
-        """Notes an assignment that has just happened."""
-        if not self._is_tracking or not tf.executing_eagerly():
+    @contextlib.contextmanager
+    def recording(self, variable: tf.Variable) -> Iterator[None]:
+        """Notes the assignment within the context, unless it restores the value of the others."""
+        if not self._is_tracking or not _must_be_equal(variable):
+            yield
+            self.record_metric(variable)
             return
-        if total_of(variable) is not None:
+        info = _AssignmentInfo(variable)
+        key = handle_id(variable)
+        if key not in self._changed:
+            current = _first_elements(variable)
+            # Unless a step has written it, changes that each look like rounding must add up.
+            if info.assigned_elements is None or not np.array_equal(
+                current, info.assigned_elements
+            ):
+                info.agreed_elements = current
+        yield
+        # The next step may write the variable while its barrier runs, so it is read now.
+        info.assigned_elements = _first_elements(variable)
+        if info.agreed_elements is not None and _is_restored(
+            info.assigned_elements, info.agreed_elements
+        ):
+            self._changed.pop(key, None)
+        else:
+            self._changed[key] = variable
+
+    def record_metric(self, variable: tf.Variable) -> None:
+        """Notes that a variable was assigned, if it holds a metric's state."""
+        if self._is_tracking and total_of(variable) is not None:
             self._metrics[id(variable)] = variable
-        elif _must_be_equal(variable):
-            # The next step may write the variable while its barrier runs, so it is read now.
-            self._variables[id(variable)] = variable
-            self._values[id(variable)] = _first_elements(variable)
 
     def record_updates(self, weights: Iterable[tf.Variable]) -> None:
         """Notes that an optimizer is about to update weights outside of a step."""
-        if self._is_tracking:
+        if self._has_fixed_peers:
             for weight in filter(_must_be_equal, weights):
-                self._variables[id(weight)] = weight
-                self._values[id(weight)] = None
+                self._changed[handle_id(weight)] = weight
+                _forget_values(weight)
 
     def mark_equal(self, variables: Iterable[tf.Variable]) -> None:
         """Notes that all ranks have these variables, and are about to get rank 0's values."""
         for variable in variables:
-            _SharingInfo(variable).is_shared = True
-            for recorded in (self._metrics, self._variables, self._values):
-                recorded.pop(id(variable), None)
+            _AssignmentInfo(variable).shared_number = next(self._numbers)
+            _forget_values(variable)
+            self._metrics.pop(id(variable), None)
+            if self._changed:
+                self._changed.pop(handle_id(variable), None)
 
     def take_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
         """Returns the keys of those that were assigned, and forgets that they were."""
@@ -70,34 +100,58 @@ class Assignments:
             key for key, one in variables.items() if self._metrics.pop(id(one), None) is not None
         ]
 
-    def values(self) -> list[tuple[str, np.ndarray]]:
-        """Returns the name and the first elements of each other variable that was assigned."""
-        named = []
-        for key, variable in list(self._variables.items()):
-            value = self._values[key]
-            if value is None:
-                value = _first_elements(variable)
-            named.append((portable_name(variable), value))
-        return named
+    def changed(self, handles: Set[int] | None) -> list[tf.Variable]:
+        """Returns the changed variables among `handles`, or all, in one order on all ranks."""
+        variables = [one for key, one in self._changed.items() if handles is None or key in handles]
+        return sorted(variables, key=lambda variable: _AssignmentInfo(variable).shared_number or 0)
 
-    def clear_values(self) -> None:
-        """Forgets those variables, once they are known to be equal on all ranks."""
-        self._variables.clear()
-        self._values.clear()
+    def confirm(self, variables: Iterable[tf.Variable]) -> None:
+        """Notes that all ranks have changed these variables alike."""
+        for variable in variables:
+            self._changed.pop(handle_id(variable), None)
+            _forget_values(variable)
 
     @property
     def _is_tracking(self) -> bool:
+        return self._has_fixed_peers and tf.executing_eagerly()
+
+    @property
+    def _has_fixed_peers(self) -> bool:
         world = self._group.global_world
         # A worker that joins has run other parts of the script than the rest.
         return world.size > 1 and not world.is_elastic
 
 
+def handle_id(variable: tf.Variable) -> int:
+    """Returns the id of the tensor that a graph captures when it uses a variable."""
+    return id(first_copy(variable)._handle)
+
+
+def assigned_value(variable: tf.Variable) -> np.ndarray:
+    """Returns the first elements that a changed variable had when the step began."""
+    assigned = _AssignmentInfo(variable).assigned_elements
+    return _first_elements(variable) if assigned is None else assigned
+
+
+def _forget_values(variable: tf.Variable) -> None:
+    info = _AssignmentInfo(variable)
+    info.agreed_elements = info.assigned_elements = None
+
+
+def _is_restored(value: np.ndarray, earlier: np.ndarray) -> bool:
+    if value.shape != earlier.shape or value.dtype.kind != "f":
+        return np.array_equal(value, earlier)
+    new, old = value.ravel().tolist(), earlier.ravel().tolist()
+    # `SwapEMAWeights` swaps by additions, which round.
+    return math.dist(new, old) <= _ROUNDING * math.hypot(*old)
+
+
 def _must_be_equal(variable: tf.Variable) -> bool:
     # Ranks may draw other random numbers, as when only rank 0 generates samples.
     is_seed = "seed_generator_state" in variable.name
-    if is_seed or variable.dtype.is_complex or not _SharingInfo(variable).is_shared:
+    if is_seed or variable.dtype.is_complex or _AssignmentInfo(variable).shared_number is None:
         return False
-    return bool(replicated([variable]))
+    return total_of(variable) is None and bool(replicated([variable]))
 
 
 def _first_elements(variable: tf.Variable) -> np.ndarray:

@@ -159,15 +159,8 @@ class InitialValues:
         All ranks must have the same variables. Unless `is_thorough`, only the first elements of
         each are compared, provided that no rank has trained them outside of steps.
         """
-        variables = training_variables_of(model)
+        variables, rate = variables_and_rate(model)
         was_trained = bool(self.undistributed.forget(variables))
-        optimizer = getattr(model, "optimizer", None)
-        rate = None
-        if optimizer is not None and has_rate_variable(optimizer):
-            rate = rate_variable(optimizer)
-        # Keras 2 does not list the learning rate among an optimizer's variables.
-        if rate is not None and not any(variable is rate for variable in variables):
-            variables = [*variables, rate]
         variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
         self.assignments.mark_equal(variables)
         rates = [variable for variable in variables if variable is rate]
@@ -249,6 +242,19 @@ class InitialValues:
             total = total_of(variable)
             if total is not None:
                 assign(variable, self._group.broadcast_array(total.numpy()))
+
+
+def variables_and_rate(model: keras.Model) -> tuple[list[tf.Variable], tf.Variable | None]:
+    """Returns the variables of a model and its optimizers, and the learning rate among them."""
+    variables = training_variables_of(model)
+    optimizer = getattr(model, "optimizer", None)
+    if optimizer is None or not has_rate_variable(optimizer):
+        return variables, None
+    rate = rate_variable(optimizer)
+    # Keras 2 does not list the learning rate among an optimizer's variables.
+    if not any(variable is rate for variable in variables):
+        variables = [*variables, rate]
+    return variables, rate
 
 
 def _is_save_counter(variable: tf.Variable) -> bool:

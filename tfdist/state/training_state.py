@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import needs_reduced_gradients
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.lazy_slots import allocate_slots
@@ -201,8 +202,12 @@ def load_variables(
 def reduces_every_batch(
     optimizer: keras.optimizers.Optimizer, group: ProcessGroup, *, has_local_steps: bool
 ) -> bool:
-    """Returns whether gradients are all-reduced before accumulation, to survive a lost rank."""
-    return group.global_world.is_elastic and not has_local_steps and not sparsifies(optimizer)
+    """Returns whether gradients are all-reduced before accumulation.
+
+    An elastic job does so to survive a lost rank, and any job for a user's method that reads them.
+    """
+    is_needed = group.global_world.is_elastic or needs_reduced_gradients(optimizer)
+    return is_needed and not has_local_steps and not sparsifies(optimizer)
 
 
 def load_variable(

@@ -232,6 +232,8 @@ class StepRunner:
 
             yield step
 
+            if step.comparison is not None:
+                step.comparison.record_captures()
             for callback in step.on_success:
                 callback()
             if group.in_local_step:
@@ -306,11 +308,14 @@ class StepRunner:
         has_peers = self.group.global_world.has_peers
         return has_peers and self.options.checks_input and not self.inputs.first_stages
 
-    def record_assignment(self, variable: tf.Variable) -> None:
-        """Has the next step check that all ranks have assigned a variable as this one just has."""
+    def recording_assignment(
+        self, variable: tf.Variable
+    ) -> contextlib.AbstractContextManager[None]:
+        """Returns the context of an assignment that the next step compares between the ranks."""
         # Between local steps, the ranks' variables differ anyway.
         if self.compares_values and not (self.sync.has_local_steps and current_call()):
-            self.initial_values.assignments.record(variable)
+            return self.initial_values.assignments.recording(variable)
+        return contextlib.nullcontext()
 
     def _add_comparison(self, step: Step) -> None:
         """Makes the step's barrier, or that of its round, compare the ranks' constants."""
@@ -320,7 +325,7 @@ class StepRunner:
         if self.group.in_local_step:
             self.group.round_comparison = step.comparison
         else:
-            step.comparison.assignments = self.initial_values.assignments
+            step.comparison.watch(self.initial_values.assignments, step.model)
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

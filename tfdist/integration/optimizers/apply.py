@@ -21,13 +21,12 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tfdist import per_replica
-from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.model_code import reads_gradients
+from tfdist._compat.keras_version import keras
+from tfdist._compat.model_code import needs_reduced_gradients
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
 from tfdist._compat.optimizers.interception import (
     applying_classes,
     intercepted,
-    is_optimizer,
     name_of_apply,
     result_of_apply,
     unconverted,
@@ -36,6 +35,7 @@ from tfdist._compat.optimizers.interception import (
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist.graph.user_code import is_library_module
+from tfdist.integration.optimizers.accumulation import accumulates_reduced
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.integration.outside.optimizers import apply_anywhere
 from tfdist.step.global_batch.optimizer_call import defer_update
@@ -89,7 +89,7 @@ def _wrapped(method: Callable[..., object], *, is_override: bool) -> Callable[..
 
     def apply(update: Update) -> object:
         finish = update.apply if is_override else functools.partial(apply_anywhere, update)
-        if not is_override and _needs_sums_early(update.optimizer):
+        if not is_override and needs_reduced_gradients(update.optimizer):
             finish = functools.partial(_reducing_first, update, finish)
         if is_tracing_globally() and is_built_in:
             _record_for_replicas(update, finish)
@@ -109,14 +109,6 @@ def _wrapped(method: Callable[..., object], *, is_override: bool) -> Callable[..
     return wrapper
 
 
-def _needs_sums_early(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Returns whether Keras 3's `apply` may call the user's code before its all-reduce."""
-    if not KERAS_3 or not reads_gradients(optimizer) or getattr(optimizer, "wants_local", False):
-        return False
-    # A wrapper leaves the all-reduce to the optimizers inside it.
-    return not any(map(is_optimizer, tf.nest.flatten(list(vars(optimizer).values()))))
-
-
 def _reducing_first(
     update: Update, apply: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]
 ) -> object:
@@ -124,18 +116,21 @@ def _reducing_first(
 
     This is a collective: every replica must call it.
     """
+    optimizer = update.optimizer
+    strategy = tf.distribute.get_strategy()
     step = step_context().step if in_replica() else None
     # A script that calls `strategy.run` has written its optimizer for replicas too.
     is_for_one_process = step is not None and (step.is_keras_step or step.has_global_batch)
-    is_in_pipeline = is_for_one_process and tf.distribute.get_strategy().pipelined
-    if not is_for_one_process or is_in_pipeline or is_given_reduced(update.optimizer):
+    if not is_for_one_process or strategy.pipelined or is_given_reduced(optimizer):
+        return apply(gradients)
+    if optimizer.gradient_accumulation_steps and not accumulates_reduced(optimizer, strategy):
         return apply(gradients)
     present = [index for index, gradient in enumerate(gradients) if gradient is not None]
     totals = all_reduce_gradients(
         [gradients[index] for index in present], [update.variables[index] for index in present]
     )
     reduced = dict(zip(present, totals, strict=True))
-    with given_reduced(update.optimizer):
+    with given_reduced(optimizer):
         return apply([reduced.get(index) for index in range(len(gradients))])
 
 

@@ -107,8 +107,8 @@ class ScaledRate(NotCopied):
         if self._in_view is not None:
             base = _in_proportion(self.base, self._in_view, read_number(self._view))
             if base != self.base:
-                write_number(self.variable, base)
-                self._runner.record_assignment(self.variable)
+                with self._runner.recording_assignment(self.variable):
+                    write_number(self.variable, base)
             self._in_view = None
         if self._applied is not None:
             base, product = self._applied

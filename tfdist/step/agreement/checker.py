@@ -12,12 +12,14 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist.comm.comparison import GatherTexts, NORM_RANGE, Request
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays, sources
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import RankMismatchError
-from tfdist.state.assignments import Assignments
+from tfdist.state.assignments import assigned_value, Assignments, handle_id, portable_name
+from tfdist.state.initial_values import variables_and_rate
 from tfdist.state.random_states import random_state
 from tfdist.step.agreement.assignments import Assigned, check_assigned_values, SummedMetrics
 from tfdist.step.agreement.constants import (
@@ -39,6 +41,10 @@ _ADVICE = (
     "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
     "np.random.default_rng(0), or broadcast those of rank 0. If they differ on purpose, pass "
     'check_input="off".'
+)
+_UNEQUAL_SHARDS = (
+    "The ranks have unequal shares of this batch: if the value depends on the batch size, compute "
+    "it from tf.shape(x)[0]."
 )
 _OTHER_SAMPLES = (
     "Rank 0 and rank %d have read different values in the same batch. That is "
@@ -163,13 +169,14 @@ class StepComparison:
         name: The step's name in messages.
 
     Attributes:
-        assignments: Says what was assigned between steps, which makes it due too; None to skip.
         metrics: The metric variables that the step sums over the ranks.
     """
 
     def __init__(self, checker: AgreementChecker, name: str) -> None:
-        self.assignments: Assignments | None = None
         self.metrics = checker.metrics_of(name)
+        self._assignments: Assignments | None = None
+        self._handles: set[int] | None = None  # of the variables that the step uses, if known
+        self._changed: list[tf.Variable] = []
         self._assigned = Assigned()
         self._checker = checker
         self._name = name
@@ -178,6 +185,18 @@ class StepComparison:
         self._batch_sizes: Sequence[int | None] = ()
         self._is_new_trace = False
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
+
+    def watch(self, assignments: Assignments, model: keras.Model | None) -> None:
+        """Also compares what the ranks assign between steps to variables that this one uses."""
+        self._assignments = assignments
+        if model is not None and tf.executing_eagerly():
+            variables, _ = variables_and_rate(model)
+            self._handles = set(map(handle_id, variables))
+
+    def record_captures(self) -> None:
+        """Notes which variables the step uses, once it has been traced."""
+        if tf.inside_function():
+            self._handles = set(map(id, tf.compat.v1.get_default_graph().external_captures))
 
     def record(self, ops: Sequence[tf.Operation], batch_sizes: Sequence[int | None] = ()) -> None:
         """Keeps the constants of the step's operations.
@@ -196,10 +215,11 @@ class StepComparison:
         self._is_new_trace = True
 
     def prepare(self, norm: int) -> Request:
-        if self.assignments is not None:
+        if self._assignments is not None:
+            self._changed = self._assignments.changed(self._handles)
             self._assigned = Assigned(
-                self.assignments.take_metrics(self.metrics.variables),
-                [(name, summarize(value)) for name, value in self.assignments.values()],
+                self._assignments.take_metrics(self.metrics.variables),
+                [(portable_name(one), summarize(assigned_value(one))) for one in self._changed],
             )
         is_due = self._checker.is_due(norm) or self._is_new_trace or bool(self._assigned.metrics)
         others = self._assigned.others
@@ -220,8 +240,8 @@ class StepComparison:
 
     def finish(self) -> None:
         self._is_new_trace = False
-        if self.assignments is not None and self._assigned.others:
-            self.assignments.clear_values()
+        if self._assignments is not None:
+            self._assignments.confirm(self._changed)
 
     def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         checksums = [status.step_checksum for status in statuses]
@@ -236,8 +256,10 @@ class StepComparison:
             if difference.is_significant
         ]
         if differing:
+            sizes = {tuple(details[rank].batch_sizes) for rank in (0, *dict(differing))}
+            advice = _ADVICE if len(sizes) == 1 else f"{_ADVICE} {_UNEQUAL_SHARDS}"
             raise RankMismatchError(
-                f"All ranks must run {self._name} with the same constants. {_ADVICE}",
+                f"All ranks must run {self._name} with the same constants. {advice}",
                 differences=_describe(differing),
             )
 
