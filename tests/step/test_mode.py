@@ -166,4 +166,5 @@ def test_the_modes_of_ten_scripts():
     ]:
         strategy = tfdist.HierarchicalStrategy(**options)
         with strategy.scope():
-            assert f": {mode}, because it {reason.value}" in strategy.explain_step(script())
+            explanation = strategy.explain_step(script())
+        assert f": {mode}, because it {reason.value}" in explanation, (reason, explanation)

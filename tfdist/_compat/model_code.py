@@ -74,7 +74,8 @@ def holds_user_code(layer: keras.layers.Layer) -> bool:
         extends_keras = any(is_keras_module(cls.__module__) for cls in type(value).__mro__)
         if extends_keras and user_classes(value) and not isinstance(value, keras.metrics.Metric):
             return True
-    return bool(overridden_methods(layer))
+    # `compile` stores its argument over a method of the same name.
+    return bool(overridden_methods(layer) - {"loss"})
 
 
 def reads_gradients(optimizer: keras.optimizers.Optimizer) -> bool:

@@ -7,7 +7,7 @@ import itertools
 import math
 import re
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 import numpy as np
 import tensorflow as tf
@@ -76,12 +76,15 @@ class Assignments:
         if self._is_tracking and total_of(variable) is not None:
             self._metrics[id(variable)] = variable
 
-    def record_updates(self, weights: Iterable[tf.Variable]) -> None:
-        """Notes that an optimizer is about to update weights outside of a step."""
-        if self._has_fixed_peers:
-            for weight in filter(_must_be_equal, weights):
-                self._changed[handle_id(weight)] = weight
-                _forget_values(weight)
+    def record_update(self, weights: Sequence[tf.Variable]) -> None:
+        """Notes an optimizer's update outside of a step, by the present value of its last weight.
+
+        Reading every weight would slow down the loop, and other gradients change them all.
+        """
+        if self._is_tracking and weights and _must_be_equal(last := weights[-1]):
+            self._changed[handle_id(last)] = last
+            _forget_values(last)
+            _AssignmentInfo(last).assigned_elements = _first_elements(last)
 
     def mark_equal(self, variables: Iterable[tf.Variable]) -> None:
         """Notes that all ranks have these variables, and are about to get rank 0's values."""
@@ -113,13 +116,9 @@ class Assignments:
 
     @property
     def _is_tracking(self) -> bool:
-        return self._has_fixed_peers and tf.executing_eagerly()
-
-    @property
-    def _has_fixed_peers(self) -> bool:
         world = self._group.global_world
         # A worker that joins has run other parts of the script than the rest.
-        return world.size > 1 and not world.is_elastic
+        return world.size > 1 and not world.is_elastic and tf.executing_eagerly()
 
 
 def handle_id(variable: tf.Variable) -> int:
@@ -128,9 +127,8 @@ def handle_id(variable: tf.Variable) -> int:
 
 
 def assigned_value(variable: tf.Variable) -> np.ndarray:
-    """Returns the first elements that a changed variable had when the step began."""
-    assigned = _AssignmentInfo(variable).assigned_elements
-    return _first_elements(variable) if assigned is None else assigned
+    """Returns the first elements that were recorded of a changed variable."""
+    return np.asarray(_AssignmentInfo(variable).assigned_elements)
 
 
 def _forget_values(variable: tf.Variable) -> None:

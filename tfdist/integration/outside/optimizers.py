@@ -60,12 +60,12 @@ def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
         weights = _distributed(variables)
         state = _distributed(optimizer_variables(optimizer))
         name = type(optimizer).__name__
+        initial_values = runner_of(strategy).initial_values
 
         def begin() -> None:
             _check_unsharded(name, [*weights, *state])
-            initial_values = runner_of(strategy).initial_values
             initial_values.undistributed.record(weights)
-            initial_values.assignments.record_updates(weights)
+            initial_values.assignments.record_update(weights)
 
         if not in_save_context():
             before_each_call(begin)
@@ -73,6 +73,8 @@ def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
             result = update.apply(gradients)
         # Fused kernels write to handles, which `on_primary` does not see.
         mirror([*weights, *state])
+    # A traced function has no such hook after its call, so ranks compare what it started from.
+    initial_values.assignments.record_update(weights)
     return result
 
 
