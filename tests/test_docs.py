@@ -26,7 +26,7 @@ GUIDES = [
 # These two guides are about commands and options, and have no script.
 TASKS = [page for page in GUIDES if page.name not in ("gpus.md", "performance.md")]
 # What a page's first script must learn: a point less than the page says, if it gives a figure.
-ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975, "README.md": 0.975}
+ACCURACY = {"quick_start.md": 0.975, "large_batch.md": 0.975}
 BLOCKS = [
     (page.name, block)
     for page in PAGES
@@ -84,11 +84,12 @@ def test_the_troubleshooting_example_raises_on_both_ranks():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, launcher="horovod"))
-def test_the_large_batch_example_of_the_readme_learns():
+def test_the_example_with_lars_and_mixed_precision_learns():
     keras.utils.set_random_seed(0)
-    names = {"__name__": "readme"}
-    exec(first_block("README.md"), names)
-    assert names["model"].history.history["val_accuracy"][-1] > ACCURACY["README.md"]
+    names = {"__name__": "train"}
+    blocks = [block for page, block in BLOCKS if page == "large_batch.md"]
+    exec(next(block for block in blocks if "trust_coefficient=0.1)" in block), names)
+    assert names["model"].history.history["val_accuracy"][-1] > ACCURACY["large_batch.md"]
 
 
 @pytest.mark.slow
@@ -118,10 +119,9 @@ def test_links_between_pages_lead_somewhere():
             assert not anchor or anchor in anchors(target), f"{page.name} -> {path}#{anchor}"
 
 
-def test_the_readme_and_the_index_list_every_page():
+def test_the_index_lists_every_page():
     for page in ROOT.glob("docs/*/*.md"):
         name = f"{page.parent.name}/{page.stem}"
-        assert f"(docs/{name}.md)" in read_page("README.md")
         assert name in read_page("index.md").splitlines()
 
 
