@@ -125,6 +125,9 @@ def _close_iterators(call: Call) -> None:
             iterator = getattr(epochs, name, None)
             if isinstance(iterator, RankIterator):
                 iterator.close()
+    # After an error Keras 2 keeps it, and the next `fit` would validate on this one's data.
+    if call.method == "fit" and hasattr(call.model, "_eval_data_handler"):
+        del call.model._eval_data_handler
 
 
 def _restore_local_generators(call: Call) -> None:
