@@ -1,9 +1,11 @@
 """Sets up a test run: markers, warnings as errors, shared references, and `--record`."""
 
+import _socket
 import os
 import pathlib
 import shutil
 import signal
+import socket
 import tempfile
 
 import pytest
@@ -35,6 +37,11 @@ def pytest_addoption(parser):
 def pytest_collection_modifyitems(config, items):
     names_cases = any("[" in argument for argument in config.args)
     resolve_markers(items, has_all_cases=not names_cases and not config.getoption("lf", False))
+
+
+def pytest_runtest_setup():
+    # Importing pysyncobj replaces this function, which psutil calls, by one for Windows.
+    socket.inet_ntop = _socket.inet_ntop
 
 
 def pytest_configure(config):

@@ -1,17 +1,13 @@
 """Lists the sockets on which a command and all its descendants listen."""
 
-import _socket
 import contextlib
 import ipaddress
 import subprocess
 import time
-from unittest import mock
 
 import psutil
 
 
-# Importing pysyncobj, as other tests do, replaces this function by one for Windows.
-@mock.patch("socket.inet_ntop", _socket.inet_ntop)
 def listening_sockets(pid):
     """Returns the program, address and port of each listener in a process tree."""
     found = set()
