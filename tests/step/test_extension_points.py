@@ -33,6 +33,7 @@ DECISIONS = {
     "Callback": OUTSIDE_STEPS,
     "Distribution": OUTSIDE_STEPS,
     "SKLBase": OUTSIDE_STEPS,
+    "TFExportArchive": OUTSIDE_STEPS,
     "name_scope": OUTSIDE_STEPS,
     "Initializer": OUTSIDE_STEPS,
 }
