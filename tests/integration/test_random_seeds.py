@@ -25,7 +25,7 @@ class Noisy(keras.Model):
 @on_ranks(Layout(2, 2, "mpi"))
 def test_each_replica_draws_other_numbers():
     keras.utils.set_random_seed(1)
-    strategy = tfdist.HierarchicalStrategy()
+    strategy = tfdist.HierarchicalStrategy(loss_reduction="mean")
     with strategy.scope():
         dropout = keras.layers.Dropout(0.5)
         noise = keras.layers.GaussianNoise(1.0, seed=3)

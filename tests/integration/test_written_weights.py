@@ -9,7 +9,6 @@ import pytest
 import tensorflow as tf
 
 from tests.support.harness import Layout, on_ranks
-from tests.support.per_replica.per_replica import without_partitioning
 from tests.support.references import plain_reference
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist import HierarchicalStrategy
@@ -100,8 +99,8 @@ def test_weights_that_an_optimizer_updates_are_not_reduced_again():
             )
         )
 
-    with mock.patch.object(execution, "publish_variables", noting), without_partitioning():
-        train(HierarchicalStrategy(), Perturbed)
+    with mock.patch.object(execution, "publish_variables", noting):
+        train(HierarchicalStrategy(loss_reduction="mean"), Perturbed)
     assert max(sent) == (2, 0)
 
 
@@ -138,7 +137,7 @@ def test_weights_that_diverge_in_the_last_epoch_are_restored_and_logged():
     handler.emit = records.append
     logging.getLogger("tfdist").addHandler(handler)
     logging.getLogger("tfdist").setLevel(logging.INFO)
-    # The analysis gives all replicas one draw; without it, each keeps its own integers.
+    # Partitioning gives all replicas one draw; without it, each keeps its own integers.
     for reduction, differs in (("auto", False), ("mean", True)):
         strategy = HierarchicalStrategy(loss_reduction=reduction)
         assert_equal_on_all_ranks(strategy, train(strategy, keras.Sequential, Masked()))

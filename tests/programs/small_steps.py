@@ -204,12 +204,11 @@ def divided_loss_reported(**compile_kwargs):
 
 
 def division_not_seen(**compile_kwargs):
-    """Divides the loss for replicas by a constant, in a static method and in a parent class."""
-    replicas = tf.distribute.get_strategy().num_replicas_in_sync
+    """Divides the loss for replicas by their number, in a static method and in a parent class."""
 
-    class ByConstant(CustomStep):
+    class ByCount(CustomStep):
         def average(self, errors):
-            return tf.reduce_mean(errors) / replicas
+            return tf.reduce_mean(errors) / self.distribute_strategy.num_replicas_in_sync
 
     class ByStatic(CustomStep):
         @staticmethod
@@ -221,7 +220,7 @@ def division_not_seen(**compile_kwargs):
             return super().train_step(data)
 
     weights = []
-    for cls in (ByConstant, ByStatic, ByParent):
+    for cls in (ByCount, ByStatic, ByParent):
         model = linear_model(cls, compile_kwargs)
         weights.append(trained_weight(model, ONES, ONES, batch_size=BATCH))
     return weights

@@ -71,6 +71,7 @@ def test_with_one_device_in_each_process():
     with logged() as warnings:
         assert_as_one_process(strategy, "by the batch", lambda: train(by_the_batch))
     assert not warnings
+    strategy = tfdist.HierarchicalStrategy(loss_reduction="mean")
     with strategy.scope(), pytest.raises(tf.errors.InvalidArgumentError, match="same branch"):
         train(lambda step, **_: step % 2 == strategy.rank)
 
@@ -82,5 +83,6 @@ def test_with_several_devices():
     assert_as_one_process(strategy, "every other step", lambda: train(every_other))
 
     # A step that is written for replicas cannot, and the error names the remedy.
+    strategy = tfdist.HierarchicalStrategy(loss_reduction="mean")
     with strategy.scope(), pytest.raises(UnsupportedStepError, match="GradientAccumulation"):
         train(lambda step, **_: step % 2 == strategy.rank)

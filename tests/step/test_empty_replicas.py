@@ -2,8 +2,6 @@
 Intel's CPUs, fail on that.
 """
 
-from unittest import mock
-
 import keras
 import numpy as np
 import pytest
@@ -13,7 +11,6 @@ from keras import layers
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
-from tfdist.integration import tensorflow_settings
 
 
 def train(strategy, **compiled):
@@ -46,31 +43,3 @@ def test_convolutions_and_pooling_give_the_weights_of_one_process():
             train(tfdist.HierarchicalStrategy(), **compiled), expected, strict=True
         ):
             np.testing.assert_allclose(actual, other, atol=1e-5)
-
-
-@on_ranks(Layout(1, 2))
-def test_only_what_may_be_empty_is_padded():
-    class Probe(layers.Layer):
-        def call(self, x):
-            # Asking for its replica makes the step run per replica, where shards may be empty.
-            getattr(tf.distribute.get_replica_context(), "replica_id_in_sync_group", None)
-            if tensorflow_settings.in_replica():
-                note(
-                    *map(
-                        tensorflow_settings._may_be_empty,
-                        (2 * x, tf.boolean_mask(x, x[:, 0] > 0), 2 * x[: tf.shape(x)[0] // 2]),
-                    )
-                )
-            return x
-
-    note = mock.Mock()
-    with tfdist.HierarchicalStrategy().scope():
-        model = keras.Sequential([keras.Input((2,)), Probe(), layers.Dense(1)])
-        model.compile("sgd", "mse")
-    note.reset_mock()
-    model.fit(np.ones((1, 2)), np.ones((1, 1)), batch_size=2, verbose=0)
-    is_static = keras.__version__ >= "3"  # Keras 2 reads the batch within the graph
-    assert {call.args for call in note.call_args_list} == {
-        (not is_static, True, True),
-        (True, True, True),
-    }

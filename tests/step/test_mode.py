@@ -1,29 +1,18 @@
 """How a step's mode is decided, reported and stated."""
 
-import contextlib
 import inspect
-from unittest import mock
 
 import keras
-import numpy as np
 import pytest
 import tensorflow as tf
 
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
-from tests.support.references import plain_reference
 from tests.support.steps import replicas, X, Y
 from tests.support.training import dense
-from tfdist import per_replica
-from tfdist._compat.calls import Call
 from tfdist.errors import IncompatibleFeaturesError, InvalidArgumentError, UnsupportedStepError
 from tfdist.step.mode import Mode, Reason
-
-HEURISTICS = (
-    "has_local_constant mentions mentions_replicas "
-    "seems_written_for_replicas user_frame uses_number uses_replica_count"
-).split()
 
 
 def build(function=None, optimizer="adam", **options):
@@ -65,48 +54,17 @@ def test_the_mode_and_its_reason_are_explained():
     assert gather.startswith("  gathers float32[batch, 2], 8 bytes per sample, for Cumsum")
 
     model = train(build(divided_by_replicas))
-    assert "per replica, because it computes with num_replicas_in_sync" in explain(model)
-
-
-@pytest.mark.essential
-@on_ranks(Layout(2, 1, "mpi"))
-def test_a_stated_mode_consults_no_heuristic():
-    expected = plain_reference(
-        "stated mode", lambda: train(build(divided_by_replicas, "sgd")).get_weights()
-    )
-    strategy = tfdist.distribute(partition_steps="always")
-    with contextlib.ExitStack() as stack:
-        spies = [stack.enter_context(mock.patch.object(per_replica, name)) for name in HEURISTICS]
-        model = train(build(divided_by_replicas, "sgd"))
-    assert [spy for spy in spies if spy.called] == []
-    assert "partitioned, because it follows partition_steps" in strategy.explain_step(model)
-    np.testing.assert_allclose(model.get_weights()[0], expected[0], atol=1e-6)
+    assert "partitioned, because it describes the global batch" in explain(model)
 
 
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
-def test_a_stated_mode_refuses_what_would_run_per_replica():
+def test_a_stated_mode_refuses_what_has_no_global_batch():
     tfdist.distribute(partition_steps="always")
     with refused(UnsupportedStepError, step="Sequential.train_step"):
         train(build(reading_rank))
     with refused(IncompatibleFeaturesError, kfac=True):
         train(build(optimizer=tfdist.optimizers.KFAC()))
-
-
-@pytest.mark.parametrize("name", ["flag", "is_chief", "local_rank", "topology", "all_gather"])
-def test_the_names_of_variables_are_no_sign_of_replicas(name):
-    scope = {"keras": keras, "__name__": "script", name: 0.5}
-    exec(f"class Net(keras.Model):\n def train_step(self, x): return {name} + self.{name}", scope)
-    call = Call("fit", scope["Net"](), {})
-    assert not per_replica.seems_written_for_replicas(call, 2)
-    assert not per_replica.mentions_replicas(call)
-    assert not per_replica.mentions(call, "all_gather")
-
-
-def test_a_function_for_replicas_is_recognized_under_any_name():
-    scope = {"keras": keras, "__name__": "script", "scale": tf.nn.scale_regularization_loss}
-    exec("class Net(keras.Model):\n def train_step(self, x): return scale(x)", scope)
-    assert per_replica.seems_written_for_replicas(Call("fit", scope["Net"](), {}), 2)
 
 
 def test_distribute_has_the_arguments_of_the_strategy():
@@ -156,11 +114,11 @@ def test_the_modes_of_ten_scripts():
         (normalized, {}, Mode.DIRECT, Reason.BUILT_IN),
         (normalized, {"sync_batch_norm": True}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
         (sorting, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
-        (dividing, {}, Mode.PER_REPLICA, Reason.REPLICA_COUNT),
+        (dividing, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
         (dividing, {"partition_steps": "always"}, Mode.PARTITIONED, Reason.STATED),
         (eager, {}, Mode.WHOLE_BATCH, Reason.EAGER),
-        (eager_and_printing, {}, Mode.PER_REPLICA, Reason.MAY_USE_REPLICAS),
-        (lambda: train(build(abs, tfdist.optimizers.KFAC())), {}, Mode.PER_REPLICA, Reason.KFAC),
+        (eager_and_printing, {}, Mode.WHOLE_BATCH, Reason.EAGER),
+        (lambda: train(build(abs, tfdist.optimizers.KFAC())), {}, Mode.DIRECT, Reason.KFAC),
         (lambda: eager(None), {"partition_steps": False}, Mode.DIRECT, Reason.BUILT_IN),
         (lambda: train(build(abs), batch_size=1), {}, Mode.WHOLE_BATCH, Reason.ONE_SAMPLE),
     ]:

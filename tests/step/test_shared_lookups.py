@@ -8,10 +8,9 @@ import tensorflow as tf
 import tfdist
 from tests.step.plain_keras import assert_matches_plain_keras
 from tests.support.harness import Layout, on_ranks
-from tests.support.per_replica.per_replica import without_partitioning
 from tests.support.step import lookup_programs
-from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import UnsupportedStepError
 
 
 @pytest.mark.slow
@@ -45,16 +44,19 @@ def test_a_table_whose_optimizer_state_is_split_by_rows():
     assert_matches_plain_keras(lookup_programs.run, "one_table", shard_optimizer=True)
 
 
+@pytest.mark.slow
 @on_ranks(Layout(1, 2))
-def test_lookups_that_cannot_be_seen_are_warned_of():
-    tfdist.distribute()
-    lookup_programs.USES["nested"] = tf.function(lookup_programs.USES["both"])
-    with logged() as warnings, without_partitioning():
-        lookup_programs.nested()
-    assert any("several times within a nested tf.function" in line for line in warnings), warnings
+def test_every_kind_of_lookup_on_shards():
+    assert_matches_plain_keras(
+        lookup_programs.run, "adam", "dynamic_length", "nested", partition_steps=False
+    )
 
-    tf.config.run_functions_eagerly(True)
-    tf.data.experimental.enable_debug_mode()
-    with logged() as warnings:
-        lookup_programs.custom_loop()
-    assert sum("This step runs eagerly" in line for line in warnings) == 1
+
+@on_ranks(Layout(1, 2))
+def test_lookups_that_cannot_be_seen_on_shards_are_refused():
+    tfdist.distribute(partition_steps=False)
+    lookup_programs.USES["nested"] = tf.function(lookup_programs.USES["both"])
+    with pytest.raises(UnsupportedStepError, match="several times within a nested"):
+        lookup_programs.nested()
+    with pytest.raises(UnsupportedStepError, match="run_eagerly"):
+        lookup_programs.eager()

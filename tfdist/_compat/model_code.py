@@ -96,9 +96,20 @@ def has_custom_optimizer(model: keras.Model) -> bool:
     return any(map(reads_gradients, nested(getattr(model, "optimizer", None))))
 
 
+def overrides_apply(model: keras.Model) -> bool:
+    """Returns whether the user has replaced a method that takes an optimizer's gradients."""
+    optimizers = nested(getattr(model, "optimizer", None))
+    return any({"apply", "apply_gradients"} & overridden_methods(one) for one in optimizers)
+
+
 def has_custom_step(model: keras.Model) -> bool:
     """Returns whether a model overrides `train_step`, `test_step` or `compute_loss`."""
-    return any(_STEP_METHODS & vars(owner).keys() for owner in (model, *user_classes(model)))
+    return bool(replaced_step_methods(model))
+
+
+def replaced_step_methods(model: keras.Model) -> set[str]:
+    """Returns which of those methods a model overrides."""
+    return _STEP_METHODS & {name for owner in (model, *user_classes(model)) for name in vars(owner)}
 
 
 def may_merge_slices(model: keras.Model) -> bool:

@@ -100,6 +100,12 @@ def depends_on_samples(value: object) -> bool:
     return has_input or any("GetNext" in op.type or "gradient_tape/" in op.name for op in ops)
 
 
+def captured_by(tensor: tf.Tensor) -> tf.Tensor | None:
+    """Returns the outer tensor that a function's placeholder stands for, if any."""
+    captures = getattr(tensor.graph, "captures", ()) if tf.is_symbolic_tensor(tensor) else ()
+    return next((outer for outer, inner in captures if inner is tensor), None)
+
+
 def sources_of(op: tf.Operation) -> list[tf.Operation]:
     """Returns the operations that an operation waits for."""
     return [*(tensor.op for tensor in op.inputs), *op.control_inputs]

@@ -17,7 +17,6 @@ from tensorflow.python.distribute import (
 from tensorflow.python.distribute.values import PerReplica
 from tensorflow.python.eager import def_function
 
-from tfdist import per_replica
 from tfdist._compat.calls import current_call, is_trained_on
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import first_copy, read_copy
@@ -43,6 +42,7 @@ from tfdist.integration.outside.primary import (
 from tfdist.integration.outside.saved_models import patch_loaded_functions
 from tfdist.integration.replica_context import patch_replica_context
 from tfdist.integration.variables import are_weights, OnReadVariable, OUR_CLASSES
+from tfdist.state.metric_handles import declare_metric_state
 from tfdist.state.offload import storage_of
 from tfdist.state.placement import is_sharded
 from tfdist.step.batch_shard import BatchShard
@@ -51,8 +51,9 @@ from tfdist.step.conditions import patch_cond
 from tfdist.step.execution import Keywords
 from tfdist.step.global_batch.initializers import evaluate_initializer
 from tfdist.step.global_batch.mesh import register_copies
+from tfdist.step.global_batch.replica_api import is_only_replica
+from tfdist.step.global_batch.replica_count import is_read_by_user
 from tfdist.step.global_batch.tracing import is_tracing_globally, without_garbage_collection
-from tfdist.step.replicas import corrector
 from tfdist.step.runner import StepRunner
 from tfdist.step.update_order import after_previous_update
 from tfdist.xla.compiler import Jit, run_compiled
@@ -117,23 +118,12 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         replicas = self._world.num_replicas
         if self.group.is_joining:
             replicas = self.size_for_script * self._world.num_local
-        is_in_step = step is not None and tf.distribute.get_replica_context() is not None
-        if self.runner.options.partition_steps == "always":
-            if is_tracing_globally():
-                return 1  # as in the one process that the step describes
-        elif is_tracing_globally():
-            frame = per_replica.user_frame()
-            if frame is None or frame.f_code.co_name == "scale_regularization_loss":
-                return 1
-            return self.runner.replica_count_reads.read(replicas, frame, step and step.model)
-        elif replicas > 1 and (not is_in_step or corrector() is not None):
-            frame = per_replica.user_frame()
-            if frame is not None:
-                model = step.model if step else None
-                return self.runner.replica_count_reads.read(replicas, frame, model)
-
-        if step is None or not is_in_step:
-            return replicas
+        reads = self.runner.partitioning.count_reads
+        if is_only_replica():
+            reads.is_read_in_step |= is_read_by_user()
+            return 1
+        if step is None or tf.distribute.get_replica_context() is None:
+            return reads.read(replicas) if replicas > 1 and is_read_by_user() else replicas
         if step.averages:
             # This step averages over replicas, so a loss must not be divided: use a share of 1.
             return BatchShard.of_share(self._world.num_replicas, tf.ones([]))
@@ -232,7 +222,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if isinstance(fn, def_function.Function):
             outputs, self.means = self._traced_step(fn)(*args, **(kwargs or {}))
             return outputs
-        if not self.runner.runs_directly(current_call()):
+        if self.runner.may_partition(current_call()):
             patch_overrides()
         outputs, self.means = self.runner.run(fn, args, kwargs, replicas, jit)
         return outputs
@@ -312,7 +302,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         if not self._world.has_peers:
             if reduce_op == tf.distribute.ReduceOp.SUM and isinstance(value, PerReplica):
                 copies = list(value.values)
-                if all(map(tf.is_tensor, copies)) and self.runner.context.may_count_dummies(copies):
+                if all(map(tf.is_tensor, copies)) and self.runner.context.may_have_dummies:
                     value = PerReplica(self.runner.context.mask_dummies(copies))
             return super()._reduce_to(reduce_op, value, destinations, options)
         if isinstance(value, int | float):
@@ -427,7 +417,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _initialize_summed_variable(self, variable: OnReadVariable, *, is_loaded: bool) -> None:
         """Declares a variable as metric state, and makes its copies sum to its initial value."""
         for copy in variable.values:
-            per_replica.declare_metric_state(copy.handle)
+            declare_metric_state(copy.handle)
         with tf.init_scope(), tf.device("CPU:0"):
             if is_loaded:  # A SavedModel restores the value later.
                 start = tf.zeros(variable.shape, variable.dtype)

@@ -24,7 +24,7 @@ from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import as_one_process, in_replica, step_context
 
 _OWN_STREAMS = (
-    "global_randomness has no effect on a step that runs per replica, as in strategy.run: each "
+    "global_randomness has no effect on a step that runs on shards, as in strategy.run: each "
     "replica draws its own random numbers. Write the step for one process."
 )
 

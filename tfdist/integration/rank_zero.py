@@ -13,8 +13,7 @@ from tfdist._compat.keras_version import keras
 from tfdist.cluster.launch import is_child_of_rank, read_launch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import ArgumentTypeError
-from tfdist.step.global_batch.tracing import record_replica_use
-from tfdist.step.mode import Reason
+from tfdist.step.global_batch.replica_api import refuse_in_global_trace
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -77,7 +76,7 @@ def rank_zero_only(function: Callable[_Arguments, _Result]) -> Callable[_Argumen
 
     @functools.wraps(function)
     def run_on_rank_zero(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result | None:
-        record_replica_use(Reason.READS_RANK)
+        refuse_in_global_trace("its rank")
         if not is_rank_zero():
             return None
         return function(*args, **kwargs)

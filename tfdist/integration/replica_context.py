@@ -1,20 +1,23 @@
 """The replica context: collectives that are called inside a replica."""
 
-import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, mirrored_run
 from tensorflow.python.eager import record
 
-from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.tensors import check_numbers, Gradient
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.conditions import agree_on_branches
-from tfdist.step.replicas import corrector, in_replica, step_context
+from tfdist.step.global_batch.replica_api import (
+    is_called_by_user,
+    is_only_replica,
+    refuse_merge_call,
+)
+from tfdist.step.replicas import in_replica, step_context
 
 
 class ReplicaContext(mirrored_run._MirroredReplicaContext):
@@ -24,7 +27,25 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
     update seems to wait for every gradient. Grappler then drops the edges from a weight's reads to
     its update as redundant, and later removes that op: reads and updates race (TensorFlow 2.21 and
     2.22; tests/integration/test_order_of_updates.py). Here each result has its own op.
+
+    An eager step that has the whole batch gets the answers of one process.
     """
+
+    @property
+    def replica_id_in_sync_group(self) -> tf.Tensor:
+        if is_only_replica() and is_called_by_user():
+            return tf.constant(0)
+        return super().replica_id_in_sync_group
+
+    def merge_call(
+        self,
+        merge_fn: Callable[..., object],
+        args: Sequence[object] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
+        if is_only_replica() and is_called_by_user():
+            refuse_merge_call()
+        return super().merge_call(merge_fn, args, kwargs)
 
     def _merge_call(
         self, fn: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
@@ -42,33 +63,22 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
                 graph=getattr(tf.compat.v1.get_default_graph(), "name", None),
                 devices_per_process=world.num_local,
             )
-        with per_replica.paused():
-            result = tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
-            return distribute_utils.select_replica(0, result)
+        result = tf.distribute.ReplicaContext._merge_call(self, fn, args, kwargs)
+        return distribute_utils.select_replica(0, result)
 
     @tf.autograph.experimental.do_not_convert
     def all_gather(self, value: object, axis: int, options: object = None) -> object:
-        gather = functools.partial(super().all_gather, axis=axis, options=options)
-        without_dummy = functools.partial(_without_dummy, axis=axis)
-        current = corrector()
-        if current is None:
-            return gather(tf.nest.map_structure(without_dummy, value))
-        return per_replica.corrected_all_gather(current, gather, value, without_dummy)
+        if is_only_replica():
+            return tf.nest.map_structure(tf.convert_to_tensor, value)
+        value = tf.nest.map_structure(lambda tensor: _without_dummy(tensor, axis), value)
+        return super().all_gather(value, axis, options)
 
     @tf.autograph.experimental.do_not_convert
     def all_reduce(
         self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object = None
     ) -> object:
-        current = corrector()
-        if current is None:
-            return self._all_reduce(reduce_op, value, options)
-        is_mean = str(getattr(reduce_op, "value", reduce_op)).upper() == "MEAN"
-        reduce = functools.partial(self._all_reduce, reduce_op, options=options)
-        return per_replica.corrected_all_reduce(current, reduce, value, is_mean=is_mean)
-
-    def _all_reduce(
-        self, reduce_op: tf.distribute.ReduceOp | str, value: object, options: object
-    ) -> object:
+        if is_only_replica():
+            return value
         values = tf.nest.flatten(value)
         if self.num_replicas_in_sync > 1:
             for part in values:
@@ -109,13 +119,6 @@ def _without_dummy(tensor: tf.Tensor, axis: int) -> tf.Tensor:
     """Drops a dummy sample from a replica's input to an all-gather along `axis`."""
     shard = step_context().shard if in_replica() else None
     if shard is None or not shard.may_have_dummy or not isinstance(tensor, tf.Tensor):
-        return tensor
-    current = corrector()
-    if (
-        current is not None
-        and not current.replica.has_static_sizes
-        and not current.has_batch_axis(tensor)
-    ):
         return tensor
     if axis == 0:
         return shard.drop_dummy(tensor)

@@ -27,7 +27,7 @@ from tfdist.integration.saving import coordinate_checkpoint_saving
 from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
 from tfdist.state.seeds import set_input_seed
 from tfdist.state.torch_generator import set_torch_state, torch_state
-from tfdist.step.replicas import corrector, in_replica, step_context
+from tfdist.step.replicas import in_replica, step_context
 
 
 def prepare_tensorflow(processes: int) -> None:
@@ -147,24 +147,12 @@ def patch_onednn_ops(patch: Patch) -> None:
 
 
 def _may_be_empty(tensor: tf.Tensor) -> bool:
-    """Returns whether a batch may be empty, and so needs padding.
-
-    Padding keeps oneDNN from fusing operations, so it is left out where only the analysis has
-    hidden the batch size.
-    """
+    """Returns whether a batch may be empty, and so needs padding, which prevents fusion."""
     context = step_context()
-    current = corrector()
     is_filled = context.shard is not None and context.shard.is_filled
     if is_filled and context.step is not None and not has_user_code(context.step.model):
         return False
-    if (
-        tensor.shape[0] is not None
-        or current is None
-        or context.step is None
-        or not context.step.are_nonempty[context.replica]
-    ):
-        return not tensor.shape[0]
-    return not current.has_all_samples(tf.convert_to_tensor(tensor))
+    return not tensor.shape[0]
 
 
 def _with_padding(

@@ -11,7 +11,6 @@ from tfdist.graph.traversal import depends_on_samples, upstream_ops
 from tfdist.integration.outside.primary import is_outside_step, mirror, uses_primary_only
 from tfdist.state.placement import Owned, Placement, REPLICATED
 from tfdist.step.global_batch.tracing import is_tracing_globally
-from tfdist.step.replicas import corrector
 from tfdist.step.step import Step
 from tfdist.xla.scopes import is_compiled_for_gpus
 
@@ -244,14 +243,6 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
             or VariableInfo(self).slot_of is not None
         ):
             return super()._update_replica(update_fn, value, **kwargs)
-        current = corrector()
-        is_local = None
-        if (
-            current is not None
-            and current.replica.can_scale()
-            and isinstance(value, tf.Tensor | tf.IndexedSlices)
-        ):
-            value, is_local = current.for_variable(self._get_on_device_or_primary(), value)
         if not self.dtype.is_floating:
             return super()._update_replica(update_fn, value, **kwargs)
         # In local steps a teacher follows its own student, though its weights look as if an
@@ -259,16 +250,14 @@ class MirroredVariable(_Replicated, values.MirroredVariable):
         # A scalar that a step stores in a `tf.Variable` is trainable by default.
         in_local_step = self._distribute_strategy.extended.group.in_local_step
         may_differ = in_local_step or not self.trainable or self.shape.rank == 0
-        if may_differ or (
-            is_local is None and not self._distribute_strategy.pipelined and _is_random(value)
-        ):
+        if may_differ or (not self._distribute_strategy.pipelined and _is_random(value)):
             step.written.setdefault(id(self), self)
             # No other rank's samples make up for an empty shard.
             if in_local_step and not self.trainable:
                 return _update_unless_empty(
                     step, self._get_on_device_or_primary(), update_fn, value, **kwargs
                 )
-        elif is_local or (is_local is None and step.averages and depends_on_samples(value)):
+        elif step.averages and depends_on_samples(value):
             step.assigned_weights.setdefault(id(self), self)
         return super()._update_replica(update_fn, value, **kwargs)
 

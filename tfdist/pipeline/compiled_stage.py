@@ -15,7 +15,7 @@ from tfdist.graph.op_types import (
 )
 from tfdist.pipeline.cut import Cut
 from tfdist.pipeline.empty_microbatches import with_dummy_sample
-from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, MEAN, SAMPLES, SUM
+from tfdist.spmd.loss_reductions import classify_tensors, CONSTANT, MEAN, SAMPLES, SUM
 from tfdist.state.placement import is_sharded
 from tfdist.step.factor_sums import Factors, LayerCalls
 

@@ -15,7 +15,7 @@ from tfdist.errors import UnsupportedError
 from tfdist.pipeline.layers.graph import Edge, Graph, graph_of, ids_of, LayerCall
 from tfdist.pipeline.layers.group import LayerGroup, state_of
 from tfdist.pipeline.layers.tracing import spec_of, trace
-from tfdist.pipeline.loss_reductions import classify_tensors, CONSTANT, SAMPLES, TensorKind
+from tfdist.spmd.loss_reductions import classify_tensors, CONSTANT, SAMPLES, TensorKind
 
 
 class Part(NamedTuple):

@@ -11,7 +11,7 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step, has_user_code
 from tfdist._compat.models.losses import as_added
 from tfdist.pipeline.layers.tracing import spec_of
-from tfdist.pipeline.loss_reductions import classify_tensors, SAMPLES, SUM
+from tfdist.spmd.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context
 
 _log = logging.getLogger(__name__)

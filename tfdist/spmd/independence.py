@@ -74,8 +74,10 @@ def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
 
 
 def batch_dependencies(graph: tf.Graph) -> list[tf.Operation]:
-    """Returns the operations through which a function's results may depend on the whole batch."""
-    return _Analysis(graph).causes
+    """Returns the operations by which results or variables may depend on the whole batch."""
+    analysis = _Analysis(graph)
+    writes = [op for op in analysis.effects if op.inputs and op.inputs[0].dtype == tf.resource]
+    return [*analysis.causes, *writes]
 
 
 def returns_sums(graph: tf.Graph) -> bool:
@@ -152,6 +154,7 @@ class _Analysis:
 
     Attributes:
         causes: Those of the operations on which a result depends.
+        effects: The operations with a side effect that deviate, or depend on one that does.
     """
 
     def __init__(
@@ -169,7 +172,7 @@ class _Analysis:
 
         self._producers: dict[Value, Node] = {}
         self._causes: dict[Value, list[tf.Operation]] = {}
-        self._batch_checks: list[tf.Operation] = []
+        self.effects: list[tf.Operation] = []
         self._visit(self.plan.block)
         self.causes: list[tf.Operation] = []
         for value in self.plan.block.outputs:
@@ -178,8 +181,8 @@ class _Analysis:
     def why_not_independent(self) -> str:
         if self.plan.fallback_reason:
             return f"may depend on whole batches ({self.plan.fallback_reason})"
-        if self._batch_checks:
-            return f"checks whole batches ({self._batch_checks[0].name})"
+        if self.effects:
+            return f"checks whole batches ({self.effects[0].name})"
         if self.causes:
             return f"may depend on whole batches ({self.causes[0].type})"
         for graph in self.plan.graphs:
@@ -208,7 +211,7 @@ class _Analysis:
                 continue
             causes = list(dict.fromkeys(self._causes_of(node)))
             if causes and node.has_effect:
-                self._batch_checks.append(node.op)
+                self.effects.append(node.op)
             for value in node.outputs:
                 self._producers[value] = node
                 self._causes[value] = causes

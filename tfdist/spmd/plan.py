@@ -102,12 +102,6 @@ class Plan:
     fallback_reason: str
 
     @property
-    def is_per_sample(self) -> bool:
-        """Whether no operation needs other replicas' samples or their positions."""
-        kinds = {node.kind for node in walk(self.block)}
-        return not self.gathers and not kinds & {Kind.SELECT, Kind.LOCAL_LOOKUP}
-
-    @property
     def sharded_fraction(self) -> float:
         """The part of the products, convolutions and lookups on samples that runs on shards."""
         if self.fallback_reason:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist.comm.tensors import Gradient, scale
 from tfdist.data.batches import first_rows, is_batched
 from tfdist.xla.scopes import is_compiled, outside_xla
@@ -51,7 +50,6 @@ class BatchShard(int):
         )
         if gpu is not None:
             shard.share = _passed_to(gpu, shard.share)
-        per_replica.label_share(shard.share)
         if is_nonempty:
             shard.has_samples = True
         return shard
@@ -68,7 +66,6 @@ class BatchShard(int):
         self.is_filled = is_certain
         with outside_xla(), tf.device("CPU:0"):
             self._max_rows = tf.where(is_empty, 0, tf.int32.max)
-        per_replica.label_replicated(self._max_rows)
 
     @property
     def may_have_dummy(self) -> bool:
@@ -95,9 +92,7 @@ class BatchShard(int):
         dtype = tf.as_dtype(dtype or tf.float32)  # a division does not pass the dtype that it needs
         if not dtype.is_floating:
             return tf.constant(int(self), dtype)
-        tensor = tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
-        per_replica.label_reciprocal(tensor, self.share)
-        return tensor
+        return tf.cast(tf.math.reciprocal_no_nan(self.share), dtype)
 
 
 def _passed_to(gpu: str, share: tf.Tensor) -> tf.Tensor:

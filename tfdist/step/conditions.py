@@ -13,9 +13,8 @@ from collections.abc import Callable
 import tensorflow as tf
 from tensorflow.python.ops import cond_v2
 
-from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
-from tfdist.step.replicas import corrector, in_replica, step_context
+from tfdist.step.replicas import in_replica, step_context
 from tfdist.xla.scopes import outside_xla
 
 
@@ -37,7 +36,6 @@ class _Condition:
     """
 
     predicate: tf.Tensor
-    corrector: per_replica.Corrector | None
     is_agreed: bool = False
 
 
@@ -57,7 +55,7 @@ def patch_cond(patch: Patch) -> None:
             or step_context().group.active_world.num_local > 1
         ):
             return original(pred, *args, **kwargs)
-        _thread.conditions.append(_Condition(tf.identity(pred), corrector()))
+        _thread.conditions.append(_Condition(tf.identity(pred)))
         try:
             return original(_thread.conditions[-1].predicate, *args, **kwargs)
         finally:
@@ -86,17 +84,14 @@ def agree_on_branches(step_graph: tf.Graph) -> bool:
             try:
                 with condition.predicate.graph.as_default():
                     identity = condition.predicate.op
-                    identity._update_input(0, _agreed(identity.inputs[0], condition.corrector))
-                per_replica.label_replicated(condition.predicate)
+                    identity._update_input(0, _agreed(identity.inputs[0]))
             finally:
                 _thread.conditions = conditions
     return True
 
 
-def _agreed(predicate: tf.Tensor, current: per_replica.Corrector | None) -> tf.Tensor:
-    """Returns the predicate as one process computes it, and asserts that all ranks agree."""
-    if current is not None:
-        predicate = current.global_predicate(predicate)
+def _agreed(predicate: tf.Tensor) -> tf.Tensor:
+    """Returns the predicate, after asserting that it is equal on all ranks."""
 
     def count(strategy: tf.distribute.Strategy, votes: tf.Tensor) -> tf.Tensor:
         return strategy.extended.runner.all_reduce([[votes]])[0]

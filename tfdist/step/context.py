@@ -7,14 +7,13 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils, values_util
 
-from tfdist import per_replica
 from tfdist._compat.calls import current_call
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient, scale
-from tfdist.graph.traversal import depends_on_samples
 from tfdist.step.batch_shard import BatchShard, zero_if_empty
 from tfdist.step.notices import Notices
+from tfdist.step.refusals import unproven_on_shards
 from tfdist.step.step import Step
 
 _SEED_STRIDE = 1_000_003  # users' seeds often differ by 1
@@ -94,12 +93,11 @@ class StepContext:
             return copies
         return _on_own_devices(lambda copy, shard: shard.mask_dummy(copy), copies, self.step.shards)
 
-    def may_count_dummies(self, copies: Copies) -> bool:
-        """Returns whether values may depend on a dummy sample, unlike constants or counters."""
-        step = self.step
-        if step is None or not any(shard.may_have_dummy for shard in step.shards or ()):
-            return False
-        return step.has_static_sizes or not step.is_per_replica or depends_on_samples(copies)
+    @property
+    def may_have_dummies(self) -> bool:
+        """Whether a local replica may compute on a dummy sample."""
+        shards = None if self.step is None else self.step.shards
+        return any(shard.may_have_dummy for shard in shards or ())
 
     def can_communicate(self) -> bool:
         """Returns whether a replica may run a collective in the graph that is being traced."""
@@ -109,29 +107,20 @@ class StepContext:
         allowed_graphs = ("CondBranchFuncGraph",) if self._num_local == 1 else ()
         return self.step.reaches(allowed_graphs)
 
-    def warn(self, reason: str) -> None:
-        """Warns once for each model that its step may differ from that of one process."""
-        if self.step is not None and self.group.global_world.rank == 0:
-            self._notices.warn(self.step.model, reason)
+    def refuse_unless_for_replicas(self, reason: str) -> None:
+        """Refuses what differs from one process on a shard, unless the user has chosen that.
 
-    def suppress_warning(self, model: object, reason: str) -> None:
-        """Keeps `warn` from repeating what another warning says."""
-        self._notices.suppress(model, reason)
+        Raises:
+            UnsupportedStepError: If the step is expected to give the result of one process.
+        """
+        step = self.step
+        if step is not None and not step.is_for_replicas:
+            raise unproven_on_shards(step.name, reason)
 
     def warn_once(self, message: str) -> None:
         """Logs a warning about the step, once for each model."""
         if self.step is not None and self.group.global_world.rank == 0:
             self._notices.warn_once(self.step.model, message)
-
-    def warn_of_slices(self, reason: str) -> None:
-        """Warns about the slices of a sparse gradient, unless the update is linear in them."""
-        if self.step is not None and not self.step.merges_slices:
-            self.warn(reason)
-
-    def log_loss(self, decision: str) -> None:
-        """Logs once for each model how the loss of its custom step was understood."""
-        if self.step is not None and self.step.averages and self.group.global_world.rank == 0:
-            self._notices.log_loss(self.step.model, decision)
 
     def log_fallback(self, reason: str) -> None:
         """Logs once for each model that its step runs without XLA, and ends its precompilation."""
@@ -150,9 +139,7 @@ class StepContext:
         """Returns each local replica's share of the samples."""
         if self.step is not None and self.step.shards:
             return [shard.share for shard in self.step.shards]
-        share = tf.constant(1 / self.group.world.num_replicas)
-        per_replica.label_share(share)
-        return [share] * self._num_local
+        return [tf.constant(1 / self.group.world.num_replicas)] * self._num_local
 
     def gradient_weights(self) -> list[tf.Tensor] | list[float]:
         """Returns what each local replica's gradient is multiplied by before the sum."""
@@ -184,7 +171,7 @@ class StepContext:
             return copies
         if step.averages and is_gradient:
             return _on_own_devices(scale, copies, self.shares())
-        if copies[0].dtype.is_integer and self.may_count_dummies(copies):
+        if copies[0].dtype.is_integer and self.may_have_dummies:
             return self.mask_dummies(copies)
         if step.shards is not None:
             return _on_own_devices(

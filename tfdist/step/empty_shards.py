@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist import per_replica
 from tfdist._compat.calls import current_call
 from tfdist._compat.model_code import has_user_code
 from tfdist.comm.process_group import ProcessGroup
@@ -28,7 +27,7 @@ from tfdist.step.step import Batch, Step
 from tfdist.xla.scopes import outside_xla
 
 
-def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup, *, is_analyzed: bool) -> bool:
+def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup) -> bool:
     """Returns whether static shapes allow that this rank sends or needs a dummy sample."""
     if not step.is_keras_step:  # a custom training loop combines the replicas' results itself
         return False
@@ -48,12 +47,7 @@ def may_need_dummies(step: Step, batch: Batch, group: ProcessGroup, *, is_analyz
     # A full local step keeps a sample for later ones, in which no other rank can send any.
     if is_full and not group.in_local_step:
         return False
-    # Only the analysis of a graph knows whether a gathered value has the dummy in it.
-    if (not is_analyzed or tf.executing_eagerly()) and per_replica.mentions(call, "all_gather"):
-        return False
-    # A step that finds its samples in the global batch by the replica's id would look for the dummy
-    # beyond the end.
-    return can_copy(shards[0]) and not per_replica.mentions(call, "replica_id_in_sync_group")
+    return can_copy(shards[0])
 
 
 def fill_empty_shards(

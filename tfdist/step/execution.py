@@ -4,34 +4,36 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeAlias
+from typing import NoReturn, Protocol, TypeAlias
 
 import tensorflow as tf
 
-from tfdist import per_replica
+from tfdist._compat.calls import current_call
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.data.batches import is_nonempty, static_count
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.tracker import InputTracker
-from tfdist.errors import TfdistError
-from tfdist.step.analyzed_replica import StepReplica
 from tfdist.step.barrier_order import after_barrier
 from tfdist.step.batch_division import count_shards, of_replicas
 from tfdist.step.components import SyncPolicy
 from tfdist.step.context import StepContext
 from tfdist.step.empty_shards import fill_empty_shards, may_need_dummies, without_dummy_outputs
 from tfdist.step.global_batch.attempts import Tracer
+from tfdist.step.global_batch.batch_sizes import nominal_size
 from tfdist.step.global_batch.initializers import reporting_lost_initializers
 from tfdist.step.global_batch.partitioning import Partitioning
 from tfdist.step.global_batch.tracing import without_garbage_collection
-from tfdist.step.global_batch.whole_batch import gather_batch, snapshot_state
-from tfdist.step.mode import Decision, Facts, Mode
+from tfdist.step.global_batch.whole_batch import as_only_replica, gather_batch
+from tfdist.step.lookups import mark_samples
+from tfdist.step.mode import Caller, Decision, Facts, Mode, WITHOUT_GLOBAL_BATCH
 from tfdist.step.outputs import (
     mean_outputs,
     publish_variables,
     StepResults,
 )
+from tfdist.step.refusals import written_for_replicas
+from tfdist.step.shard_check import ShardCheck
 from tfdist.step.step import Batch, Step
 
 Keywords: TypeAlias = dict[str, object] | None
@@ -48,7 +50,7 @@ class Runner(Protocol):
     sync: SyncPolicy
     dummies: DummySamples
     partitioning: Partitioning
-    replica_count_reads: per_replica.ReplicaCountReads
+    shard_check: ShardCheck
     has_global_outputs: bool
 
     def all_reduce(self, values: list[Copies]) -> list[Gradient]: ...
@@ -61,7 +63,7 @@ class StepExecution:
         runner: The strategy's runner.
         step: The state of the step.
         facts: What was known of it before any trace.
-        decision: The decision on these facts, and on earlier evidence.
+        decision: The decision on these facts.
         fn: The step of one replica.
         arguments: The replicas' shards, and the keyword arguments.
         replicas: Calls a function on each of this rank's replicas.
@@ -88,10 +90,7 @@ class StepExecution:
         self._replicas = replicas
         local = of_replicas(arguments, runner.group)
         step.are_nonempty = [is_nonempty(values) for values in local]
-        self._tracer = Tracer(
-            step, fn, local, sizes, runner.context, runner.replica_count_reads, runner.all_reduce
-        )
-        self._needs_dummies = False
+        self._tracer = Tracer(step, fn, local, sizes, runner.context, runner.all_reduce)
 
     def run(self) -> StepResults:
         """Traces the step, or runs it eagerly. This is a collective: every rank must call it."""
@@ -102,29 +101,26 @@ class StepExecution:
                 return self._run_partitioned()
             case Mode.WHOLE_BATCH:
                 return self._run_on_whole_batch()
-            case Mode.PER_REPLICA:
-                partitioning = self._runner.partitioning
-                with reporting_lost_initializers(self._step.name):
-                    partitioning.check_shards(self._tracer, self._facts, self._decision)
-                return self._run_per_replica()
 
     def _run_directly(self) -> StepResults:
-        self._needs_dummies = may_need_dummies(
-            self._step, self._shards, self._runner.group, is_analyzed=False
-        )
-        return self._run_phases(self._fn, self._shards)
+        runner = self._runner
+        if self._decision.reason not in WITHOUT_GLOBAL_BATCH:
+            return self._run_phases(self._fn)
+        arguments = self._tracer.arguments[0]
+        with runner.shard_check.checking(self._step, self._facts, self._decision, arguments):
+            return self._run_phases(self._fn)
 
     @without_garbage_collection()
     def _run_partitioned(self) -> StepResults:
-        """Divides the step's graph, unless its trace shows that it is written for replicas."""
         runner = self._runner
         step = self._step
         with reporting_lost_initializers(step.name) as kept:
-            planned = runner.partitioning.plan(self._tracer, self._facts)
+            attempt = runner.partitioning.plan(self._tracer, self._facts)
+            planned = attempt.step
             if planned is not None:
                 kept.append(planned.trace.graph)
         if planned is None:
-            return self._run_per_replica()
+            self._raise_for_failed_trace(attempt.error)
 
         if step.comparison is not None:
             step.comparison.record(planned.trace.graph.get_operations())
@@ -140,59 +136,57 @@ class StepExecution:
         with after_barrier(arguments, runner.group):
             return planned.run()
 
+    def _raise_for_failed_trace(self, error: Exception | None) -> NoReturn:
+        """Raises the step's own error, unless it fails only on the global batch."""
+        if error is not None and self._facts.caller is Caller.DATA_PARALLEL:
+            raise error
+        with self._step.override(is_for_replicas=True):
+            self._run_phases(self._fn)  # only traced, in a graph that the error discards
+        raise self._failure(error) from error
+
+    def _failure(self, error: Exception | None) -> Exception:
+        summary = (str(error).strip().splitlines() or [""])[0][:120]
+        return written_for_replicas(
+            self._step.name,
+            f"fails on it ({type(error).__name__}: {summary})",
+            "Use tf.shape(x)[0] in place of a constant for the per-replica batch size",
+        )
+
     def _run_on_whole_batch(self) -> StepResults:
-        """Runs an eager step on all samples, unless it turns out to be written for replicas."""
         partitioning = self._runner.partitioning
         step = self._step
-        if partitioning.decide_eagerly(step, self._facts).mode is Mode.PER_REPLICA:
-            return self._run_per_replica()
-
-        is_stated = self._facts.options.partition_steps == "always"
-        is_final = is_stated or partitioning.earlier_evidence(step) is not None
-        restore = None if is_final else snapshot_state(step.model)
+        is_first = partitioning.is_first(step)
+        constants = None
+        if is_first:
+            size = nominal_size(current_call())
+            constants = partitioning.local_constants(step, self._facts, size)
+            step.on_success.append(functools.partial(partitioning.reporter.eager, step.name))
         try:
             with step.override(is_whole_batch=True):
-                return self._run_phases(self._fn, self._shards)
-        except Exception as error:
-            # A constant for the per-replica batch size fails in the first forward pass.
-            if restore is None or step.reduced or isinstance(error, TfdistError):
-                raise
-            restore()
-        step.restart()
-        partitioning.fall_back(step, self._facts)
-        return self._run_per_replica()
+                return self._run_phases(as_only_replica(self._fn, constants))
+        except tf.errors.InvalidArgumentError as error:
+            if is_first and not step.reduced and partitioning.has_read_count(step):
+                raise self._failure(error) from error
+            raise
 
-    def _run_per_replica(self) -> StepResults:
-        runner = self._runner
-        step = self._step
-        self._needs_dummies = may_need_dummies(step, self._shards, runner.group, is_analyzed=True)
-        replica = StepReplica(
-            runner.context, step, runner.inputs, runner.replica_count_reads, runner.all_reduce
-        )
-        run = functools.partial(self._run_phases, per_replica.corrected(self._fn, step, replica))
-        num_local = runner.group.active_world.num_local
-        return per_replica.run_analyzed(step, run, tuple(self._shards), num_local)
-
-    def _run_phases(self, fn: Callable[..., object], shards: Batch) -> StepResults:
+    def _run_phases(self, fn: Callable[..., object]) -> StepResults:
         runner = self._runner
         group = runner.group
         context = runner.context
         step = self._step
+        shards = self._shards
         kwargs = self._kwargs
         count_shards(step, (shards, kwargs), group, runner.sync)  # the step's barrier
         if step.is_whole_batch:
             shards = gather_batch(step, shards, group)
             fn = without_dummy_outputs(fn, step, context)
-        elif self._needs_dummies:
+        elif may_need_dummies(step, shards, group):
             shards = fill_empty_shards(step, shards, group, runner.dummies)
             fn = without_dummy_outputs(fn, step, context)
         arguments = of_replicas((shards, kwargs), group)
         step.static_counts = [static_count(values) for values in arguments]
-        if not step.is_per_replica and not tf.executing_eagerly():
-            # Sparse gradients are combined by whether their indices come from the samples.
-            per_replica.label_samples(
-                list(filter(tf.is_symbolic_tensor, tf.nest.flatten(arguments)))
-            )
+        if not tf.executing_eagerly():
+            mark_samples(tf.nest.flatten(arguments))
 
         # Compute. The optimizer calls `exchange` and `update` from in here.
         graph = tf.compat.v1.get_default_graph()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tfdist._compat.calls import Call
-from tfdist._compat.model_code import has_custom_optimizer, has_user_code
+from tfdist._compat.model_code import has_custom_optimizer
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.variables import extra_optimizers
 from tfdist.data.datasets.per_rank import is_per_rank
@@ -19,7 +19,6 @@ def facts_of(
     return Facts(
         options,
         caller,
-        has_user_code=has_user_code(call.model),
         is_per_sample_model=not options.pipelined and is_per_sample_model(call.model),
         has_custom_optimizer=_is_training(call) and has_custom_optimizer(call.model),
         is_eager=is_eager,

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
@@ -66,18 +65,9 @@ def in_stage() -> bool:
 def as_stage() -> contextlib.AbstractContextManager[None]:
     """Makes `in_stage` true for a pipeline's layers in Keras's step, which weights their losses."""
     step = step_context().step if in_replica() else None
-    if step is None or not step.is_keras_step or step.is_per_replica or has_custom_step(step.model):
+    if step is None or not step.is_keras_step or has_custom_step(step.model):
         return contextlib.nullcontext()
     return step.override(is_in_stage=True)
-
-
-def corrector() -> per_replica.Corrector | None:
-    """Returns the corrector of this replica's step.
-
-    There is none if the step is not analyzed, or in code that handles replicas itself.
-    """
-    current = per_replica.current_corrector()
-    return current if current is not None and in_replica() else None
 
 
 def is_alone() -> bool:

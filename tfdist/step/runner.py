@@ -10,7 +10,6 @@ from typing import TypeVar
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import training_variables_of
@@ -47,6 +46,7 @@ from tfdist.step.outputs import (
     StepResults,
     store_pending,
 )
+from tfdist.step.shard_check import ShardCheck
 from tfdist.step.step import Batch, Step
 from tfdist.step.weights import Weights
 from tfdist.xla.compiler import Jit
@@ -92,8 +92,8 @@ class StepRunner:
         state: What checkpoints and snapshots hold.
         initial_values: Broadcasts rank 0's values of new variables.
         global_generator: The stream of unseeded `keras.random`; None if each model has its own.
-        replica_count_reads: Tracks where the user's code has read the number of replicas.
         partitioning: Traces steps on the global batch, and records how they run.
+        shard_check: Refuses steps that must run on shards, and may be wrong on them.
         has_global_outputs: Whether the last step has returned the values of one process.
         has_global_metrics: Whether it has computed its metrics from their state over all ranks.
         is_called_by_keras: Whether Keras is calling `Strategy.run`. Whoever else does, such as a
@@ -121,10 +121,8 @@ class StepRunner:
         # A worker that joins an elastic job would start the stream from its beginning.
         if self.options.global_randomness and not group.global_world.is_elastic:
             self.global_generator = GlobalGenerator(group)
-        self.replica_count_reads = per_replica.ReplicaCountReads()
-        self.partitioning = Partitioning(
-            self.context, self.replica_count_reads, self.expected_facts
-        )
+        self.partitioning = Partitioning(self.context, self.expected_facts)
+        self.shard_check = ShardCheck(group)
         self.has_global_outputs = False
         self.has_global_metrics = False
         self.is_called_by_keras = False
@@ -181,7 +179,7 @@ class StepRunner:
         with self._running(fn, call, is_global=is_global) as step:
             # Decide.
             facts = self._facts(call, is_global=is_global)
-            decision = decide(facts, self.partitioning.earlier_evidence(step))
+            decision = decide(facts)
             if facts.caller is Caller.KERAS:
                 self.partitioning.reporter.decided(step, decision)
 
@@ -215,8 +213,10 @@ class StepRunner:
         self.context.step = step
         self.has_global_metrics = False
         self.has_global_outputs = False
-        is_stated = self.options.partition_steps == "always"
-        if self.inputs.shards_may_change and not is_stated and per_replica.mentions_replicas(call):
+        step.is_run_by_script = not self.is_called_by_keras and not is_global
+        if call is not None and step.is_run_by_script and not step.is_custom:
+            step.is_for_replicas = True
+        if self.inputs.shards_may_change and self.options.loss_reduction != "auto":
             # The user's code may bake in the number of replicas: trace again when that changes.
             group.has_constants = True
 
@@ -252,7 +252,7 @@ class StepRunner:
         return facts_of(
             call,
             self.options,
-            Caller.KERAS if self.is_called_by_keras else Caller.SCRIPT_IN_KERAS,
+            Caller.KERAS if self.is_called_by_keras else Caller.SCRIPT,
             is_eager=tf.executing_eagerly(),
             is_local_step=self.group.in_local_step,
         )
@@ -271,6 +271,14 @@ class StepRunner:
         """Returns whether the steps of a Keras method, or of none, run unchanged on shards."""
         return call is None or decide(self.expected_facts(call)).mode is Mode.DIRECT
 
+    def may_partition(self, call: Call | None) -> bool:
+        """Returns whether a Keras method's steps are partitioned if they get a global batch."""
+        if call is None:
+            return False
+        facts = self.expected_facts(call)
+        facts = dataclasses.replace(facts, is_local_step=False, has_per_rank_data=False)
+        return decide(facts).mode is not Mode.DIRECT
+
     def explain(self, model: keras.Model) -> str:
         """Describes the steps of a model that have run, or else the training step to come."""
         if explanation := self.partitioning.reporter.explain(model):
@@ -281,7 +289,7 @@ class StepRunner:
         )
         decision = decide(facts)
         line = describe(f"{type(model).__name__}.train_step", decision)
-        if decision.mode in (Mode.DIRECT, Mode.PER_REPLICA):
+        if decision.mode is Mode.DIRECT:
             return line
         return f"{line}\n  It has not run yet: its data and its trace may change that."
 

@@ -27,26 +27,25 @@ class Step:
 
     Attributes:
         name: Its name in messages, such as "Net.train_step".
+        method: The model's method that it runs, such as "train_step"; empty outside of Keras.
         is_custom: Whether the model overrides a step or `compute_loss`.
         averages: Whether gradients are averaged over the samples of the replicas, and not summed.
         is_keras_step: Whether a Keras method runs it, and not a custom training loop.
         has_global_batch: Whether the ranks are known to have shards of one batch.
-        has_static_sizes: Whether Python sees the local batch size in the shapes of an analyzed
-            step.
-        are_nonempty: For each local replica, whether the shapes show that it has samples, even if
-            the analysis hides them.
+        is_for_replicas: Whether the user has said that it describes one shard, by `strategy.run` or
+            `loss_reduction`.
+        is_run_by_script: Whether the script has called `strategy.run`, and not Keras.
+        are_nonempty: For each local replica, whether the shapes show that it has samples.
         static_counts: The batch size in the shapes that each local replica sees, with a dummy
             sample; None if unknown.
-        is_per_replica: Whether it runs under the analysis of `tfdist.per_replica`.
         is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
+        skips_batch_norm: Whether batch normalization is traced as in inference, to see if other
+            layers combine samples.
         moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
             that it can reset a metric alone.
-        has_read_sizes: Whether user code may have turned the local batch size, or values of the
-            batch, into constants.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
-        branched: The local replicas in which eager Python code has branched on the local batch.
-        losses: What tapes have differentiated, in a step that is not analyzed.
+        losses: What tapes have differentiated, in a step that runs directly.
         first_reduced: The first variable of the last gradient exchange.
         reduced: The ids of all variables whose gradients were reduced.
         assigned_weights: Trainable variables to which replicas assigned values that depend on their
@@ -61,9 +60,8 @@ class Step:
     def __init__(self, fn: Callable[..., object], call: Call | None, options: StepOptions) -> None:
         name = getattr(fn, "__name__", type(fn).__name__)
         self._purpose = f"{call.method}: {name}" if call else f"run {name}"
-        self.name = name
-        if call is not None:
-            self.name = f"{type(call.model).__name__}.{_STEPS[call.method.partition('_')[0]]}"
+        self.method = _STEPS[call.method.partition("_")[0]] if call else ""
+        self.name = f"{type(call.model).__name__}.{self.method}" if call else name
         # A pipeline overrides the step too, but with tfdist's own, which needs no correction.
         self.is_custom = call is not None and not options.pipelined and has_custom_step(call.model)
         # A custom step is written for one process, where a loss is a mean over the batch.
@@ -72,23 +70,20 @@ class Step:
         self.model = call.model if call else None
         self.is_prediction = call is not None and call.method.startswith("predict")
         self.is_accumulated = False
-        self.is_per_replica = False
+        self.is_for_replicas = call is None or options.loss_reduction != "auto"
+        self.is_run_by_script = False
         self.is_whole_batch = False
         self.is_in_stage = False
+        self.skips_batch_norm = False
         self.moves_metrics_to_chief = False
         self.has_global_batch = False
-        self.has_static_sizes = False
-        self.has_read_sizes = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
         self.are_nonempty: list[bool] = []
         self.static_counts: list[int | None] = []
         self.comparison: StepComparison | None = None
         self.before_barrier: Callable[[], None] = lambda: None
         self.on_success: list[Callable[[], None]] = []
-        self.restart()
 
-    def restart(self) -> None:
-        """Discards the progress, to start in the current graph."""
         self._shapes: list[str] = []
         self._description = self._purpose
         self.num_reductions = 0
@@ -99,7 +94,6 @@ class Step:
         self.shards: list[BatchShard] | None = None
         self.counts: list[tf.Tensor] | None = None
         self.samples: tf.Tensor | None = None
-        self.branched: set[int] = set()
         self.losses: list[tf.Tensor] = []
         self.written: dict[int, tf.Variable] = {}
         self.totals: dict[int, tf.Tensor] = {}

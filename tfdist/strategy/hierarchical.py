@@ -31,9 +31,8 @@ from tfdist.integration.install import patch_keras
 from tfdist.integration.rank_zero import register_group
 from tfdist.integration.trackers.install import track_on_rank_zero
 from tfdist.step.execution import Keywords
-from tfdist.step.global_batch.tracing import record_replica_use
+from tfdist.step.global_batch.replica_api import refuse_in_global_trace
 from tfdist.step.logs import global_metrics
-from tfdist.step.mode import Reason
 from tfdist.step.step import Batch
 from tfdist.strategy.assembly import assemble
 from tfdist.strategy.keras_distribution import watch_keras_distribution
@@ -109,9 +108,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         hide_other_gpus: Whether a process that shares its host hides the GPUs that `devices` does
             not name, which renumbers the rest from 0. Defaults to `True`.
         partition_steps: Whether custom layers and steps describe the global batch. If `False`,
-            they run on each replica's samples with rescaled losses, which is right only if they
-            treat samples separately. With "always", a step that cannot be partitioned is refused.
-            Defaults to `True`: a step is partitioned unless it is written for `tf.distribute`.
+            layers run on each replica's samples, which is right only if they treat samples
+            separately, and a custom step needs `loss_reduction`. "always" also says that no
+            constant of a step stands for the per-replica batch size. Defaults to `True`.
         shard_input: Whether each rank reads only its share of the data in `fit` and `evaluate`.
             An epoch still has every sample once, at the same global batch size, but in another
             order. Defaults to `False`: batches hold the samples that one process would see.
@@ -172,12 +171,13 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def rank(self) -> int:
         """This process's rank, from 0."""
-        record_replica_use(Reason.READS_RANK)
+        refuse_in_global_trace("its rank")
         return self._world.rank
 
     @property
     def size(self) -> int:
         """The number of processes."""
+        refuse_in_global_trace("the number of ranks")
         return self.extended.size_for_script
 
     @property
@@ -512,8 +512,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def explain_step(self, model: keras.Model) -> str:
         """Reports how a model's steps run, why, and which tensors they gather.
 
-        The mode is "direct", "partitioned", "whole batch" or "per replica". It is that of each
-        step's latest trace; before the first, it is the one expected for `fit`.
+        The mode is "direct", "partitioned" or "whole batch". It is that of each step's
+        latest trace; before the first, it is the one expected for `fit`.
 
         Example:
             >>> print(HierarchicalStrategy(["CPU:0"]).explain_step(keras.Sequential()))

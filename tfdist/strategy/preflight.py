@@ -128,9 +128,10 @@ class Preflight:
         self._coordinator.compare(call.method if call else "training", settings)
         self._compare_input(dataset)
         self._check_reduction(call)
-        if not runner.runs_directly(call):
+        if runner.may_partition(call):
+            reads = runner.partitioning.count_reads
             gather = functools.partial(self._coordinator.gather, "compare uses of the size")
-            runner.group.run_setup(lambda: runner.replica_count_reads.agree(gather), default=None)
+            runner.group.run_setup(lambda: reads.agree(gather), default=None)
         if runner.global_generator is not None and tf.executing_eagerly():
             runner.global_generator.broadcast(self._strategy)
         runner.initial_values.broadcast_new()

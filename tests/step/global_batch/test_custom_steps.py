@@ -10,9 +10,9 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.harness import Layout, on_ranks
-from tests.support.per_replica.losses import contrastive, mixed_in_a_branch, Towers
-from tests.support.per_replica.operations import ASSUMED, DIFFERENT, EXACT
 from tests.support.step.global_batch.custom_steps import check_masked_dataset
+from tests.support.step.global_batch.losses import contrastive, mixed_in_a_branch, Towers
+from tests.support.step.global_batch.operations import INDIRECT, neighbors
 from tests.support.steps import (
     assert_as_one_process,
     BATCH,
@@ -28,9 +28,7 @@ from tests.support.steps import (
     Y,
 )
 from tests.support.training import dense
-from tfdist.errors import UsageError
-
-FOR_REPLICAS = ("mean_over_replicas", "mean_times_inverse", "sum_over_global_count")
+from tfdist.errors import UnsupportedStepError, UsageError
 
 
 def penalty_through_a_map(y, p, layer):
@@ -47,7 +45,7 @@ ACROSS_SAMPLES = {
     ),
     "map_with_weights": lambda y, p, layer: tf.reduce_mean(tf.map_fn(lambda x: x + layer.bias, p)),
     "contrastive": contrastive,
-    "neighbors": DIFFERENT["neighbors"],
+    "neighbors": neighbors,
     "first": lambda y, p, layer: tf.reduce_sum(tf.slice(p, [0, 0], [1, -1]) ** 2),
     "cox": lambda y, p, layer: tf.reduce_mean(tf.math.cumulative_logsumexp(p, axis=0) - p),
     "hardest": lambda y, p, layer: tf.reduce_mean(tf.sort(errors(y, p))[-3:]),
@@ -86,7 +84,7 @@ def test_a_contrastive_loss_logs_each_gather_once():
 @on_ranks(Layout(2, 2, "mpi"))
 def test_losses_that_look_across_samples():
     strategy = tfdist.HierarchicalStrategy()
-    losses = ACROSS_SAMPLES | ASSUMED | EXACT
+    losses = ACROSS_SAMPLES | INDIRECT
     del losses["filtered_in_a_function"]  # NaN for the last batch
     assert_as_one_process(strategy, "across samples", lambda: train_heads(losses))
     assert modes(strategy) == {"partitioned"}
@@ -96,12 +94,9 @@ def test_losses_that_look_across_samples():
 @on_ranks(Layout(1, 3))
 def test_losses_of_all_conventions():
     strategy = tfdist.HierarchicalStrategy()
-    changes = {name: CHANGES[name] for name in ("clipped", "normalized", "over_count")}
-    losses = LOSSES | GRAPH_LOSSES | dict.fromkeys(changes, LOSSES["mean"])
-    for name in FOR_REPLICAS:
-        del losses[name]
+    losses = LOSSES | GRAPH_LOSSES | dict.fromkeys(CHANGES, LOSSES["mean"])
     with logged() as warnings:
-        assert_as_one_process(strategy, "global conventions", lambda: train_heads(losses, changes))
+        assert_as_one_process(strategy, "global conventions", lambda: train_heads(losses, CHANGES))
     assert not warnings
     assert modes(strategy) == {"partitioned"}
 
@@ -182,9 +177,10 @@ def test_static_batch_sizes():
         assert_as_one_process(strategy, ("static", size), lambda size=size: train(size))
     assert {(report.mode, *report.gathers) for report in reports_of(strategy)} == {("partitioned",)}
 
-    # A constant for the per-replica size keeps its meaning.
-    assert_as_one_process(strategy, ("static", BATCH), lambda: train(BATCH // 2))
-    assert reports_of(strategy)[-1].mode == "per replica"
+    with strategy.scope(), pytest.raises(UnsupportedStepError, match="loss_reduction"):
+        train(BATCH // 2)
+    for_replicas = tfdist.HierarchicalStrategy(loss_reduction="mean")
+    assert_as_one_process(for_replicas, ("static", BATCH), lambda: train(BATCH // 2))
 
     if KERAS_3:  # rank 0 has four samples of both batches
         with strategy.scope():
@@ -263,20 +259,6 @@ def test_a_function_that_is_declared_per_sample_is_not_gathered():
 
 
 @pytest.mark.slow
-@on_ranks(Layout(1, 2))
-def test_a_step_for_replicas_warns_where_it_may_need_other_samples():
-    def cox(y, p, layer):
-        replicas = tf.distribute.get_strategy().num_replicas_in_sync
-        return ACROSS_SAMPLES["cox"](y, p, layer) / replicas
-
-    with tfdist.HierarchicalStrategy().scope(), logged() as warnings:
-        train_heads({"cost": cox}, samples=BATCH)
-    assert len(warnings) == 1
-    assert "num_replicas_in_sync" in warnings[0]
-    assert "CumulativeLogsumexp" in warnings[0]
-
-
-@pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
 def test_masks_and_positions_are_not_gathered():
     def masked(y, p, layer):
@@ -299,32 +281,18 @@ def test_masks_and_positions_are_not_gathered():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
-def test_without_partitioning_an_eager_step_sees_only_its_shard():
+def test_with_a_loss_reduction_an_eager_step_sees_only_its_shard():
     predictions = []
 
     def summed(y, p, layer):
         predictions.append(p)
         return tf.reduce_sum(errors(y, p)) / BATCH
 
-    strategy = tfdist.HierarchicalStrategy(partition_steps=False)
+    strategy = tfdist.HierarchicalStrategy(loss_reduction="sum")
     assert_as_one_process(
         strategy, "shard", lambda: train_heads({"cost": summed}, run_eagerly=True)
     )
     assert max(map(len, predictions)) == BATCH // 2
-
-
-@pytest.mark.slow
-@on_ranks(Layout(1, 2))
-def test_a_step_with_the_per_replica_size_warns_only_if_it_combines_samples():
-    strategy = tfdist.HierarchicalStrategy()
-    data = tf.data.Dataset.from_tensor_slices((X, Y))
-    data = data.batch(4 * strategy.num_replicas_in_sync, drop_remainder=True)
-    with strategy.scope(), logged(name="tfdist.step.global_batch") as warnings:
-        train_layers(Reshaped(4), data=data)
-        assert not warnings, warnings
-        scan = keras.layers.Activation(tf.math.cumulative_logsumexp)
-        train_layers(Reshaped(4), scan, data=data)
-    assert "CumulativeLogsumexp" in warnings[0]
 
 
 @pytest.mark.slow

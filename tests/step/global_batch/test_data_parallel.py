@@ -19,8 +19,10 @@ def test_a_method_with_other_arguments_than_samples():
     assert_as_one_process(strategy, "data parallel", train)
 
     with strategy.scope():
+        assert tfdist.data_parallel(lambda x: tf.shape(x)[0] * replicas())(X) == len(X)
+        outside = replicas()
         with pytest.raises(UnsupportedStepError, match="num_replicas_in_sync"):
-            tfdist.data_parallel(lambda x: tf.reduce_mean(x) / replicas())(X)
+            tfdist.data_parallel(lambda x: tf.reduce_mean(x) / outside)(X)
         shards = strategy.experimental_distribute_values_from_function(lambda _: tf.constant(X))
         with pytest.raises(UsageError, match="takes the global batch"):
             tfdist.data_parallel(tf.reduce_mean)(shards)

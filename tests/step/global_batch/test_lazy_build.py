@@ -8,9 +8,8 @@ import tensorflow as tf
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
-from tests.support.steps import BATCH, logged, replicas, X, Y
+from tests.support.steps import BATCH, replicas, X, Y
 from tests.support.training import dense
-from tfdist._compat.keras_version import KERAS_3
 
 
 class StoresBatchSize(keras.layers.Layer):
@@ -45,51 +44,10 @@ class ForReplicas(ForOneProcess):
         return descend(self, data, replicas())
 
 
-class StoresReplicaCount(ForOneProcess):
-    def __init__(self):
-        super().__init__()
-        self.count = replicas()
-
-    def train_step(self, data):
-        return descend(self, data, self.count)
-
-
-class ReadsItsRank(ForOneProcess):
-    def train_step(self, data):
-        return descend(self, data, 1 + self.distribute_strategy.rank)
-
-
 class HasLocalConstant(ForOneProcess):
-    def __init__(self):
-        super().__init__()
-        self.local_size = BATCH // replicas()
-
-    def train_step(self, data):
-        x, y = data
-        return descend(self, (x + tf.zeros((self.local_size, 4)), y), 1)
-
-
-class RunsEagerly(ForOneProcess):
-    def compile(self, *args):
-        print(replicas())
-        super().compile(*args, run_eagerly=True)
-
-
-class HasLocalLiteral(ForOneProcess):
     def train_step(self, data):
         x, y = data
         return descend(self, (x, y + tf.zeros((BATCH // 2, 2))), 1)
-
-
-class HasLocalLiteralAfterCall(HasLocalLiteral):
-    def train_step(self, data):
-        self(data[0])
-        return super().train_step(data)
-
-
-class EvaluatesPerReplica(ForOneProcess):
-    def test_step(self, data):
-        return {"loss": tf.reduce_mean(self(data[0])) / replicas()}
 
 
 def train(model_class, from_arrays=False):
@@ -105,48 +63,22 @@ def train(model_class, from_arrays=False):
 
 def check(model_class, expected_size, from_arrays=False, **options):
     _, expected = plain_reference("a stored batch size", lambda: train(ForOneProcess))
-    with tfdist.HierarchicalStrategy(**options).scope(), logged() as warnings:
+    with tfdist.HierarchicalStrategy(**options).scope():
         size, kernel = train(model_class, from_arrays)
     assert size == expected_size
     np.testing.assert_allclose(kernel, expected, atol=1e-6)
-    return [line for line in warnings if "StoresBatchSize was built" in line]
 
 
 @pytest.mark.slow
 @pytest.mark.every_stack
 @on_ranks(Layout(1, 2))
 def test_the_size_is_that_of_the_global_batch_or_of_a_shard():
-    assert not check(ForOneProcess, BATCH)
-    assert not check(EvaluatesPerReplica, BATCH)
+    check(ForOneProcess, BATCH)
     check(ForOneProcess, BATCH, from_arrays=True)
+    check(ForReplicas, BATCH)
     check(ForOneProcess, BATCH // 2, partition_steps=False)
-    assert check(ForReplicas, BATCH // 2)
-    assert check(StoresReplicaCount, BATCH // 2)
-
-
-@pytest.mark.slow
-@on_ranks(Layout(1, 2))
-def test_other_signs_of_a_step_for_replicas():
-    assert check(ReadsItsRank, BATCH // 2)
-    assert check(HasLocalConstant, BATCH // 2)
-    check(RunsEagerly, BATCH // 2)
-
-
-def check_fails_with_warning(model_class):
-    with tfdist.HierarchicalStrategy().scope(), logged() as warnings, pytest.raises(ValueError):
-        train(model_class)
-    assert any("StoresBatchSize was built for the global batch" in line for line in warnings)
-
-
-@pytest.mark.slow
-@on_ranks(Layout(1, 2))
-def test_a_global_size_in_a_step_for_replicas_is_named():
-    check_fails_with_warning(HasLocalLiteralAfterCall)
-    if KERAS_3:
-        check_fails_with_warning(HasLocalLiteral)
-    else:
-        # Keras 2 builds layers in the step, whose global trace fails before it reaches them.
-        check(HasLocalLiteral, BATCH // 2)
+    check(ForReplicas, BATCH // 2, loss_reduction="sum")
+    check(HasLocalConstant, BATCH // 2, loss_reduction="mean")
 
 
 @pytest.mark.slow

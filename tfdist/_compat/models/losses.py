@@ -5,6 +5,13 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist.attached import Field, Record
+
+
+class PenaltyInfo(Record):
+    """The penalty of an activity regularizer."""
+
+    is_sum = Field[bool](False)
 
 
 def as_added(loss: tf.Tensor) -> tf.Tensor:

@@ -11,7 +11,6 @@ from keras.src.backend.tensorflow import trainer
 from keras.src.trainers.data_adapters.array_data_adapter import ArrayDataAdapter
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
-from tfdist import per_replica
 from tfdist._compat.calls import current_call, forbids_reading_ahead, record_epoch_iterator
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.lazy_slots import saving_all_slots
@@ -287,7 +286,7 @@ def patch_epoch_iterator(patch: Patch) -> None:
 def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: object) -> None:
     """Builds a model for the batch size that its step will see, which a layer may store."""
     size = nominal_size(current_call())
-    if size is not None and _sees_global_batch(model):
+    if size is not None and not runner_of(model.distribute_strategy).runs_directly(current_call()):
         declared = iter(declared_sizes(current_call()))
 
         def of_batch(part: tf.TensorSpec) -> tf.TensorSpec:
@@ -298,22 +297,9 @@ def _build_for_batch(model: keras.Model, build: Callable[..., None], shard: obje
 
         with contextlib.suppress(Exception), warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            with per_replica.building_for_global_batch(model, [size]):
-                build(model, data_batch=tf.nest.map_structure(of_batch, shard))
+            build(model, data_batch=tf.nest.map_structure(of_batch, shard))
             return
-
-    specs = [part for part in tf.nest.flatten(shard) if isinstance(part, tf.TensorSpec)]
-    local_sizes = {spec.shape[0] for spec in specs if spec.shape.rank} - {size}
-    with per_replica.building_for_shard(model, local_sizes):
-        build(model, data_batch=shard)
-
-
-def _sees_global_batch(model: keras.Model) -> bool:
-    runner = runner_of(model.distribute_strategy)
-    call = current_call()
-    if call is None:
-        return False
-    return not runner.partitioning.expects_shards(call, runner.expected_facts(call))
+    build(model, data_batch=shard)
 
 
 def _is_made_of_built_models(model: keras.Model) -> bool:

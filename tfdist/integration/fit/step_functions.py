@@ -41,7 +41,7 @@ def step_function_for(call: Call) -> Iterator[None]:
     model = call.model
     strategy = model.distribute_strategy
     name = _FUNCTIONS.get(call.method)
-    if name is None or not is_ours(strategy) or runner_of(strategy).runs_directly(call):
+    if name is None or not is_ours(strategy) or not runner_of(strategy).may_partition(call):
         yield
         return
 

@@ -8,12 +8,11 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.spmd.markers import local_mean, with_sharded_gradient
 from tfdist.step.global_batch.tracing import is_tracing_globally
-from tfdist.step.replicas import corrector, current_step, in_replica, step_context
+from tfdist.step.replicas import current_step, in_replica, step_context
 
 Moments = tuple[tf.Tensor, tf.Tensor]
 
@@ -66,11 +65,8 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
     def call(
         self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
     ) -> tf.Tensor:
-        current = corrector()
-        if current is not None and isinstance(inputs, tf.Tensor):
-            return per_replica.normalize_locally(
-                current, lambda x: call(self, x, *args, **kwargs), inputs
-            )
+        if is_tracing_globally() and current_step().skips_batch_norm:
+            kwargs["training"] = False
         is_training = self.trainable and kwargs.get("training") is not False
         if is_training and isinstance(inputs, tf.Tensor) and _is_per_replica(self):
             # The gradient of a replica's statistics must be a sum over its own samples.

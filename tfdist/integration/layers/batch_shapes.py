@@ -9,9 +9,8 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
-from tfdist.step.replicas import corrector, current_step, in_replica, step_context
+from tfdist.step.replicas import current_step, in_replica, step_context
 
 
 class _ReplicaState(threading.local):
@@ -60,7 +59,7 @@ def patch_batch_shapes(patch: Patch) -> None:
             and _is_open(requested[axis])
             for axis in range(rank)
         ]
-        if any(is_open) and _can_communicate(self.row_splits):
+        if any(is_open) and _can_communicate():
             _thread.has_ragged = True
             local = tf.shape(dense, tf.int64)
             static = dense.shape
@@ -71,15 +70,12 @@ def patch_batch_shapes(patch: Patch) -> None:
                     for is_free, length in zip(is_open, static, strict=True)
                 ]
             )
-        if corrector() is not None and not dense.dtype.is_floating:
-            # The layout of ragged tensors says nothing more about the samples.
-            per_replica.label_samples(dense)
         return dense
 
     @functools.wraps(to_sparse)
     def to_global_sparse(self: tf.RaggedTensor, name: str | None = None) -> tf.SparseTensor:
         sparse = to_sparse(self, name)
-        if not _is_in_step() or not _can_communicate(self.row_splits):
+        if not _is_in_step() or not _can_communicate():
             return sparse
         shape = tf.concat([sparse.dense_shape[:1], _largest(sparse.dense_shape)[1:]], 0)
         return tf.SparseTensor(sparse.indices, sparse.values, shape)
@@ -96,7 +92,7 @@ def patch_batch_shapes(patch: Patch) -> None:
         # The mask of a ragged tensor must match its padded width; any other mask matches a width
         # that the step chose.
         is_of_ragged = _thread.has_ragged and maxlen is None and isinstance(lengths, tf.Tensor)
-        if is_of_ragged and _is_in_step() and _can_communicate(lengths):
+        if is_of_ragged and _is_in_step() and _can_communicate():
             maxlen = _largest(tf.reduce_max(tf.cast(lengths, tf.int64))[None])[0]
         return sequence_mask(lengths, maxlen, *args, **kwargs)
 
@@ -108,26 +104,16 @@ def patch_batch_shapes(patch: Patch) -> None:
 
 def _is_in_step() -> bool:
     step = step_context().step if in_replica() else None
-    return step is not None and step.is_keras_step
+    return step is not None and step.is_keras_step and not step.is_whole_batch
 
 
-def _can_communicate(lengths: tf.Tensor) -> bool:
-    """Returns whether the replicas can agree on a padded width here.
-
-    That needs a batch of samples, and a point that all replicas reach: not in a branch, a loop or
-    another function.
-    """
-    current = corrector()
-    if current is not None and not current.has_batch_axis(lengths):
-        return False
-    is_in_step_graph = current_step().graph is tf.compat.v1.get_default_graph()
-    if is_in_step_graph and not (current and current.replica.has_branched):
+def _can_communicate() -> bool:
+    """Returns whether all replicas reach this point: not in a branch, loop or nested function."""
+    if current_step().graph is tf.compat.v1.get_default_graph():
         return True
-    if current is not None:
-        step_context().warn(
-            "it pads samples to the longest inside a branch, loop or nested tf.function, where "
-            "that is each replica's own"
-        )
+    step_context().refuse_unless_for_replicas(
+        "it pads samples to the longest inside a branch, loop or nested tf.function"
+    )
     return False
 
 
@@ -148,5 +134,4 @@ def _largest(lengths: tf.Tensor) -> tf.Tensor:
     largest = tf.distribute.get_replica_context().merge_call(merged, args=(lengths[None],))
     largest = tf.maximum(largest, 0)
     largest.set_shape(lengths.shape)
-    per_replica.label_replicated(largest)
     return largest

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.patches import Patch, patch
 from tfdist.step.global_batch.per_sample import call_per_sample
 from tfdist.step.global_batch.tracing import is_at_top_level, is_tracing_globally
@@ -34,8 +33,7 @@ def _on_shards(
 
     @functools.wraps(original)
     def wrapper(*args: object, **kwargs: object) -> object:
-        is_global = is_tracing_globally() and is_at_top_level()
-        if not is_global and per_replica.current_corrector() is None:
+        if not (is_tracing_globally() and is_at_top_level()):
             return original(*args, **kwargs)
         bound = signature.bind(*args, **kwargs)
         function = functools.partial(original, **bound.arguments)
@@ -44,9 +42,6 @@ def _on_shards(
         tensors = tf.nest.flatten(list(samples.values()))
         if bound.arguments.get("logits_time_major") or not _are_batches(tensors):
             return original(*args, **kwargs)
-        if not is_global:
-            with per_replica.declaring_per_sample(tensors):
-                return original(*args, **kwargs)
         return call_per_sample(
             function, ((), samples), original.__name__, is_declared=False, is_pure=is_pure
         )

@@ -8,13 +8,13 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist.graph.op_types import (
     ASSIGNMENTS,
     CASTS,
 )
 from tfdist.graph.traversal import upstream_ops
 from tfdist.spmd.independence import for_any_batch_size, returns_sums
+from tfdist.state.metric_handles import accesses_metric_state
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
@@ -48,10 +48,7 @@ def _added_terms(graph: tf.Graph) -> list[tf.Tensor]:
             terms.append(term)
 
     # A replica would read only its own part of the state.
-    if any(
-        op.type == "ReadVariableOp" and per_replica.accesses_metric_state(op)
-        for op in upstream_ops(terms)
-    ):
+    if any(op.type == "ReadVariableOp" and accesses_metric_state(op) for op in upstream_ops(terms)):
         return []
     return terms
 
@@ -61,7 +58,7 @@ def _has_effect(op: tf.Operation) -> bool:
 
 
 def _added_term(op: tf.Operation) -> tf.Tensor | None:
-    if op.type not in ASSIGNMENTS or not per_replica.accesses_metric_state(op):
+    if op.type not in ASSIGNMENTS or not accesses_metric_state(op):
         return None
     added = op.inputs[1]
     if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`

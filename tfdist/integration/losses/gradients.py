@@ -1,33 +1,22 @@
-"""Patches of tapes that make the gradient of any loss equal that of one process."""
+"""Patches of tapes that prepare the gradients of a replica for the all-reduce."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable
 from typing import TypeAlias
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.model_code import has_user_code
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import unwrap
-from tfdist.step.replicas import corrector, current_step, in_replica, step_context
+from tfdist.step.lookups import note_lookups_in_graph
+from tfdist.step.replicas import current_step, in_replica, step_context
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 Differentiate = Callable[[object, object, object], object]
 """Takes targets, sources and output gradients, which may be nested."""
-_MAY_DRIFT = (
-    "GPUs apply sparse gradients by atomic additions, which may round differently on each, and "
-    "only `fit` compares the replicas' weights. In a custom training loop, call "
-    "strategy.broadcast(model, optimizer) once per epoch."
-)
-_UNKNOWN_LOOKUPS = (
-    "This step runs eagerly, so its embeddings are assumed to be looked up for each sample. If "
-    "the batch shares a lookup, as of a position embedding, Adam and clipping will differ from "
-    "one process. Run the step in a tf.function."
-)
 
 
 @patch(
@@ -48,15 +37,11 @@ def patch_gradients(patch: Patch) -> None:
         *args: object,
         **kwargs: object,
     ) -> object:
-        # For an exhausted tape, the original raises.
-        is_open = self._recording or self._tape is None
-        recording = contextlib.nullcontext() if is_open else self
         return _differentiate(
             lambda *operands: tape_gradient(self, *operands, *args, **kwargs),
             target,
             sources,
             output_gradients,
-            recording,
         )
 
     @functools.wraps(graph_gradients)
@@ -69,7 +54,6 @@ def patch_gradients(patch: Patch) -> None:
             ys,
             xs,
             grad_ys,
-            contextlib.nullcontext(),
         )
 
     patch.set(tf.GradientTape, "gradient", gradient)
@@ -77,72 +61,40 @@ def patch_gradients(patch: Patch) -> None:
 
 
 def _differentiate(
-    original: Differentiate,
-    target: object,
-    sources: object,
-    seeds: object,
-    recording: contextlib.AbstractContextManager[object],
+    original: Differentiate, target: object, sources: object, seeds: object
 ) -> object:
     if not in_replica() or step_context().step is None:
         return original(target, sources, seeds)
     targets = tf.nest.flatten(target)
-    flat_sources = [unwrap(source) for source in tf.nest.flatten(sources)]
+    current_step().losses += targets
     is_dense = all(isinstance(loss, tf.Tensor) and loss.dtype.is_floating for loss in targets)
-    current = corrector()
-    if current is None or not is_dense or not targets:
-        current_step().losses += targets
-        may_have_samples = (
-            seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
-        )
-        is_averaged = step_context().averages and not current_step().is_per_replica
-        if (
-            may_have_samples
-            and is_averaged
-            and all(isinstance(source, tf.Variable) for source in flat_sources)
-        ):
-            # TensorFlow differentiates the sum of per-sample losses, which the step's average must
-            # not weight.
-            seeds = [
-                tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype)
-                for loss in targets
-            ]
-        gradients = original(target, sources, seeds)
-        _note_lookups(gradients)
-        return gradients
-    if seeds is not None:
-        with recording:
-            pairs = zip(targets, tf.nest.flatten(seeds), strict=True)
-            targets = [
-                loss if seed is None else loss * tf.stop_gradient(tf.cast(seed, loss.dtype))
-                for loss, seed in pairs
-            ]
-    corrected = current.differentiate(
-        targets,
-        flat_sources,
-        recording,
-        lambda losses, inputs: tf.nest.flatten(original(losses, inputs, None)),
-    )
-    return tf.nest.pack_sequence_as(sources, corrected)
+    may_have_samples = seeds is None and is_dense and any(loss.shape.rank != 0 for loss in targets)
+    is_of_weights = all(isinstance(unwrap(one), tf.Variable) for one in tf.nest.flatten(sources))
+    if may_have_samples and is_of_weights and step_context().averages:
+        # TensorFlow differentiates the sum of per-sample losses, which the step's average must not
+        # weight.
+        seeds = [
+            tf.ones_like(loss) * tf.cast(factor_of_samples(loss), loss.dtype) for loss in targets
+        ]
+    gradients = original(target, sources, seeds)
+    _note_lookups(gradients)
+    return gradients
 
 
 def _note_lookups(gradients: object) -> None:
-    """Tells the all-reduce which slices to add up, in a step that is not analyzed."""
+    """Tells the all-reduce which slices to add up."""
     step = current_step()
     context = step_context()
     sparse = [value for value in tf.nest.flatten(gradients) if isinstance(value, tf.IndexedSlices)]
     if not sparse or step.merges_slices or step.is_in_stage or step.is_whole_batch:
         return
-
-    has_other_replicas = context.group.active_world.num_replicas > 1
-    if has_other_replicas and not step.is_keras_step and "GPU" in context.group.device:
-        context.warn_once(_MAY_DRIFT)
     if not tf.executing_eagerly():
         for gradient in sparse:
-            per_replica.note_lookups_in_graph(
-                gradient, step.static_counts[context.replica], context.warn_of_slices
-            )
-    elif has_other_replicas and (step.model is None or has_user_code(step.model)):
-        context.warn_once(_UNKNOWN_LOOKUPS)
+            note_lookups_in_graph(gradient, step.static_counts[context.replica], context)
+    elif step.model is not None and has_user_code(step.model):
+        context.refuse_unless_for_replicas(
+            "with run_eagerly, tfdist cannot see whether the samples share a lookup of an embedding"
+        )
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:

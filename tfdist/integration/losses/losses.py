@@ -9,16 +9,13 @@ from collections.abc import Callable, Iterator
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.models.losses import is_scaled_later
 from tfdist._compat.patches import Patch, patch, WrapperInfo
 from tfdist.graph.user_code import is_keras_module
-from tfdist.integration.losses.scaling import loss_state, relative_weight
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import (
     as_one_process,
-    corrector,
     current_step,
     in_replica,
     in_stage,
@@ -42,7 +39,9 @@ def patch_losses(patch: Patch) -> None:
     one scalar for the batch                 each replica computes it on the global batch
     ```
     """
-    patch.set(keras.losses.Loss, "__call__", _analyzed(_distributed(keras.losses.Loss.__call__)))
+    patch.set(
+        keras.losses.Loss, "__call__", _alone_in_stage(_distributed(keras.losses.Loss.__call__))
+    )
 
 
 def patch_custom_losses(model: keras.Model) -> None:
@@ -55,7 +54,7 @@ def patch_custom_losses(model: keras.Model) -> None:
         if owner is None or not isinstance(loss, keras.losses.Loss):
             continue
         if not WrapperInfo(owner.__call__).is_patched and not is_keras_module(owner.__module__):
-            patch_losses.set(owner, "__call__", _analyzed(_on_global_batch(owner.__call__)))
+            patch_losses.set(owner, "__call__", _alone_in_stage(_on_global_batch(owner.__call__)))
 
 
 def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -92,41 +91,15 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
     return call
 
 
-def _analyzed(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """Wraps a loss to receive one process's values in an analyzed step, and labels its result."""
+def _alone_in_stage(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
+    """Wraps a loss to be left unscaled in a pipeline, which weights it by itself."""
 
     @functools.wraps(distributed)
     def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
-        if in_stage():
-            with as_one_process():
-                return distributed(self, *args, **kwargs)
-        current = corrector()
-        if current is None or _reduction(self) == "none":
+        with as_one_process() if in_stage() else contextlib.nullcontext():
             return distributed(self, *args, **kwargs)
-        arguments = per_replica.loss_arguments(current, args, kwargs)
-        if arguments.are_replicated:
-            with as_one_process():
-                return distributed(self, *arguments.args, **arguments.kwargs)
-        with per_replica.paused(), _filtered(arguments.filtered):
-            result = distributed(self, *arguments.args, **arguments.kwargs)
-        if isinstance(result, tf.Tensor):
-            if step_context().averages or is_scaled_later(_reduction(self)):
-                per_replica.label_mean(result)
-            else:
-                per_replica.label_sum(result)
-        return result
 
     return call
-
-
-@contextlib.contextmanager
-def _filtered(samples: tf.Tensor | None) -> Iterator[None]:
-    """Marks a loss's samples as filtered by a mask, to weight its mean by how many remain."""
-    loss_state.filtered = samples
-    try:
-        yield
-    finally:
-        loss_state.filtered = None
 
 
 def _reduction(loss: keras.losses.Loss) -> str:
@@ -164,13 +137,9 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
                 return original(self, *batch)
 
         if not why_global_batch(self, y_true, y_pred):
-            filtered = loss_state.filtered
-            loss_state.has_divisor = False
             result = computed(y_true, y_pred, sample_weight)
             if result.shape.num_elements() == 0:  # Keras 3 does not reduce a statically empty batch
                 result = tf.reduce_sum(result)
-            if filtered is not None and reduction != "sum" and not loss_state.has_divisor:
-                result *= relative_weight(tf.cast(tf.shape(filtered)[0], result.dtype))
             if averages and reduction == "sum":
                 result = tf.math.divide_no_nan(result, tf.cast(share, result.dtype))
             return result

@@ -20,7 +20,6 @@ from collections.abc import Callable
 import numpy as np
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
 from tfdist._compat.patches import Patch, patch, WrapperInfo
@@ -31,7 +30,6 @@ from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import (
     as_one_process,
-    corrector,
     current_step,
     in_replica,
     step_context,
@@ -179,19 +177,10 @@ def _update(
     args: tuple[object, ...],
     kwargs: dict[str, object],
 ) -> object:
-    current = corrector()
     is_builtin = _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
-        # In a nested `tf.function`, a sum's argument cannot be followed to the caller, and is taken
-        # for the replica's part.
-        if current is not None and (
-            isinstance(metric, keras.metrics.Mean) or current.replica.can_scale()
-        ):
-            args = per_replica.metric_contribution(current, metric, *args, **kwargs)
-            kwargs = {}
-        with per_replica.paused():
-            return update(*args, **kwargs)
-    arguments = _Arguments(current, args, kwargs)
+        return update(*args, **kwargs)
+    arguments = _Arguments(args, kwargs)
     samples = arguments.tensors(arguments.samples)
     is_per_sample = is_builtin
     if is_builtin and getattr(metric, "_fn", None) is not None:
@@ -199,22 +188,19 @@ def _update(
         prediction_rank = samples[:2][-1].shape.rank if samples else None
         is_per_sample = is_per_sample_loss(metric, prediction_rank)
 
-    with per_replica.paused():
-        if is_per_sample and (samples or not arguments.is_changed):
+    if is_per_sample or not samples:
+        return arguments.call(update, samples)
+    if _adds_sums(metric, update, arguments):
+        with as_one_process():
             return arguments.call(update, samples)
-        if not samples and current is None:
-            return arguments.call(update, samples)
-        if _adds_sums(metric, update, arguments):
-            with as_one_process():
-                return arguments.call(update, samples)
-        if not step_context().can_communicate():
-            step_context().warn(
-                f"the metric {metric.name!r} is updated inside a branch, loop or nested "
-                "tf.function, by each replica"
-            )
-            return arguments.call(update, samples)
-        _update_once(update, arguments)
-        return None
+    if not step_context().can_communicate():
+        step_context().refuse_unless_for_replicas(
+            f"the metric {metric.name!r} needs all samples, but is updated inside a branch, loop "
+            "or nested tf.function"
+        )
+        return arguments.call(update, samples)
+    _update_once(update, arguments)
+    return None
 
 
 def _is_builtin(metric: keras.metrics.Metric) -> bool:
@@ -234,22 +220,15 @@ def _is_builtin(metric: keras.metrics.Metric) -> bool:
 
 
 class _Arguments:
-    """The flattened arguments of `update_state`, with the values of one process.
+    """The flattened arguments of `update_state`.
 
     Attributes:
         values: The arguments, followed by the Keras masks of those that have one.
         samples: The indices of those that have a batch axis.
-        is_changed: Whether some were rebuilt.
     """
 
-    def __init__(
-        self,
-        current: per_replica.Corrector | None,
-        args: tuple[object, ...],
-        kwargs: dict[str, object],
-    ) -> None:
+    def __init__(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         self._structure = (args, kwargs)
-        self.is_changed = False
         flat = tf.nest.flatten(self._structure)
         self.values = [
             tf.constant(argument)
@@ -263,18 +242,12 @@ class _Arguments:
         }
         self._masked = [index for index, mask in masks.items() if mask is not None]
         self.values += [masks[index] for index in self._masked]
-        self.samples = []
-        for index, argument in enumerate(self.values):
-            has_samples = (
-                isinstance(argument, tf.Tensor | tf.RaggedTensor | tf.SparseTensor)
-                and argument.shape.rank != 0
-            )
-            if current is not None and isinstance(argument, tf.Tensor):
-                self.values[index], is_replicated = per_replica.metric_argument(current, argument)
-                self.is_changed |= self.values[index] is not argument
-                has_samples = has_samples and not is_replicated
-            if has_samples:
-                self.samples.append(index)
+        self.samples = [
+            index
+            for index, argument in enumerate(self.values)
+            if isinstance(argument, tf.Tensor | tf.RaggedTensor | tf.SparseTensor)
+            and argument.shape.rank != 0
+        ]
 
     def tensors(self, indices: list[int]) -> list[tf.Tensor]:
         return [self.values[index] for index in indices]

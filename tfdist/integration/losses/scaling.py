@@ -5,14 +5,13 @@ from __future__ import annotations
 import functools
 import operator
 import sys
-import threading
 from collections.abc import Callable, Iterable
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.call_stack import calling_function, calling_module
 from tfdist._compat.keras_version import keras, KERAS_3, keras_module
+from tfdist._compat.models.losses import PenaltyInfo
 from tfdist._compat.older_keras import sums_activity_penalties
 from tfdist._compat.patches import Patch, patch
 from tfdist.attached import Field, Record
@@ -23,7 +22,7 @@ from tfdist.integration.losses.gradients import factor_of_samples
 from tfdist.integration.losses.metrics import following_outputs
 from tfdist.integration.outside.losses import undistributed_outside_steps
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
-from tfdist.step.replicas import corrector, in_replica, in_stage, is_alone, step_context
+from tfdist.step.replicas import in_replica, in_stage, is_alone, step_context
 
 
 class _LayerInfo(Record):
@@ -32,29 +31,14 @@ class _LayerInfo(Record):
     losses = Field[dict[int | None, list[tf.Tensor]]](factory=dict)
 
 
-class _PenaltyInfo(Record):
-    """The penalty of an activity regularizer."""
-
-    is_sum = Field[bool](False)
-
-
-class _LossState(threading.local):
-    """What passes around Keras's loss functions within a replica, which is a thread."""
-
-    filtered: tf.Tensor | None = None
-    has_divisor: bool = False
-
-
-loss_state = _LossState()
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
-def relative_weight(divisor: tf.Tensor) -> tf.Tensor:
+def _relative_weight(divisor: tf.Tensor) -> tf.Tensor:
     """Returns the weight of a masked or weighted mean, relative to the replica's batch share.
 
     This is a collective: every replica must call it.
     """
-    loss_state.has_divisor = True
     total = tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, divisor)
     share = tf.cast(step_context().batch_share(), divisor.dtype)
     return tf.stop_gradient(tf.math.divide_no_nan(divisor, total * share))
@@ -86,7 +70,8 @@ def patch_loss_reductions(patch: Patch) -> None:
 
 def _patch_keras_3(patch: Patch) -> None:
     patch.set(keras.layers.Layer, "_losses", _PerReplicaLosses())
-    patch.set(keras.layers.Layer, "add_loss", _labeling_penalties(keras.layers.Layer.add_loss))
+    if sums_activity_penalties():
+        patch.set(keras.layers.Layer, "add_loss", _marking_penalties(keras.layers.Layer.add_loss))
     compiled = keras_module("src.trainers.compile_utils").CompileLoss
     patch.set(compiled, "call", following_outputs(compiled.call))
     patch.set(
@@ -110,7 +95,7 @@ def _patch_keras_3(patch: Patch) -> None:
         if not (by_weights or by_mask) or not in_replica():
             return loss
         weights = losses.apply_mask(sample_weight if by_weights else None, mask, loss.dtype, "sum")
-        return loss * relative_weight(tf.reduce_sum(tf.cast(weights, loss.dtype)))
+        return loss * _relative_weight(tf.reduce_sum(tf.cast(weights, loss.dtype)))
 
     patch.set(losses, "reduce_weighted_values", reduce_weighted_values)
     patch.set(
@@ -125,22 +110,14 @@ def _patch_keras_3(patch: Patch) -> None:
     )
 
 
-def _labeling_penalties(add_loss: Callable[..., None]) -> Callable[..., None]:
-    """Records how the penalty of an activity regularizer was reduced.
-
-    Since 3.14, Keras divides it by the batch size, which is an anonymous constant if shapes are
-    static. Before, it is a sum over samples, which must not be averaged over replicas.
-    """
+def _marking_penalties(add_loss: Callable[..., None]) -> Callable[..., None]:
+    """Marks the penalty of an activity regularizer, a sum over samples before Keras 3.14."""
 
     @functools.wraps(add_loss)
     def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
-        current = corrector()
         is_penalty = calling_function() == "__call__" and is_keras_module(calling_module())
         if is_penalty and isinstance(loss, tf.Tensor):
-            if sums_activity_penalties():
-                _PenaltyInfo(loss).is_sum = True
-            elif current is not None and current.replica.has_static_sizes:
-                per_replica.label_mean(loss)
+            PenaltyInfo(loss).is_sum = True
         add_loss(self, loss)
 
     return add
@@ -152,9 +129,9 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
     @functools.wraps(aggregate)
     def aggregate_samples(self: keras.Model, loss: tf.Tensor) -> tf.Tensor:
         result = aggregate(self, loss)
-        if not in_replica() or corrector() is not None:
+        if not in_replica():
             return result
-        if _PenaltyInfo(loss).is_sum:  # an activity penalty of an older Keras
+        if PenaltyInfo(loss).is_sum:  # an activity penalty of an older Keras
             share = tf.cast(step_context().batch_share(), result.dtype)
             return tf.math.divide_no_nan(result, share)
         shape = tf.convert_to_tensor(loss).shape
@@ -206,7 +183,7 @@ def _patch_keras_2(patch: Patch) -> None:
         weights = apply_valid_mask(losses, sample_weight, mask, reduction)
         if mask is None or reduction != "sum_over_batch_size" or not in_replica():
             return weights
-        return weights * relative_weight(tf.reduce_sum(tf.cast(mask, weights.dtype)))
+        return weights * _relative_weight(tf.reduce_sum(tf.cast(mask, weights.dtype)))
 
     loss = keras.losses.Loss
     patch.set(loss, "_get_reduction", undistributed_outside_steps(loss._get_reduction))
@@ -231,14 +208,7 @@ def _by_share(
             return loss if is_ours(tf.distribute.get_strategy()) else original(loss)
         if step_context().averages:
             return loss
-        share = tf.cast(step_context().batch_share(), loss.dtype)
-        current = corrector()
-        if current is None or scale is not operator.mul:
-            return scale(loss, share)
-        value = current.for_average(tf.convert_to_tensor(loss))
-        scaled = value.tensor * share
-        per_replica.label_sum(scaled)
-        return scaled
+        return scale(loss, tf.cast(step_context().batch_share(), loss.dtype))
 
     return by_share
 
@@ -259,25 +229,13 @@ def patch_average_loss(patch: Patch) -> None:
         sample_weight: tf.Tensor | None = None,
         global_batch_size: tf.Tensor | None = None,
     ) -> tf.Tensor:
-        current = corrector()
-        if current is not None and global_batch_size is not None:
-            return per_replica.average_loss(
-                current, original, per_example_loss, sample_weight, global_batch_size
-            )
         if global_batch_size is not None or not in_replica():
             return original(per_example_loss, sample_weight, global_batch_size)
 
-        # The analysis would take this constant for a factor of the user's, so label it replicated.
-        one = tf.constant(1)
-        per_replica.label_replicated(one)
-        total = original(per_example_loss, sample_weight, one)
-        if step_context().averages or in_stage():
-            share = tf.cast(one, total.dtype)
-        else:
-            share = tf.cast(step_context().batch_share(), total.dtype)
+        total = original(per_example_loss, sample_weight, 1)
+        is_weighted_later = step_context().averages or in_stage()
+        share = tf.cast(1 if is_weighted_later else step_context().batch_share(), total.dtype)
         count = tf.cast(tf.shape(per_example_loss)[0], total.dtype)
-        if current is not None:
-            per_replica.label_loss_count(current, count, per_example_loss)
         return total * tf.math.divide_no_nan(share, count)
 
     @functools.wraps(scale)

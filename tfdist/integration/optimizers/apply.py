@@ -4,9 +4,8 @@ What it does depends on where the optimizer is called:
 
 ```
 in the trace of the global batch     the call is recorded, and each replica makes it later
-in a replica                         the state is built on first use, and gradients that the step
-                                     has changed are corrected; if Keras would pass them to a
-                                     method of the user's, they are reduced first
+in a replica                         the state is built on first use; if Keras would pass the
+                                     gradients to a method of the user's, they are reduced first
 outside of a step                    this rank updates its weights alone
 ```
 
@@ -20,7 +19,6 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import needs_reduced_gradients
 from tfdist._compat.optimizers.applying import given_reduced, is_given_reduced
@@ -39,14 +37,15 @@ from tfdist.integration.optimizers.accumulation import accumulates_reduced
 from tfdist.integration.optimizers.reduction import all_reduce_gradients
 from tfdist.integration.outside.optimizers import apply_anywhere
 from tfdist.step.global_batch.optimizer_call import defer_update
-from tfdist.step.global_batch.tracing import is_tracing_globally, record_replica_use
-from tfdist.step.mode import Reason
-from tfdist.step.replicas import corrector, in_replica, step_context
+from tfdist.step.global_batch.replica_api import is_only_replica, with_whole_batch
+from tfdist.step.global_batch.tracing import is_tracing_globally
+from tfdist.step.refusals import written_for_replicas
+from tfdist.step.replicas import current_step, in_replica, step_context
 
 
 @patch(
     "In a strategy's scope, Keras's optimizers work only inside of replicas, and they have no hook "
-    "for correcting the gradients of a custom step.",
+    "for deferring the update of a step that is traced on the global batch.",
     targets={
         "keras.optimizers.Optimizer": ["apply", "apply_gradients"],
         "keras.optimizers.LossScaleOptimizer": ["apply"],
@@ -71,7 +70,7 @@ def patch_overrides() -> None:
     """Extends `patch_apply` to the subclasses defined so far that override the method.
 
     An override ends in the method of Keras or of another optimizer, which builds the state and
-    works outside of steps. But it must already receive the corrected gradients.
+    works outside of steps. But one of a library must already run in the replicas.
     """
     name = name_of_apply()
     pending = applying_classes()
@@ -91,18 +90,20 @@ def _wrapped(method: Callable[..., object], *, is_override: bool) -> Callable[..
         finish = update.apply if is_override else functools.partial(apply_anywhere, update)
         if not is_override and needs_reduced_gradients(update.optimizer):
             finish = functools.partial(_reducing_first, update, finish)
-        if is_tracing_globally() and is_built_in:
-            _record_for_replicas(update, finish)
-            return result_of_apply(update.optimizer)
-        current = corrector()
-        if current is None:
+        if not is_built_in:
             return finish(update.gradients)
-        corrected = [
-            current.for_optimizer(gradient, is_reduced=update.is_reduced)
-            for gradient in update.gradients
-        ]
-        with per_replica.paused():
-            return finish(corrected)
+        if update.is_reduced and is_only_replica():
+            # The step's own all-reduce has returned its argument.
+            finish = functools.partial(_after_all_reduce, update, finish)
+        if is_tracing_globally():
+            _defer(update, finish)
+            return result_of_apply(update.optimizer)
+        if in_replica() and (step := step_context().step) is not None and step.is_run_by_script:
+            step_context().refuse_unless_for_replicas(
+                "the script passes it to strategy.run, although the model has a step of its own"
+            )
+        with with_whole_batch(False):
+            return finish(update.gradients)
 
     wrapper = intercepted(method, apply)
     WrapperInfo(wrapper).is_patched = True
@@ -125,24 +126,37 @@ def _reducing_first(
         return apply(gradients)
     if optimizer.gradient_accumulation_steps and not accumulates_reduced(optimizer, strategy):
         return apply(gradients)
+    reduced = _all_reduced(update, gradients)
+    with given_reduced(optimizer):
+        return apply(reduced)
+
+
+def _after_all_reduce(
+    update: Update, apply: Callable[[list[tf.Tensor]], object], gradients: list[tf.Tensor]
+) -> object:
+    return apply(_all_reduced(update, gradients))
+
+
+def _all_reduced(update: Update, gradients: list[tf.Tensor]) -> list[tf.Tensor]:
     present = [index for index, gradient in enumerate(gradients) if gradient is not None]
     totals = all_reduce_gradients(
         [gradients[index] for index in present], [update.variables[index] for index in present]
     )
     reduced = dict(zip(present, totals, strict=True))
-    with given_reduced(optimizer):
-        return apply([reduced.get(index) for index in range(len(gradients))])
+    return [reduced.get(index) for index in range(len(gradients))]
 
 
 @tf.autograph.experimental.do_not_convert
-def _record_for_replicas(update: Update, apply: Callable[[list[tf.Tensor]], object]) -> None:
-    if update.is_reduced:
-        record_replica_use(Reason.COLLECTIVES)
+def _defer(update: Update, apply: Callable[[list[tf.Tensor]], object]) -> None:
     if _sees_layers(update.optimizer):
-        record_replica_use(Reason.KFAC)
+        raise written_for_replicas(
+            current_step().name,
+            "applies KFAC, which reads each replica's layers",
+            "Use another optimizer",
+        )
     defer_update(apply, update.gradients)
 
 
 def _sees_layers(optimizer: keras.optimizers.Optimizer) -> bool:
-    """K-FAC reads the tensors of layers, which only a per-replica trace has."""
+    """K-FAC reads the tensors of layers, which only a replica's trace has."""
     return any(getattr(inner, "sees_layers", False) for inner in nested(optimizer))

@@ -230,7 +230,7 @@ def _with_global_new_values(
     if not indices:
         return gradients
     if not runner_of(tf.distribute.get_strategy()).has_global_outputs:
-        step_context().warn("each replica computes float8 scales from its own samples")
+        step_context().refuse_unless_for_replicas("each would compute its own float8 scales")
         return gradients
     # A partitioned step has divided each value into the replicas' terms.
     context = tf.distribute.get_replica_context()

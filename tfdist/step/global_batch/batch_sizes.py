@@ -7,17 +7,21 @@ constant for it, is traced for each global size, which the ranks then exchange b
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.call_stack import calling_module
 from tfdist._compat.calls import Call, current_call, passes_whole_batch
+from tfdist._compat.patches import Patch
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.chain import static_batch_size
+from tfdist.graph.user_code import is_library_module
 from tfdist.step.batch_division import of_replicas
 
 StepFunction = Callable[[object], object]
@@ -43,11 +47,9 @@ class StaticSizes:
 
     Attributes:
         sizes: The global size of each batched argument; None until the step has asked for them.
-        are_unused: Set by a step that turns out to have no use for them.
     """
 
     sizes: tuple[int, ...] | None = None
-    are_unused: bool = False
 
 
 current_sizes: contextvars.ContextVar[StaticSizes | None] = contextvars.ContextVar(
@@ -95,12 +97,7 @@ class BySize:
             if self._is_optional and len(self._by_size) == _MAX_OPTIONAL_TRACES:
                 return self._step(batch)
             self._by_size[sizes] = self._retraced()
-        static = StaticSizes(sizes)
-        result = _call_with(static, self._by_size[sizes], batch)
-        if static.are_unused:
-            self._step = self._by_size[sizes]
-            self._by_size = None
-        return result
+        return _call_with(StaticSizes(sizes), self._by_size[sizes], batch)
 
     def _can_exchange(self) -> bool:
         # A worker that joins an elastic job would not know that the others exchange sizes.
@@ -125,6 +122,36 @@ def _call_with(static: StaticSizes, step: StepFunction, batch: object) -> object
         return step(batch)
     finally:
         current_sizes.reset(token)
+
+
+@dataclasses.dataclass
+class SizeReads:
+    """Whether the user's code has asked a shape for the batch size, and received None."""
+
+    has_read_size: bool = False
+
+
+@contextlib.contextmanager
+def recording_reads() -> Iterator[SizeReads]:
+    """Records reads of `x.shape[0]`. The patch lasts for one trace, as it slows every shape."""
+    reads = SizeReads()
+    original = tf.TensorShape.__getitem__
+
+    def length(shape: tf.TensorShape, key: int | slice) -> object:
+        dimension = original(shape, key)
+        if dimension is None and key == 0 and not is_library_module(calling_module()):
+            reads.has_read_size = True
+        return dimension
+
+    def install(patch: Patch) -> None:
+        patch.set(tf.TensorShape, "__getitem__", length)
+
+    scoped = Patch(install, "TensorFlow has no hook for what Python reads from a shape.")
+    scoped()
+    try:
+        yield reads
+    finally:
+        scoped.undo()
 
 
 def static_sizes(batch: object) -> tuple[int, ...] | None:

@@ -18,7 +18,6 @@ from typing import cast, NamedTuple, TypeVar
 
 import tensorflow as tf
 
-from tfdist import per_replica
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.map_analysis import why_not_pure
 from tfdist.errors import UsageError
@@ -48,8 +47,7 @@ def per_sample(function: _Function) -> _Function:
     function(concat(a, b)) = concat(function(a), function(b))
     ```
 
-    It has no effect in one process, or inside a loop, branch or nested `tf.function`. In a step
-    that runs per replica, it silences the warning about operations without a rule.
+    It has no effect in one process, or inside a loop, branch or nested `tf.function`.
 
     Args:
         function: Takes and returns dense tensors, possibly nested, with one row for each sample.
@@ -80,8 +78,7 @@ def per_sample(function: _Function) -> _Function:
         if is_tracing_globally() and is_at_top_level():
             name = getattr(function, "__name__", repr(function))
             return call_per_sample(converted, (args, kwargs), name, is_declared=True)
-        with per_replica.declaring_per_sample((args, kwargs)):
-            return converted(*args, **kwargs)
+        return converted(*args, **kwargs)
 
     wrapper.autograph_info__ = None  # type: ignore[attr-defined]
     return cast(_Function, wrapper)

@@ -102,8 +102,8 @@ class Reporter:
     def eager(self, name: str) -> None:
         """Reports an eager step that runs on the whole batch."""
         remedy = (
-            "Compile without run_eagerly, or pass partition_steps=False to the strategy if the "
-            "step treats samples separately"
+            "Compile without run_eagerly, or give the strategy `loss_reduction` if the step "
+            "treats samples separately"
         )
         self._whole_batch(name, f"it {Reason.EAGER.value}", remedy)
 
@@ -116,19 +116,6 @@ class Reporter:
                 name,
                 reason,
                 remedy,
-            )
-
-    def per_replica(self, name: str, decision: Decision, warning: str) -> None:
-        """Reports a step that runs on each shard; a `warning` says why the result may differ."""
-        reason = decision.explanation
-        self._add(StepReport(name, Mode.PER_REPLICA, reason))
-        if warning and self._is_new(name, reason, warning):
-            _log.warning(
-                "%s may differ from one process. It runs on each replica's shard, because it %s, "
-                'and %s. If that is intended, pass loss_reduction="mean" or "sum" to the strategy.',
-                name,
-                reason,
-                warning,
             )
 
     def _add(self, report: StepReport) -> None:

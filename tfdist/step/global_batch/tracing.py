@@ -10,20 +10,17 @@ from collections.abc import Callable, Iterator, Sequence
 import tensorflow as tf
 from tensorflow.python.framework import func_graph
 
-from tfdist._compat.call_stack import calling_module
 from tfdist._compat.variables import unwrap
 from tfdist.attached import Field, Record
 from tfdist.data.batches import is_batched
-from tfdist.graph.user_code import is_library_module
-from tfdist.step.mode import Reason
+from tfdist.step.global_batch.replica_api import OnlyReplica
 from tfdist.step.replicas import as_one_process
 
 
 class _GraphInfo(Record):
-    """Whether a graph is a global trace, and which calls in it are meant for replicas."""
+    """Whether a graph is a global trace."""
 
     is_global = Field[bool](False)
-    replica_use = Field[set[Reason]](factory=set)
 
 
 @dataclasses.dataclass
@@ -45,35 +42,12 @@ def is_tracing_globally() -> bool:
     """Returns whether the calling code is being traced on the global batch."""
     if tf.executing_eagerly():
         return False
-    return isinstance(tf.distribute.get_replica_context(), _OnlyReplica)
-
-
-def is_mode_stated() -> bool:
-    """Returns whether the user has stated that the step being traced describes the global batch."""
-    return tf.distribute.get_strategy().extended.runner.options.partition_steps == "always"
+    return isinstance(tf.distribute.get_replica_context(), OnlyReplica)
 
 
 def is_at_top_level() -> bool:
     """Returns whether that code is outside of any loop, branch or nested function."""
     return _GraphInfo(tf.compat.v1.get_default_graph()).is_global
-
-
-def record_replica_use(reason: Reason) -> None:
-    """Records that the step being traced, if any, is written for replicas and not for one process.
-
-    The record stays on the current graph, since a nested `tf.function` is traced only once.
-    """
-    if is_tracing_globally():
-        graph = tf.compat.v1.get_default_graph()
-        _GraphInfo(graph).replica_use = replica_uses([graph]) | {reason}
-
-
-def replica_uses(graphs: Sequence[tf.Graph]) -> set[Reason]:
-    """Returns the reasons that `record_replica_use` has recorded in some graphs."""
-    reasons: set[Reason] = set()
-    for graph in graphs:
-        reasons |= _GraphInfo(graph).replica_use
-    return reasons
 
 
 @contextlib.contextmanager
@@ -127,7 +101,7 @@ def trace_globally(
         # Nested functions are cached by device, and their traces from here must serve nothing else.
         stack.enter_context(tf.device(None))
         stack.enter_context(tf.device("/replica:0"))
-        stack.enter_context(_OnlyReplica(strategy))
+        stack.enter_context(OnlyReplica(strategy))
         stack.enter_context(as_one_process())
         args, kwargs = tf.nest.map_structure(placeholder, arguments)
         outputs = tf.nest.map_structure(read_if_variable, fn(*args, **(kwargs or {})))
@@ -152,52 +126,3 @@ def read_if_variable(output: object) -> object:
     """Returns the value of a Keras or TensorFlow variable, and anything else as it is."""
     value = unwrap(output)
     return tf.convert_to_tensor(value) if isinstance(value, tf.Variable) else output
-
-
-class _OnlyReplica(tf.distribute.ReplicaContext):
-    """The replica context of the global trace: variables are their first copies."""
-
-    def __init__(self, strategy: tf.distribute.Strategy) -> None:
-        self._first_replica = strategy.extended.group.global_world.first_replica
-        super().__init__(strategy, self._first_replica)
-
-    @property
-    def replica_id_in_sync_group(self) -> tf.Tensor:
-        _record_if_user(Reason.READS_REPLICA_ID)
-        # TensorFlow asks too, to write summaries on replica 0 only.
-        return tf.constant(self._first_replica)
-
-    @tf.autograph.experimental.do_not_convert
-    def all_reduce(self, reduce_op: object, value: object, options: object = None) -> object:
-        _record_if_user(Reason.COLLECTIVES)
-        return value
-
-    @tf.autograph.experimental.do_not_convert
-    def all_gather(self, value: object, axis: int, options: object = None) -> object:
-        record_replica_use(Reason.COLLECTIVES)
-        return tf.nest.map_structure(lambda part: _gathered(part, axis), value)
-
-    @tf.autograph.experimental.do_not_convert
-    def merge_call(
-        self,
-        merge_fn: Callable[..., object],
-        args: Sequence[object] = (),
-        kwargs: dict[str, object] | None = None,
-    ) -> object:
-        _record_if_user(Reason.COLLECTIVES)
-        return merge_fn(self.strategy, *args, **(kwargs or {}))
-
-
-def _gathered(value: object, axis: int) -> tf.Tensor:
-    """Returns a replicated stand-in, so that the plan lists only gathers that the user lacks."""
-    tensor = tf.convert_to_tensor(value)
-    shape = list(tensor.shape)
-    shape[axis] = None
-    stand_in = tf.raw_ops.FakeParam(dtype=tensor.dtype, shape=shape)
-    return stand_in + tf.reduce_sum(tensor) if tensor.dtype.is_floating else stand_in
-
-
-def _record_if_user(reason: Reason) -> None:
-    # Keras's layers make the same calls, so only the caller shows a step for replicas.
-    if not is_mode_stated() and not is_library_module(calling_module(2)):
-        record_replica_use(reason)

@@ -6,17 +6,18 @@ had computed on a dummy, so that gradients, metrics and predictions count once.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_utils
 
-from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import all_copies, model_variables, unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
 from tfdist.step.batch_division import of_replicas
 from tfdist.step.batch_shard import BatchShard
+from tfdist.step.global_batch.local_constants import LocalConstants
+from tfdist.step.global_batch.replica_api import with_whole_batch
 from tfdist.step.step import Batch, Step
 
 
@@ -42,18 +43,14 @@ def gather_batch(step: Step, shards: Batch, group: ProcessGroup) -> Batch:
     return distribute_utils.regroup((batch,) * world.num_local)
 
 
-def snapshot_state(model: keras.Model) -> Callable[[], None]:
-    """Returns a function that undoes what a forward pass changes: statistics, seeds and metrics."""
-    variables = [*model_variables(model), *vars(model).values()]
-    for metric in model.metrics:
-        variables += metric.variables
-    values = []
-    for variable in map(unwrap, variables):
-        if isinstance(variable, tf.Variable) and not (variable.trainable and variable.shape.rank):
-            values += [(copy, copy.read_value()) for copy in all_copies(variable)]
+def as_only_replica(
+    fn: Callable[..., object], constants: LocalConstants | None
+) -> Callable[..., object]:
+    """Wraps a replica's function, so that the replica API answers it as in one process."""
 
-    def restore() -> None:
-        for copy, value in values:
-            tf.raw_ops.AssignVariableOp(resource=copy.handle, value=value)
+    def run(*args: object, **kwargs: object) -> object:
+        checking = constants.checking_eagerly() if constants else contextlib.nullcontext()
+        with with_whole_batch(True), checking:
+            return fn(*args, **kwargs)
 
-    return restore
+    return run

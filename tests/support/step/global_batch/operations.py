@@ -1,4 +1,4 @@
-"""Losses that exercise the per-replica analysis, grouped by expected outcome."""
+"""Losses whose batch axis is hard to follow."""
 
 import tensorflow as tf
 
@@ -54,7 +54,7 @@ def trimmed_to_the_longest(y, p, layer):
     return tf.reduce_mean(tf.reduce_sum(trimmed * tf.sequence_mask(lengths, dtype=tf.float32), 1))
 
 
-EXACT = {
+INDIRECT = {
     "segments": segments_of_each_sample,
     "derivative": derivative_at_fixed_points,
     "penalty": penalty_through_a_statistic,
@@ -72,18 +72,13 @@ EXACT = {
     "guide_in_a_branch": lambda y, p, layer: tf.cond(
         layer.bias[0] < 9, lambda: LOSSES["guide"](y, p, layer), lambda: 0.0
     ),
-}
-# These cannot be followed, and are right since they are means.
-ASSUMED = {
     "stacked": stacked_by_a_loop,
     "trimmed": trimmed_to_the_longest,
     "guarded_branch": lambda y, p, layer: tf.cond(
         count(y) > 0, lambda: tf.reduce_sum(errors(y, p)) / count(y), lambda: 0.0
     ),
 }
-DIFFERENT = {
-    "halves": lambda y, p, layer: mean(*tf.split(p, 2)),
-    "neighbors": lambda y, p, layer: mean(
-        p, tf.gather(p, tf.range(1, tf.shape(p)[0] + 1) % tf.shape(p)[0])
-    ),
-}
+
+
+def neighbors(y, p, layer):
+    return mean(p, tf.gather(p, tf.range(1, tf.shape(p)[0] + 1) % tf.shape(p)[0]))

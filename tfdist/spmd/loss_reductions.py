@@ -1,9 +1,9 @@
 """Determines whether a layer's loss is a mean or a sum over the samples.
 
-A micro-batch's mean counts by its fraction of the batch, and its sum counts in full. No weighting
-recovers other losses, such as the square of a mean.
+The mean of a shard or micro-batch counts by its fraction of the batch, and its sum counts in full.
+No weighting recovers other losses, such as the square of a mean.
 
-The analysis reads a traced training pass. It assumes, as a pipeline does, that activations are
+The analysis reads a traced training pass. It assumes that the activations of layers are
 computed per sample. From there to the loss every operation needs a rule, or the result is unknown.
 The sharding rules follow the samples up to their reduction, and this module takes over from there.
 """
