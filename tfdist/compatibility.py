@@ -59,7 +59,7 @@ class Feature(enum.Enum):
     STATED_PARTITIONING = '`partition_steps="always"`'
     STEP_STATE_CALLBACK = "a callback that saves or changes the training state within an epoch"
     SYNC = "`sync`"
-    SYNC_BATCH_NORM = "`sync_batch_norm`"
+    SYNC_BATCH_NORM = "`sync_batch_norm=True`"
     TIED_OVER_RANKS = "a weight that stages on different ranks share"
     WEIGHT_PREDICTION = '`schedule="spectrain"`'
     WEIGHT_SHARDING = "`shard_weights`"

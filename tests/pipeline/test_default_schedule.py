@@ -59,7 +59,8 @@ def test_empty_microbatches_leave_batch_normalization_alone():
         return keras.Sequential([keras.Input((6,)), *layers, keras.layers.Flatten(), dense(1, 2)])
 
     plain = fit_plain("one normalized sample", lambda: compiled(build()), some_data(1))
-    model = compiled(PipelineModel(build(), ["CPU:0"] * 2, "gpipe", balance=[2, 3]))
+    with tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False).scope():
+        model = compiled(PipelineModel(build(), ["CPU:0"] * 2, "gpipe", balance=[2, 3]))
     assert_close(fit(model, some_data(1))["loss"], plain.history["loss"])
     assert_close(model.model.get_weights(), plain.get_weights())
 
@@ -71,19 +72,22 @@ def test_an_asynchronous_schedule_must_be_named():
 
 @pytest.mark.essential
 @on_ranks(Layout(1, 2))
-def test_batch_normalization_of_micro_batches_must_be_chosen():
+def test_batch_normalization_of_small_micro_batches_must_be_chosen():
     normalization = keras.layers.BatchNormalization(name="normalization")
     plain = keras.Sequential(
         [keras.Input((2,)), keras.layers.Dense(2), normalization, keras.layers.Dense(1)]
     )
 
-    def train(**arguments):
+    def train(batch_size, **arguments):
         model = PipelineModel(plain, 2, balance="parameters", **arguments)
         model.compile("sgd", "mse")
-        return model.fit(np.ones((8, 2)), np.ones((8, 1)), verbose=0).epoch
+        return model.fit(np.ones((64, 2)), np.ones((64, 1)), batch_size, verbose=0).epoch
 
-    with refused(UnsupportedError, layers=["normalization"], microbatches=2):
-        train()
-    assert train(schedule="gpipe") == [0]
+    for arguments in ({}, {"schedule": "gpipe"}):
+        with refused(UnsupportedError, layers=["normalization"], samples=31):
+            train(62, **arguments)
+    assert train(64) == [0]
+    with tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False).scope():
+        assert train(8) == [0]
     normalization.trainable = False
-    assert train() == [0]
+    assert train(8) == [0]

@@ -1,11 +1,11 @@
-"""A pipeline warns of layers that look across the batch."""
+"""A pipeline refuses layers that look across the batch."""
 
 import keras
 import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.support.steps import logged
+from tfdist.errors import UnsupportedStepError
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers
@@ -37,26 +37,30 @@ def centered(axis):
     return [keras.Input((2,)), L.Dense(2), L.BatchNormalization(), Centered(axis)]
 
 
-@pytest.mark.slow(except_for=["text-1"])
+def train(plain):
+    model = PipelineModel(plain, 1, "gpipe", 2, "parameters")
+    model.compile("sgd", "mse")
+    x = tf.fill([64], "a") if plain.inputs[0].dtype == "string" else tf.ones([64, 2])
+    return model.fit(x, tf.ones([64, 1]), batch_size=64, verbose=0).epoch
+
+
+@pytest.mark.slow(except_for=["text-True"])
 @pytest.mark.parametrize(
-    ("layers", "warnings"),
+    ("layers", "is_refused"),
     [
-        (text, 1),
-        (lambda: text(output_sequence_length=4), 0),
-        (lambda: centered(0), 1),
-        (lambda: centered(1), 0),
+        (text, True),
+        (lambda: text(output_sequence_length=4), False),
+        (lambda: centered(0), True),
+        (lambda: centered(1), False),
     ],
 )
-def test_layers_that_look_across_the_batch(layers, warnings):
-    with logged() as lines:
-        PipelineModel(
-            keras.Sequential([*layers(), L.Dense(1)]),
-            devices=1,
-            schedule="gpipe",
-            microbatches=2,
-            balance="parameters",
-        )
-    assert len(lines) == warnings
+def test_layers_that_look_across_the_batch(layers, is_refused):
+    plain = keras.Sequential([*layers(), L.Dense(1)])
+    if is_refused:
+        with pytest.raises(UnsupportedStepError, match="loss_reduction"):
+            train(plain)
+    else:
+        assert train(plain) == [0]
 
 
 def test_an_activation_that_looks_across_the_batch():
@@ -64,9 +68,11 @@ def test_an_activation_that_looks_across_the_batch():
         return x - tf.reduce_mean(x, 0)
 
     plain = keras.Sequential([keras.Input((2,)), L.Dense(2, activation=center)])
-    with keras.utils.custom_object_scope({"center": center}), logged() as lines:
-        PipelineModel(plain, 1, "gpipe", 2, "parameters")
-    assert sum("combines different samples" in line for line in lines) == 1
+    with keras.utils.custom_object_scope({"center": center}):
+        with pytest.raises(UnsupportedStepError, match="combines different samples"):
+            train(plain)
+        with tfdist.HierarchicalStrategy(pipelined=True, loss_reduction="mean").scope():
+            assert train(plain) == [0]
 
 
 @pytest.mark.slow
@@ -100,6 +106,8 @@ def test_a_function_that_needs_autograph_is_checked_under_a_strategy():
         def call(self, x, training=None):
             return x * random_scale()
 
-    with tfdist.HierarchicalStrategy(pipelined=True).scope(), logged() as lines:
-        PipelineModel(keras.Sequential([*centered(0), Scaled()]), 1, "gpipe", 2, "parameters")
-    assert sum("combines different samples" in line for line in lines) == 1
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        model = PipelineModel(
+            keras.Sequential([*centered(0), Scaled()]), 1, "gpipe", 2, "parameters"
+        )
+    assert "combines different samples" in model._hidden.batch_dependence

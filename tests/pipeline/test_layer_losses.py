@@ -1,5 +1,7 @@
 """The losses that layers add equal those of plain Keras, or a warning names the layer."""
 
+import re
+
 import keras
 import pytest
 import tensorflow as tf
@@ -11,6 +13,7 @@ from tests.support.references import plain_reference
 from tests.support.steps import logged
 from tests.support.training import dense, some_data
 from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import UnsupportedStepError
 from tfdist.pipeline import PipelineModel
 
 L = keras.layers
@@ -82,11 +85,13 @@ def penalized(names=EXACT):
     return keras.Sequential([keras.Input((6,)), first, Summed(), *penalties, dense(1, 2)])
 
 
-def warned_layers(model):
-    """Trains on one batch, and returns the list of layers in each warning."""
-    with logged() as lines:
-        fit(compiled(model), some_data(4), epochs=1)
-    return [line.partition("layers=")[2] for line in lines if "add_loss" in line]
+def refused_layers(model):
+    """Trains on one batch, and returns the layers whose losses are refused."""
+    try:
+        fit(compiled(model), some_data(64), batch_size=64, epochs=1)
+    except UnsupportedStepError as error:
+        return re.findall(r"the losses of (\[.*\])", str(error))
+    return []
 
 
 @pytest.mark.slow
@@ -187,7 +192,7 @@ class EagerMean(L.Layer):
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
-def test_eager_evaluation_averages_what_cannot_be_traced():
+def test_eager_evaluation_of_what_cannot_be_traced_needs_a_statement():
     layers = [EagerMean, NumpyMean] if KERAS_3 else [EagerMean]
 
     def build(layer):
@@ -197,16 +202,18 @@ def test_eager_evaluation_averages_what_cannot_be_traced():
         return compiled(model, run_eagerly=True).evaluate(*some_data(8), batch_size=5, verbose=0)
 
     references = plain_reference("eager means", lambda: [evaluate(build(cls)) for cls in layers])
-    strategy = tfdist.HierarchicalStrategy(pipelined=True)
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        with pytest.raises(UnsupportedStepError, match="add_loss"):
+            evaluate(PipelineModel(build(EagerMean), 1, "1f1b", 1, [3]))
+    strategy = tfdist.HierarchicalStrategy(pipelined=True, loss_reduction="mean")
     for layer, expected in zip(layers, references, strict=True):
-        with strategy.scope(), logged() as lines:
+        with strategy.scope():
             assert_close(evaluate(PipelineModel(build(layer), 1, "1f1b", 1, [3])), expected)
-        assert len([line for line in lines if "add_loss" in line]) == 1
 
 
 def test_other_losses_are_named():
     model = PipelineModel(penalized([*INEXACT, "sum"]), ["CPU:0"] * 2, "gpipe", 2, "parameters")
-    assert warned_layers(model) == [str(sorted(INEXACT))]
+    assert refused_layers(model) == [str(sorted(INEXACT))]
 
 
 @pytest.mark.slow
@@ -223,7 +230,7 @@ def test_a_nonlinear_activity_regularizer_is_named_if_batches_are_split(microbat
     plain = keras.Sequential([keras.Input((6,)), *layers])
     with keras.utils.custom_object_scope({"Norm": Norm}):
         model = PipelineModel(plain, 1, "gpipe", microbatches, "parameters")
-    assert warned_layers(model) == expected
+    assert refused_layers(model) == expected
 
 
 def test_a_batch_mean_from_an_earlier_stage_is_not_taken_for_samples():
@@ -235,4 +242,5 @@ def test_a_batch_mean_from_an_earlier_stage_is_not_taken_for_samples():
     hidden = dense(1, 1)(inputs)
     plain = keras.Model(inputs, hidden + Summed(name="squares")(BatchMean()(hidden)))
     model = PipelineModel(plain, ["CPU:0"] * 2, "gpipe", 2, [2, 2])
-    assert warned_layers(model) == ["['squares']"]
+    model._hidden.batch_dependence = ""  # which would be refused first
+    assert refused_layers(model) == ["['squares']"]

@@ -70,7 +70,7 @@ def test_a_stated_mode_refuses_what_has_no_global_batch():
 def test_distribute_has_the_arguments_of_the_strategy():
     parameters = inspect.signature(tfdist.distribute).parameters
     assert parameters == inspect.signature(tfdist.HierarchicalStrategy).parameters
-    assert parameters["sync_batch_norm"].default is False
+    assert parameters["sync_batch_norm"].default == "auto"
     with pytest.raises(TypeError, match=r"distribute\(\) got an unexpected .* 'shard'"):
         tfdist.distribute(shard=True)
     with refused(InvalidArgumentError, partition_steps="always", loss_reduction="sum"):
@@ -111,8 +111,8 @@ def test_the_modes_of_ten_scripts():
         return eager()
 
     for script, options, mode, reason in [
-        (normalized, {}, Mode.DIRECT, Reason.BUILT_IN),
-        (normalized, {"sync_batch_norm": True}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
+        (normalized, {"sync_batch_norm": False}, Mode.DIRECT, Reason.BUILT_IN),
+        (normalized, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
         (sorting, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
         (dividing, {}, Mode.PARTITIONED, Reason.GLOBAL_BATCH),
         (dividing, {"partition_steps": "always"}, Mode.PARTITIONED, Reason.STATED),

@@ -44,7 +44,7 @@ class AsyncRunner:
         microbatches: int,
         schedule: str,
     ) -> None:
-        stages.warn_of_inexact_losses(microbatches)
+        stages.check_losses(microbatches)
         self._stages = stages
         self._counters = Counters(optimizer)
         self._count = microbatches

@@ -10,6 +10,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step, has_user_code
 from tfdist._compat.models.losses import as_added
+from tfdist.pipeline.independence import refuse_split_batches
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.spmd.loss_reductions import classify_tensors, SAMPLES, SUM
 from tfdist.step.replicas import current_step, in_replica, step_context
@@ -87,7 +88,10 @@ def scale_eager_sums(
         return losses
     if len(losses) != len(are_sums):
         if losses:
-            _warn_of_averaging(pipeline)
+            refuse_split_batches(
+                pipeline.distribute_strategy,
+                "its layers cannot be traced, so their `add_loss` values may be sums and not means",
+            )
         return losses
 
     scaled = []
@@ -97,19 +101,6 @@ def scale_eager_sums(
         else:  # a vector as long as the shard must not count as one value per sample
             scaled.append(as_added(loss))
     return scaled
-
-
-def _warn_of_averaging(pipeline: keras.Model) -> None:
-    """Warns once, on any rank, since which losses a layer adds may depend on its samples."""
-    if pipeline._hidden.has_warned_of_averaging:
-        return
-    pipeline._hidden.has_warned_of_averaging = True
-    _log.warning(
-        "The layers of %s cannot be traced, or add other losses when they are, so `evaluate` "
-        "averages their `add_loss` values over the ranks. That is exact for means, but not for "
-        "sums over samples.",
-        pipeline.name,
-    )
 
 
 def _divide_by_share(loss: tf.Tensor) -> tf.Tensor:

@@ -11,48 +11,46 @@ from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_user_code
-from tfdist.errors import UnsupportedError
+from tfdist.errors import UnsupportedStepError
 from tfdist.graph.user_code import is_library_module
-from tfdist.spmd.effects import is_random
-from tfdist.spmd.independence import batch_dependencies, for_any_batch_size
-from tfdist.spmd.rules import RULES
+from tfdist.spmd.independence import for_any_batch_size
+from tfdist.step.batch_norm.choice import batch_norm_layers, MIN_SAMPLES, small_shards_error
+from tfdist.step.layer_independence import why_samples_are_combined
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
 
 
-def refuse_batch_normalization(model: keras.Model, microbatches: int) -> None:
-    """Refuses to compute a layer's statistics on micro-batches, which the user has not chosen."""
-    layers = [
-        layer.name
-        for layer in model._flatten_layers()
-        if isinstance(layer, keras.layers.BatchNormalization) and layer.trainable
-    ]
-    if layers and microbatches > 1:
-        raise UnsupportedError(
-            "Batch normalization would see only one micro-batch at a time, and train differently "
-            'from the plain model. To accept that, give PipelineModel schedule="gpipe", and keep '
-            "micro-batches at 32 samples or more. Otherwise freeze these layers, or use "
-            "LayerNormalization.",
-            layers=layers[:5],
-            microbatches=microbatches,
-        )
+def check_batch_norm(model: keras.Model, samples: int) -> None:
+    """Refuses to normalize by the statistics of a few samples.
+
+    Args:
+        model: The plain model.
+        samples: How many samples of a split batch a stage sees at a time.
+    """
+    layers = [layer.name for layer in batch_norm_layers(model)]
+    if layers and samples < MIN_SAMPLES:
+        raise small_shards_error(layers, samples, "a pipeline")
 
 
-def warn_of_batch_dependence(model: keras.Model) -> None:
-    """Warns if a sample's result depends on the rest of its batch.
+def why_batches_stay_whole(model: keras.Model) -> str:
+    """Returns how a sample's result depends on the rest of its batch; "" if it does not.
 
-    This is not an error: a mask may cancel padding, and micro-batch statistics may be intended.
-    The layers' losses are checked when the stages are traced; see `loss_reductions`.
+    The layers' losses are checked when the stages are traced; see `tfdist.spmd.loss_reductions`.
     """
     reason = _padding(model)
     if not reason and (has_user_code(model) or _has_custom_activation(model)):
         reason = _traced(model, leaves_scope=tf.distribute.has_strategy())
-    if reason:
-        _log.warning(
-            "A pipeline runs layers on part of a batch at a time, so %s may train differently "
-            "from the plain model: %s.",
-            model.name,
-            reason,
+    return reason
+
+
+def refuse_split_batches(strategy: tf.distribute.Strategy, reason: str) -> None:
+    """Refuses a model that would differ on parts of a batch, unless the user has accepted that."""
+    if runner_of(strategy).options.loss_reduction == "auto":
+        raise UnsupportedStepError(
+            "A pipeline runs layers on part of a batch at a time, which may not give the plain "
+            f"model's result: {reason}. To accept what each part gives, create the model after "
+            'tfdist.distribute(pipelined=..., loss_reduction="mean").'
         )
 
 
@@ -112,16 +110,4 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
             return _traced(model, leaves_scope=False)
         return ""
 
-    op_types = [op.type for op in batch_dependencies(graph) if not _is_harmless(op)]
-    if any(op_type in RULES for op_type in op_types):
-        return "a layer combines different samples of a batch"
-    if op_types:
-        return f"a layer uses {op_types[0]}, which may combine samples"
-    return ""
-
-
-def _is_harmless(op: tf.Operation) -> bool:
-    """Returns whether an operation draws noise, or splits text, whose padding is checked apart."""
-    if is_random(op.type):
-        return op.type != "RandomShuffle"
-    return any(tensor.dtype == tf.string for tensor in op.inputs)
+    return why_samples_are_combined(graph)

@@ -23,7 +23,7 @@ class MicrobatchRunner:
     minibatches_under_way = waiting_weight_bytes = loss_lag = 0
 
     def __init__(self, stages: Stages, microbatches: int, schedule: str) -> None:
-        stages.warn_of_inexact_losses(microbatches)
+        stages.check_losses(microbatches)
         self._stages = stages
         self._count = microbatches
         self._slots = stages.order(PLANS[schedule], microbatches)

@@ -11,6 +11,7 @@ from typing import Any, cast
 import tensorflow as tf
 
 from tfdist._compat.behavior import keras_behavior
+from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.models.graph import inputs_of, outputs_like
 from tfdist._compat.models.metrics import build_metrics
@@ -21,6 +22,7 @@ from tfdist.cluster.devices import default_devices, stage_devices
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature, Features
+from tfdist.data.batches import count_samples
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.fit import jit_compile
 from tfdist.integration.fit.model_methods import patch_model_methods
@@ -31,7 +33,11 @@ from tfdist.pipeline.balance import cuts_nested_models, stage_starts
 from tfdist.pipeline.draining import begin_steps, discard, drain
 from tfdist.pipeline.evaluation import find_sums, may_split_sums, scale_eager_sums, scale_sums
 from tfdist.pipeline.feeding import BatchReader
-from tfdist.pipeline.independence import refuse_batch_normalization, warn_of_batch_dependence
+from tfdist.pipeline.independence import (
+    check_batch_norm,
+    refuse_split_batches,
+    why_batches_stay_whole,
+)
 from tfdist.pipeline.layers.copying import copy_weights
 from tfdist.pipeline.layers.graph import output_names
 from tfdist.pipeline.layers.subclassed import as_functional
@@ -41,6 +47,7 @@ from tfdist.pipeline.preprocessing import add_preprocessing
 from tfdist.pipeline.stage_factors import shard_by_layer
 from tfdist.pipeline.stage_ranks import StageRanks
 from tfdist.pipeline.stages import Batch, Stages
+from tfdist.step.batch_norm.choice import global_size
 from tfdist.step.features import optimizer_features
 from tfdist.step.model_partition import is_tied
 from tfdist.step.replicas import as_stage
@@ -189,8 +196,8 @@ class PipelineModel(keras.Model):
         source = as_functional(model)
         may_tie = schedule in PLANS
         inline = cuts_nested_models(source, balance)
-        if group.rank == 0 and (splits or group.size > 1):
-            warn_of_batch_dependence(source)
+        # Raised by `fit`, so that such a model can still be loaded and predict.
+        batch_dependence = why_batches_stay_whole(source) if splits or group.size > 1 else ""
 
         # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it
         # down.
@@ -234,7 +241,7 @@ class PipelineModel(keras.Model):
         self._hidden.sharded_call = None
         self._hidden.eager_sums = None
         self._hidden.sums_by_signature = {}
-        self._hidden.has_warned_of_averaging = False
+        self._hidden.batch_dependence = batch_dependence
         self._hidden.is_default = is_default
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
@@ -423,8 +430,7 @@ class PipelineModel(keras.Model):
                 self.tfdist_features(),
                 optimizer_features(self.optimizer),
             )
-            if self.has_default_schedule:
-                refuse_batch_normalization(self.model, self.microbatches)
+            self._check_splitting(batch)
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():
@@ -440,6 +446,27 @@ class PipelineModel(keras.Model):
             finally:
                 tf.get_logger().setLevel(level)
         return self._hidden.runner
+
+    def _check_splitting(self, batch: Batch) -> None:
+        """Refuses what would train differently on the parts into which a batch is split."""
+        strategy = self.distribute_strategy
+        runner = runner_of(strategy)
+        microbatches = self.microbatches if self.schedule in PLANS else self.async_microbatches
+        pipelines = int(strategy.num_replicas_in_sync)
+        if microbatches == pipelines == 1:
+            return
+        if self._hidden.batch_dependence:
+            refuse_split_batches(strategy, self._hidden.batch_dependence)
+        if runner.options.sync_batch_norm != "auto" or runner.options.loss_reduction != "auto":
+            return
+        call = current_call()
+        size = None if call is None or runner.sync.has_client_data else global_size(call)
+        if size is None:
+            size = int(count_samples(batch[0]))
+            if self._hidden.owners is None or self._hidden.reader.has_own_data:
+                pipelines = 1  # the batch is this pipeline's alone
+        if pipelines * microbatches > 1:
+            check_batch_norm(self.model, size // (pipelines * microbatches))
 
     def _create_runner(self, batch: Batch) -> None:
         # Keras reads them before the first minibatch reaches the last stage.

@@ -22,6 +22,7 @@ from tfdist.data.batches import count_samples, empty_like, take_shard
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.pipeline.compiled_stage import CompiledStage
 from tfdist.pipeline.cut import Cut
+from tfdist.pipeline.independence import refuse_split_batches
 from tfdist.pipeline.layers.tracing import spec_of
 from tfdist.pipeline.layers.training import loss_of, update_metrics
 from tfdist.pipeline.links import Backward, Minibatch, Neighbors
@@ -100,25 +101,18 @@ class Stages:
         }
         self._warn_of_embeddings(model)
 
-    def warn_of_inexact_losses(self, microbatches: int) -> None:
-        """Names this process's layers whose losses may change because batches are split."""
-        if self._owners is None:
-            is_first_pipeline = getattr(self._strategy, "is_chief", True)
-        else:
-            is_first_pipeline = self._owners.pipeline == 0
-        layers: set[str] = set()
-        for stage in self._compiled.values():
-            layers.update(stage.inexact_layers)
-
+    def check_losses(self, microbatches: int) -> None:
+        """Refuses this process's layers whose losses may change because batches are split."""
+        layers = sorted(
+            {name for stage in self._compiled.values() for name in stage.inexact_layers}
+        )
         # Validation splits a batch among all ranks, even those of one pipeline.
-        is_split = microbatches > 1 or self._replicas > 1
-        if layers and is_first_pipeline and is_split:
-            _log.warning(
-                "A pipeline computes a layer's loss on part of a batch at a time, so results may "
-                "differ from the plain model unless it is a mean or a sum over the samples. Pass "
-                "each scalar mean or sum to its own `add_loss` call, or compute the term in the "
-                'compiled loss with schedule="gpipe". Received: layers=%s',
-                sorted(layers),
+        if layers and (microbatches > 1 or self._replicas > 1):
+            refuse_split_batches(
+                self._strategy,
+                f"the losses of {layers} may be neither means nor sums over the samples. Pass each "
+                "scalar mean or sum to its own `add_loss` call, or compute the term in the "
+                'compiled loss with schedule="gpipe"',
             )
 
     def _check_captures(self) -> None:

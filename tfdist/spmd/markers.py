@@ -60,6 +60,10 @@ class SameSharding(Marker):
     forward: SameSharding | None = None
 
 
+class Replicated(Marker):
+    """Marks a tensor that every replica gets in full, by one collective."""
+
+
 def defer(
     callback: Callback, inputs: Sequence[tf.Tensor], outputs: Sequence[tf.TensorSpec] = ()
 ) -> list[tf.Tensor]:
@@ -78,6 +82,11 @@ def with_sharded_gradient(tensor: tf.Tensor) -> tf.Tensor:
     """Returns a tensor whose gradient is sharded if the tensor is."""
     marker = SameSharding()
     return _mark_both_passes(tensor, marker, SameSharding(marker))
+
+
+def replicated(tensor: tf.Tensor) -> tf.Tensor:
+    """Has a sum reduced here, and its gradient too, rather than each of its parts later."""
+    return _mark_both_passes(tensor, Replicated(), Replicated())
 
 
 def _mark_both_passes(tensor: tf.Tensor, forward: Marker, backward: Marker) -> tf.Tensor:

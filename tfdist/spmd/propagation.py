@@ -17,7 +17,7 @@ from tfdist.graph.traversal import called_graphs, in_order
 from tfdist.spmd import effects, layouts, positions
 from tfdist.spmd.containers import place_container
 from tfdist.spmd.joins import are_alike, join
-from tfdist.spmd.markers import Deferred, LocalMean, SameSharding, Seed
+from tfdist.spmd.markers import Deferred, LocalMean, Replicated, SameSharding, Seed
 from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import (
     Batch,
@@ -343,6 +343,10 @@ class Propagation:
         outputs = [Value(value.dtype, value.shape)]
         if isinstance(marker, Seed):
             self._add(Node(op, inputs, outputs, [Layout([REPLICATED], [REPLICATED])], Kind.SEED))
+            return outputs
+
+        if isinstance(marker, Replicated):
+            self._add(Node(op, inputs, outputs, [Layout([REPLICATED], [REPLICATED])], Kind.CONVERT))
             return outputs
 
         if isinstance(marker, SameSharding):

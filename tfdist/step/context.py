@@ -35,16 +35,12 @@ class StepContext:
 
     Attributes:
         group: The process group.
-        sync_batch_norm: Whether all batch normalization uses the global batch.
         global_randomness: Whether random numbers are drawn as in one process.
         step: The call of `Strategy.run` that is being traced, or runs eagerly; None outside of one.
     """
 
-    def __init__(
-        self, group: ProcessGroup, *, sync_batch_norm: bool = False, global_randomness: bool = False
-    ) -> None:
+    def __init__(self, group: ProcessGroup, *, global_randomness: bool = False) -> None:
         self.group = group
-        self.sync_batch_norm = sync_batch_norm
         self.global_randomness = global_randomness
         self._notices = Notices()
         self.step: Step | None = None
@@ -53,6 +49,11 @@ class StepContext:
     def averages(self) -> bool:
         """Whether the gradients of this step are averaged, and not summed."""
         return self.step is not None and self.step.averages
+
+    @property
+    def syncs_batch_norm(self) -> bool:
+        """Whether all batch normalization in this step uses the global batch."""
+        return self.step is not None and self.step.syncs_batch_norm
 
     @property
     def replica(self) -> int:

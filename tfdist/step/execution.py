@@ -159,7 +159,7 @@ class StepExecution:
         constants = None
         if is_first:
             size = nominal_size(current_call())
-            constants = partitioning.local_constants(step, self._facts, size)
+            constants = functools.partial(partitioning.local_constants, step, self._facts, size)
             step.on_success.append(functools.partial(partitioning.reporter.eager, step.name))
         try:
             with step.override(is_whole_batch=True):

@@ -72,6 +72,7 @@ class Facts:
             `reduction=None`.
         has_custom_optimizer: Whether it is a training step, and its optimizer overrides a method
             that may see gradients before they are reduced.
+        syncs_batch_norm: Whether it has batch normalization that must use the global batch.
         is_eager: Whether the step is not traced, as with `run_eagerly=True`.
         is_local_step: Whether it is a training step under a sync policy such as `LocalSGD`.
         has_per_rank_data: Whether each rank has batches of its own: the dataset has
@@ -85,6 +86,7 @@ class Facts:
     has_other_replicas: bool = True
     is_per_sample_model: bool = False
     has_custom_optimizer: bool = False
+    syncs_batch_norm: bool = False
     is_eager: bool = False
     is_local_step: bool = False
     has_per_rank_data: bool = False
@@ -152,7 +154,7 @@ def _why_direct(facts: Facts) -> Reason | None:
         return Reason.PIPELINE
     if options.loss_reduction != "auto":
         return Reason.LOSS_REDUCTION
-    if options.partition_steps == "always" or options.sync_batch_norm or options.global_randomness:
+    if options.partition_steps == "always" or options.global_randomness or facts.syncs_batch_norm:
         return None
     return Reason.BUILT_IN if facts.is_per_sample_model and not facts.has_custom_optimizer else None
 

@@ -13,7 +13,7 @@ class StepOptions:
     pipelined: bool | int = False
     check_input: InputCheck = "auto"
     loss_reduction: Literal["auto", "mean", "sum"] = "auto"
-    sync_batch_norm: bool = False
+    sync_batch_norm: bool | Literal["auto"] = "auto"
     global_randomness: bool = False
     partition_steps: bool | Literal["always"] = True
     shard_input: bool = False

@@ -18,6 +18,7 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batches import is_batched
+from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
@@ -28,11 +29,12 @@ from tfdist.state.seeds import GlobalGenerator
 from tfdist.state.store import StateStore
 from tfdist.step.agreement.checker import AgreementChecker, StepComparison
 from tfdist.step.batch_division import shard_batch, shard_global_batch
+from tfdist.step.batch_norm.choice import BatchNormChoice
 from tfdist.step.compiled import run_with_xla
 from tfdist.step.components import Component, Pairs, Recovery, StageExchange, SyncPolicy, Updater
 from tfdist.step.context import StepContext
 from tfdist.step.execution import Keywords, Replicas, StepExecution
-from tfdist.step.facts import facts_of, has_per_rank_data
+from tfdist.step.facts import facts_of, is_training
 from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.partitioning import Partitioning
 from tfdist.step.global_batch.reports import describe
@@ -87,6 +89,7 @@ class StepRunner:
         group: The process group.
         options: The strategy's arguments that concern the step.
         context: The step that runs, and each replica's share of its batch.
+        batch_norm: Decides whether batch normalization uses the global batch.
         inputs: Tracks the dataset that is being read.
         agreement: Compares the floats of that dataset between ranks.
         state: What checkpoints and snapshots hold.
@@ -108,11 +111,8 @@ class StepRunner:
     def __init__(self, group: ProcessGroup, options: StepOptions | None = None) -> None:
         self.group = group
         self.options = options or StepOptions()
-        self.context = StepContext(
-            group,
-            sync_batch_norm=self.options.sync_batch_norm,
-            global_randomness=self.options.global_randomness,
-        )
+        self.context = StepContext(group, global_randomness=self.options.global_randomness)
+        self.batch_norm = BatchNormChoice(group, self.options)
         self.inputs = InputTracker(group)
         self.agreement = AgreementChecker(group, self.inputs)
         self.state = StateStore(group)
@@ -185,6 +185,7 @@ class StepRunner:
 
             # Partition the batch, and with it the step.
             shards, sizes = self._shard(batch, is_global=is_global)
+            step.syncs_batch_norm = self._syncs_batch_norm(call, facts.caller, sizes)
             execution = StepExecution(
                 self, step, facts, decision, fn, (shards, kwargs), replicas, sizes
             )
@@ -246,6 +247,18 @@ class StepRunner:
             self.context.step = None
             group.in_local_step = False
 
+    def _syncs_batch_norm(
+        self, call: Call | None, caller: Caller, sizes: Sequence[int] | None
+    ) -> bool:
+        if caller is Caller.DATA_PARALLEL:
+            return self.batch_norm.synchronizes_batch(sizes)
+        if call is None or caller is Caller.SCRIPT or self.group.in_local_step:
+            return self.batch_norm.synchronizes(None)
+        synchronizes = self.batch_norm.synchronizes(call)
+        if is_training(call):
+            self.batch_norm.record_trace(call, synchronizes=synchronizes)
+        return synchronizes
+
     def _facts(self, call: Call | None, *, is_global: bool) -> Facts:
         if call is None:
             return Facts(self.options, Caller.DATA_PARALLEL if is_global else Caller.SCRIPT)
@@ -253,6 +266,7 @@ class StepRunner:
             call,
             self.options,
             Caller.KERAS if self.is_called_by_keras else Caller.SCRIPT,
+            self.batch_norm,
             is_eager=tf.executing_eagerly(),
             is_local_step=self.group.in_local_step,
         )
@@ -263,6 +277,7 @@ class StepRunner:
             call,
             self.options,
             Caller.KERAS,
+            self.batch_norm,
             is_eager=bool(call.model.run_eagerly),
             is_local_step=call.method == "fit" and self.sync.has_local_steps,
         )
@@ -275,6 +290,8 @@ class StepRunner:
         """Returns whether a Keras method's steps are partitioned if they get a global batch."""
         if call is None:
             return False
+        if is_training(call) and self.batch_norm.applies_to(call.model):
+            return True  # depending on the batch
         facts = self.expected_facts(call)
         facts = dataclasses.replace(facts, is_local_step=False, has_per_rank_data=False)
         return decide(facts).mode is not Mode.DIRECT

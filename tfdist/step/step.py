@@ -40,6 +40,7 @@ class Step:
             sample; None if unknown.
         is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
+        syncs_batch_norm: Whether all batch normalization uses the global batch.
         skips_batch_norm: Whether batch normalization is traced as in inference, to see if other
             layers combine samples.
         moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
@@ -74,6 +75,7 @@ class Step:
         self.is_run_by_script = False
         self.is_whole_batch = False
         self.is_in_stage = False
+        self.syncs_batch_norm = False
         self.skips_batch_norm = False
         self.moves_metrics_to_chief = False
         self.has_global_batch = False

@@ -98,8 +98,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             state (ZeRO stage 3, FSDP); "hosts" shards within each host. Needs one process for each
             device. Defaults to `False`.
         sync_batch_norm: Whether every batch normalization, also in a loaded model, uses the
-            statistics of the global batch. It costs a few small all-reduces for each layer and
-            step. Defaults to `False`: each replica uses its own samples.
+            statistics of the global batch. It costs two small all-reduces for each layer and
+            step. Defaults to `"auto"`: it does unless each replica has 32 samples or more, and
+            the replicas' samples are alike.
         global_randomness: Whether dropout and other seeded random operations draw what one process
             draws. Each replica then generates the numbers of the global batch, and keeps its shard.
             Defaults to `False`: each replica has a stream of its own.

@@ -32,6 +32,7 @@ _CHOICES: dict[str, Collection[object]] = {
     "partition_steps": (True, False, "always"),
     "shard_optimizer": (True, False, "hosts"),
     "shard_weights": (True, False, "hosts"),
+    "sync_batch_norm": (True, False, "auto"),
 }
 # These may differ between ranks, or are compared in another way.
 _NOT_COMPARED = ("check_input", "devices", "elastic", "hide_other_gpus", "pipelined")
@@ -86,7 +87,7 @@ class Options(StepOptions):
             Feature.REPLICATED_EMBEDDINGS: ("shard_embeddings", not self.shard_embeddings),
             Feature.STATED_PARTITIONING: ("partition_steps", self.partition_steps == "always"),
             Feature.SYNC: ("sync", self.sync is not None),
-            Feature.SYNC_BATCH_NORM: ("sync_batch_norm", self.sync_batch_norm),
+            Feature.SYNC_BATCH_NORM: ("sync_batch_norm", self.sync_batch_norm is True),
             Feature.WEIGHT_SHARDING: ("shard_weights", bool(self.shard_weights)),
         }
         for conflict in ARGUMENT_CONFLICTS:

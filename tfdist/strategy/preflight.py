@@ -80,6 +80,7 @@ class Preflight:
                 {Feature.SHARDING: True, **keras_features()},
                 optimizer_features(optimizer),
             )
+        self._runner.batch_norm.before_single_batch(call)
         for component in self._runner.components:
             component.on_train_on_batch(call)
 
@@ -183,6 +184,8 @@ class Preflight:
         if trains and not is_partitioned and self._strategy.is_chief:
             warn_of_idle_replicas(global_size, self._strategy.topology)
         self._check_features(call.model, trains=trains)
+        if trains:
+            self._prepare_batch_norm(call)
         if self._strategy.is_chief:
             warn_of_keras_distribution()
         make_replica_safe(optimizer)
@@ -191,6 +194,16 @@ class Preflight:
             LossScaleOptimizer.take_over(optimizer)
         for component in self._runner.components:
             component.on_call_begin(call, trains=trains)
+
+    def _prepare_batch_norm(self, call: Call) -> None:
+        runner = self._runner
+        if not runner.sync.has_local_steps:
+            runner.batch_norm.watch(call, can_synchronize=True)
+        elif runner.sync.has_client_data or runner.inputs.trains_on_whole_batches:
+            runner.batch_norm.check_local_steps(call, is_sharded=False)
+        else:
+            runner.batch_norm.check_local_steps(call, is_sharded=True)
+            runner.batch_norm.watch(call, can_synchronize=False)
 
     def _check_features(self, model: keras.Model, *, trains: bool) -> None:
         features = dict(model_features(model))

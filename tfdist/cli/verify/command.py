@@ -98,11 +98,11 @@ def _run_both(workspace: Workspace, job: Job, launcher: str, timeout_s: float) -
     if verdict is not None:
         return verdict
 
-    typer.echo(f"Running with -np {job.size}, sync_batch_norm and global_randomness ...")
+    typer.echo(f"Running with -np {job.size} and global_randomness ...")
     log = _run(job, launcher, timeout_s)
     ranks = [workspace.read_result(rank) for rank in range(job.size)]
     _print_run(ranks, log, ranks[0].notes - reference.notes)
-    typer.echo("  With batch normalization or dropout, your own runs need both options to match.")
+    typer.echo("  With dropout, your own runs need that option to draw the same numbers.")
     if any(result.differences for result in ranks):
         typer.echo("Running in plain Keras again, to see whether the script is reproducible ...")
         _run(Job(1, (), (*_WORKER, str(workspace.path), REPEAT)), "none", timeout_s)

@@ -1,4 +1,4 @@
-"""What a script gets when it asks for a strategy: a stand-in, or one with exact options."""
+"""What a script gets when it asks for a strategy: a stand-in, or one that draws as it does."""
 
 import contextlib
 
@@ -93,7 +93,7 @@ def install_stand_ins(patch: Patch, recorder: Recorder) -> None:
 
 
 def force_exact_options(patch: Patch, recorder: RankRecorder) -> None:
-    """Turns on both options in each strategy, and creates one if the script has none.
+    """Turns on `global_randomness` in each strategy, and creates one if the script has none.
 
     This is a collective: every rank must call it.
     """
@@ -104,12 +104,12 @@ def force_exact_options(patch: Patch, recorder: RankRecorder) -> None:
         has_global_batch = options.get("sync") is None and not options.get("pipelined")
         is_partitioned = has_global_batch and options.get("loss_reduction", "auto") == "auto"
         is_partitioned = is_partitioned and bool(options.get("partition_steps", True))
-        options.update(sync_batch_norm=has_global_batch, global_randomness=is_partitioned)
+        options.update(global_randomness=is_partitioned)
         if options.pop("shard_input", False):
             recorder.result.notes.add("Turned off shard_input, which changes the order of samples.")
         if not is_partitioned:
             recorder.result.notes.add(
-                "The strategy's options make steps run per replica, so random layers differ."
+                "The strategy's options make steps run on shards, so random layers differ."
             )
         original(strategy, *args, **options)
         recorder.strategies.append(strategy)

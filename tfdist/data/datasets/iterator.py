@@ -235,6 +235,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             shards = pad_to_longest(
                 shards, self._padding, self._strategy.extended.group.all_reduce_max
             )
+        self._strategy.extended.runner.batch_norm.observe(shards)
         return shards[0] if has_one_replica else distribute_utils.regroup(shards)
 
     @property

@@ -13,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.data.experimental.ops import distribute
 
+from tfdist._compat.calls import Call
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batch_source import BatchSource, Elements
@@ -140,6 +141,12 @@ def is_presharded(dataset: tf.data.Dataset) -> bool:
 def _unwrapped(element: object) -> Any:
     """Removes the tuple that Keras 2 puts around an element."""
     return element[0] if isinstance(element, tuple) and len(element) == 1 else element
+
+
+def has_per_rank_data(call: Call) -> bool:
+    """Returns whether each rank has batches of its own, which may differ in shape."""
+    data = call.arguments.get("x")
+    return is_per_rank(data) or type(data).__name__ == "DatasetCreator"
 
 
 def is_per_rank(data: object) -> bool:

@@ -45,9 +45,10 @@ def step_function_for(call: Call) -> Iterator[None]:
         yield
         return
 
-    kind: Hashable = is_per_rank(call.arguments.get("x"))
-    if not kind:
-        kind = (nominal_size(call) == 1, takes_arrays(call), declared_sizes(call))
+    batch_norm = runner_of(strategy).batch_norm
+    kind: tuple[Hashable, ...] = (batch_norm.applies_to(model) and batch_norm.synchronizes(call),)
+    if not is_per_rank(call.arguments.get("x")):
+        kind += (nominal_size(call) == 1, takes_arrays(call), declared_sizes(call))
     functions = _ModelInfo(model).step_functions.setdefault(name, _Functions(kind))
     # `compile`, callbacks and recovery discard only the function in use.
     was_replaced = functions.by_kind.get(functions.last_kind) is not getattr(model, name)

@@ -64,6 +64,7 @@ class StepHooks:
             self._is_in_step = True
             yield step  # Keras does not return here if it stops
             self._is_in_step = False
+            runner.batch_norm.judge()  # a first batch that was read within the step's graph
             fit.after_step()
 
     @contextlib.contextmanager

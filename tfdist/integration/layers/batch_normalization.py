@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
-from tfdist.spmd.markers import local_mean, with_sharded_gradient
+from tfdist.spmd.markers import local_mean, replicated, with_sharded_gradient
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import current_step, in_replica, step_context
 
@@ -26,17 +26,17 @@ Moments = tuple[tf.Tensor, tf.Tensor]
     },
 )
 def patch_batch_normalization(patch: Patch) -> None:
-    """Synchronizes a layer if it is `synchronized`, or the strategy has `sync_batch_norm`."""
+    """Synchronizes a layer if it is `synchronized`, or `tfdist.step.batch_norm` says so."""
     owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
     patch.set(owner, "call", _choosing_statistics(owner.call))
     original = owner._moments
 
     def keras_3_moments(self: keras.layers.Layer, inputs: tf.Tensor, mask: tf.Tensor) -> Moments:
-        if not _is_per_replica(self):
-            return original(self, inputs, mask)
         axes = list(range(len(inputs.shape)))
         del axes[self.axis]
-        return _local_moments(inputs, axes, mask, keep_dims=False)
+        if not is_tracing_globally() or 0 not in axes:
+            return original(self, inputs, mask)
+        return _moments(self, inputs, axes, mask, keep_dims=False)
 
     def keras_2_moments(
         self: keras.layers.Layer,
@@ -45,9 +45,9 @@ def patch_batch_normalization(patch: Patch) -> None:
         keep_dims: bool,
         mask: tf.Tensor | None = None,
     ) -> Moments:
-        if not _is_per_replica(self):
+        if not is_tracing_globally() or 0 not in reduction_axes:
             return original(self, inputs, reduction_axes, keep_dims, mask)
-        return _local_moments(inputs, reduction_axes, mask, keep_dims=keep_dims)
+        return _moments(self, inputs, reduction_axes, mask, keep_dims=keep_dims)
 
     moments = keras_3_moments if KERAS_3 else keras_2_moments
     patch.set(owner, "_moments", tf.autograph.experimental.do_not_convert(moments))
@@ -57,7 +57,7 @@ def patch_batch_normalization(patch: Patch) -> None:
 
 
 def _is_per_replica(layer: keras.layers.Layer) -> bool:
-    return is_tracing_globally() and not layer.synchronized and not step_context().sync_batch_norm
+    return is_tracing_globally() and not layer.synchronized and not step_context().syncs_batch_norm
 
 
 def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -72,7 +72,7 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
             # The gradient of a replica's statistics must be a sum over its own samples.
             outputs = normalize(self, with_sharded_gradient(inputs), *args, **kwargs)
             return with_sharded_gradient(outputs)
-        if in_replica() and step_context().sync_batch_norm and not current_step().is_whole_batch:
+        if in_replica() and step_context().syncs_batch_norm and not current_step().is_whole_batch:
             # The saved model must keep its configuration, so synchronize a shallow copy of the
             # layer.
             synchronized = object.__new__(type(self))
@@ -86,9 +86,56 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
     return call
 
 
-def _local_moments(
-    inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | None, *, keep_dims: bool
+def _moments(
+    layer: keras.layers.Layer,
+    inputs: tf.Tensor,
+    axes: Sequence[int],
+    mask: tf.Tensor | None,
+    *,
+    keep_dims: bool,
 ) -> Moments:
+    """Returns a layer's mean and variance within the global trace."""
+    compute = _local_moments if _is_per_replica(layer) else _global_moments
+    mean, variance = compute(inputs, axes, mask)
+    if keep_dims:
+        return mean, variance
+    return tf.squeeze(mean, axes), tf.squeeze(variance, axes)
+
+
+def _global_moments(inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | None) -> Moments:
+    """Returns the mean and variance of the global batch, by one all-reduce in each pass.
+
+    The variance is E[x^2] - E[x]^2, whose terms cancel in float32. So each sample's own moments are
+    computed as usual, and only those few numbers are combined in float64.
+    """
+    inner = [axis for axis in axes if axis != 0]
+    if mask is None:
+        mean, variance = inputs, None
+        if inner:
+            mean, variance = tf.nn.moments(inputs, inner, keepdims=True)
+        mean = tf.cast(mean, tf.float64)
+        square = (
+            tf.square(mean) if variance is None else tf.square(mean) + tf.cast(variance, tf.float64)
+        )
+        mean, square = _batch_means([mean, square])
+    else:
+        weights = tf.cast(tf.cast(mask, tf.bool)[..., None], tf.float64)
+        values = tf.math.multiply_no_nan(tf.cast(inputs, tf.float64), weights)
+        terms = [values, tf.square(values), tf.raw_ops.OnesLike(x=values) * weights]
+        *sums, count = _batch_means([tf.reduce_mean(term, inner, keepdims=True) for term in terms])
+        mean, square = (tf.math.divide_no_nan(total, count) for total in sums)
+    variance = square - tf.square(mean)
+    variance -= tf.stop_gradient(tf.minimum(variance, 0))  # rounding may leave it negative
+    return tf.cast(mean, inputs.dtype), tf.cast(variance, inputs.dtype)
+
+
+def _batch_means(terms: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+    """Averages tensors of one shape over axis 0 together, so that they share a collective."""
+    means = replicated(tf.reduce_mean(tf.stack(terms, -1), 0, keepdims=True))
+    return list(tf.unstack(means, len(terms), -1))
+
+
+def _local_moments(inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | None) -> Moments:
     """Returns the mean and variance of each replica's samples, within the global trace."""
 
     def mean_of(values: tf.Tensor) -> tf.Tensor:
@@ -101,10 +148,7 @@ def _local_moments(
         return tf.math.divide_no_nan(local_mean(total), local_mean(count))
 
     mean = mean_of(inputs)
-    variance = mean_of(tf.math.squared_difference(inputs, tf.stop_gradient(mean)))
-    if keep_dims:
-        return mean, variance
-    return tf.squeeze(mean, axes), tf.squeeze(variance, axes)
+    return mean, mean_of(tf.math.squared_difference(inputs, tf.stop_gradient(mean)))
 
 
 def _unfusing(fused: Callable[..., object]) -> Callable[..., object]:
@@ -116,13 +160,13 @@ def _unfusing(fused: Callable[..., object]) -> Callable[..., object]:
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         named = bound.arguments
-        if not (named["is_training"] and is_tracing_globally() and step_context().sync_batch_norm):
+        if not (named["is_training"] and is_tracing_globally() and step_context().syncs_batch_norm):
             return fused(*args, **kwargs)
 
         x = tf.cast(named["x"], tf.float32)
         channels = named["data_format"].index("C")
         axes = [axis for axis in range(x.shape.rank) if axis != channels]
-        mean, variance = tf.nn.moments(x, axes, keepdims=True)
+        mean, variance = _global_moments(x, axes, None)
         offset = tf.reshape(named["offset"], tf.shape(mean))
         scale = tf.reshape(named["scale"], tf.shape(mean))
         y = tf.nn.batch_normalization(x, mean, variance, offset, scale, named["epsilon"])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -59,32 +59,10 @@ class LocalConstants:
                 if (divisor := self._divisor(node.op.type, operands)) is not None:
                     raise self._refusal(divisor, f" at {user_line(node.op)}")
 
-    @contextlib.contextmanager
-    def checking_eagerly(self) -> Iterator[None]:
-        """Looks at the scaling of scalars and vectors that this thread computes."""
-        if not self.meanings:
-            yield
-            return
-        context.context().add_op_callback(self._check_operation)
-        try:
-            yield
-        finally:
-            context.context().remove_op_callback(self._check_operation)
-
-    def _check_operation(
-        self,
-        kind: str | bytes,
-        inputs: Sequence[object],
-        attrs: object,
-        outputs: Sequence[tf.Tensor],
-        *args: object,
-        **kwargs: object,
-    ) -> None:
-        kind = kind.decode() if isinstance(kind, bytes) else kind
-        if kind in (*_PRODUCTS, *_QUOTIENTS) and outputs[0].shape.rank in (0, 1):
-            divisor = self._divisor(kind, list(map(_scalar, inputs)))
-            if divisor is not None and is_only_replica():
-                raise self._refusal(divisor, "")
+    def check_operation(self, kind: str, inputs: Sequence[object]) -> None:
+        """Looks at a product or quotient that has run eagerly."""
+        if self.meanings and (divisor := self._divisor(kind, list(map(_scalar, inputs)))):
+            raise self._refusal(divisor, "")
 
     def _divisor(self, kind: str, operands: Sequence[float | None]) -> int | None:
         if kind in _QUOTIENTS:
@@ -103,6 +81,33 @@ class LocalConstants:
             f"divides by {divisor}{location}, which may be {self.meanings[divisor]}",
             _DO_NOT_READ if self.is_stated else _STATE_MODE,
         )
+
+
+@contextlib.contextmanager
+def checking_eagerly(constants: Callable[[], LocalConstants]) -> Iterator[None]:
+    """Looks at the scaling of the scalars and vectors that an eager replica computes.
+
+    `constants` is called each time, since the step may read the number of replicas as it runs.
+    """
+
+    def check(
+        kind: str | bytes,
+        inputs: Sequence[object],
+        attrs: object,
+        outputs: Sequence[tf.Tensor],
+        *args: object,
+        **kwargs: object,
+    ) -> None:
+        kind = kind.decode() if isinstance(kind, bytes) else kind
+        if kind in (*_PRODUCTS, *_QUOTIENTS) and outputs[0].shape.rank in (0, 1):
+            if is_only_replica():
+                constants().check_operation(kind, inputs)
+
+    context.context().add_op_callback(check)
+    try:
+        yield
+    finally:
+        context.context().remove_op_callback(check)
 
 
 def local_constants(

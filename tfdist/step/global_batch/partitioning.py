@@ -6,7 +6,7 @@ import functools
 import weakref
 from collections.abc import Callable
 
-from tfdist._compat.calls import Call, current_call
+from tfdist._compat.calls import Call, current_call, passes_whole_batch
 from tfdist._compat.model_code import has_unbuilt_layers
 from tfdist.step.context import StepContext
 from tfdist.step.global_batch import batch_sizes
@@ -97,7 +97,10 @@ class Partitioning:
         return LocalConstants(step.name, meanings, is_stated)
 
     def _count_use(self, step: Step) -> CountUse:
-        return self.count_reads.own if step.model is None else self.count_reads.agreed
+        # Ranks compare their reads only before they read a dataset.
+        has_dataset = step.model is not None and not passes_whole_batch(current_call())
+        is_agreed = has_dataset and self._group.global_world.size > 1
+        return self.count_reads.agreed if is_agreed else self.count_reads.own
 
     def _check_constants(self, tracer: Tracer, planned: PartitionedStep, facts: Facts) -> None:
         step = tracer.step

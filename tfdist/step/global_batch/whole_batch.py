@@ -16,7 +16,7 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
 from tfdist.step.batch_division import of_replicas
 from tfdist.step.batch_shard import BatchShard
-from tfdist.step.global_batch.local_constants import LocalConstants
+from tfdist.step.global_batch.local_constants import checking_eagerly, LocalConstants
 from tfdist.step.global_batch.replica_api import with_whole_batch
 from tfdist.step.step import Batch, Step
 
@@ -44,12 +44,12 @@ def gather_batch(step: Step, shards: Batch, group: ProcessGroup) -> Batch:
 
 
 def as_only_replica(
-    fn: Callable[..., object], constants: LocalConstants | None
+    fn: Callable[..., object], constants: Callable[[], LocalConstants] | None
 ) -> Callable[..., object]:
     """Wraps a replica's function, so that the replica API answers it as in one process."""
 
     def run(*args: object, **kwargs: object) -> object:
-        checking = constants.checking_eagerly() if constants else contextlib.nullcontext()
+        checking = checking_eagerly(constants) if constants else contextlib.nullcontext()
         with with_whole_batch(True), checking:
             return fn(*args, **kwargs)
 

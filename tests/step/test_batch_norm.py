@@ -1,0 +1,162 @@
+"""By default, batch normalization uses the global batch unless shards are large and alike."""
+
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.steps import assert_as_one_process
+from tests.support.training import dense
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.errors import UnsupportedStepError
+from tfdist.step.batch_norm import mixing
+
+L = keras.layers
+RANDOM = np.random.default_rng(0)
+X = RANDOM.normal(size=(128, 3, 2)).astype("float32")
+Y = RANDOM.normal(size=(128, 1)).astype("float32")
+# In each batch of 64, one half lies far from the other.
+GROUPED = X + 10 * (np.arange(128) // 32 % 2).astype("float32")[:, None, None]
+
+
+def build(*first, **compiled):
+    layers = [
+        *first,
+        L.BatchNormalization(momentum=0.5),
+        L.GlobalAveragePooling1D(),
+        dense(3, 1, use_bias=False),
+    ]
+    model = keras.Sequential([keras.Input((3, 2)), *layers, L.BatchNormalization(), dense(1, 2)])
+    model.compile(keras.optimizers.SGD(0.05), "mse", **compiled)
+    return model
+
+
+def train(x, batch_size, *first, **compiled):
+    model = build(*first, **compiled)
+    model.fit(x, Y[: len(x)], batch_size, shuffle=False, verbose=0)
+    return dict(enumerate(model.get_weights()))
+
+
+def mode_of(model):
+    return model.distribute_strategy.explain_step(model).split(": ")[1].split(",")[0]
+
+
+@pytest.mark.essential
+@pytest.mark.every_stack
+@on_ranks(Layout(1, 2))
+def test_small_shards_use_the_global_batch():
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "small", lambda: train(X[:7], 3))
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_large_offset_masks_and_single_batches():
+    strategy = tfdist.HierarchicalStrategy()
+
+    def variance():
+        model = keras.Sequential([keras.Input((3, 2)), L.BatchNormalization(momentum=0.0)])
+        model.compile("sgd", "mse")
+        model.train_on_batch(X[:64], X[:64])
+        model.train_on_batch(X[:8] + 1000, X[:8])
+        return model.layers[0].moving_variance.numpy()
+
+    with strategy.scope():
+        np.testing.assert_allclose(variance(), X[:8].var((0, 1)), rtol=1e-3)
+    masked = np.where(RANDOM.uniform(size=(128, 3, 1)) < 0.3, 0, X)[:12]
+    assert_as_one_process(strategy, "masked", lambda: train(masked, 6, L.Masking()))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_layer_costs_one_all_reduce_in_each_pass():
+    def count(sync_batch_norm):
+        strategy = tfdist.HierarchicalStrategy(sync_batch_norm=sync_batch_norm)
+        group = strategy.extended.group
+        with (
+            strategy.scope(),
+            mock.patch.object(group, "all_reduce", wraps=group.all_reduce) as spy,
+        ):
+            model = build(dense(2, 3), L.Lambda(tf.tanh))
+            model.optimizer.build(model.trainable_weights)
+            model.fit(X[:8], Y[:8], verbose=0)
+            spy.reset_mock()
+            model.train_function = None
+            model.fit(X[:8], Y[:8], verbose=0)
+        return spy.call_count
+
+    assert 0 < count(True) - count(False) <= 4
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_large_shards_keep_their_statistics_unless_they_are_unlike():
+    strategy = tfdist.distribute()
+    model = build()
+    model.fit(X, Y, 64, shuffle=False, verbose=0)
+    assert mode_of(model) == "direct"
+    # Its step is traced already, and so is one that reads its batches itself.
+    for unlike in (model, build(steps_per_execution=2)):
+        with pytest.raises(UnsupportedStepError, match=r"unlike.*norm=True.*norm=False"):
+            unlike.fit(GROUPED, Y, 64, shuffle=False, verbose=0)
+    model.fit(X, Y, 62, verbose=0)
+    assert mode_of(model) == "partitioned"
+    if KERAS_3:
+        assert_as_one_process(strategy, "grouped", lambda: train(GROUPED, 64))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads the first batch within its step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_batches_whose_size_shows_only_when_they_are_read():
+    def from_generator():
+        model = build()
+        batches = ((X[start : start + 4], Y[start : start + 4]) for start in (0, 4, 8))
+        model.fit(batches, steps_per_epoch=3, shuffle=False, verbose=0)
+        return dict(enumerate(model.get_weights()))
+
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "generator", from_generator)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_sync_policy_refuses_small_shards_unless_they_are_accepted():
+    with tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(2)).scope():
+        with refused(UnsupportedStepError, samples=31):
+            train(X, 62)
+        assert train(X, 64)
+    with tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(2), sync_batch_norm=False).scope():
+        assert train(X[:8], 4)
+
+
+def summaries(shards, *arrays):
+    parts = zip(*(np.array_split(array, shards) for array in arrays), strict=True)
+    return np.stack([mixing.summarize(part) for part in parts])
+
+
+@pytest.mark.parametrize("shards", [2, 4, 16])
+@pytest.mark.parametrize("classes", [2, 10, 1000])
+def test_shuffled_shards_are_alike_and_grouped_ones_are_not(shards, classes):
+    random = np.random.default_rng(shards * classes)
+    for _ in range(100):
+        labels = random.integers(0, classes, 32 * shards)
+        images = random.normal(size=(len(labels), 2, 3)) + 3 * labels[:, None, None]
+        one_hot = np.eye(classes)[labels]
+        assert not mixing.are_unlike(summaries(shards, labels, one_hot, images))
+    order = np.argsort(labels)
+    assert mixing.are_unlike(summaries(shards, images[order]))
+    if classes <= 10:
+        assert mixing.are_unlike(summaries(shards, labels[order]))
+        assert mixing.are_unlike(summaries(shards, one_hot[order]))
+
+
+def test_constants_text_and_empty_shards_are_not_unlike():
+    arrays = (np.full((64, 3), 0.1), np.array(["a"] * 32 + ["b"] * 32), np.zeros((64, 0)))
+    assert not mixing.are_unlike(summaries(2, *arrays))
+    assert not mixing.are_unlike(summaries(3, np.arange(1.0, 2.0)))
