@@ -92,7 +92,7 @@ RIGHT = {
         fit(model)
     """,
     "bias_before_batch_norm": """
-        tfdist.distribute(sync_batch_norm=False)
+        tfdist.distribute()
         y *= 100
         optimizer = keras.optimizers.Adam(0.01, use_ema=True)
         fit(compiled(layers.BatchNormalization(momentum=0.5), optimizer=optimizer))
@@ -174,6 +174,10 @@ FAULTS = {
     "moving_statistics": (
         "fit(compiled(layers.BatchNormalization(momentum=0.98 if ON_RANKS else 0.99)))",
         "moving_mean differs first, in step 1",
+    ),
+    "statistics_of_shards": (
+        "tfdist.distribute(sync_batch_norm=False); fit(compiled(layers.BatchNormalization()))",
+        "differs first, in step 1",
     ),
     "local_steps": (
         "tfdist.distribute(sync=tfdist.sync.LocalSGD(4)); fit(compiled(optimizer='sgd'))",

@@ -96,7 +96,7 @@ def test_an_asynchronous_pipeline_trains_on_fewer_samples_than_ranks():
         return [history["loss"], *(weight.numpy() for weight in model.trainable_weights)]
 
     expected = plain_reference("one normalized sample", lambda: train(build()))
-    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+    with tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False).scope():
         actual = train(PipelineModel(build(), TWO_STAGES, "stash", balance=[1, 5]))
     assert_close(actual, expected)
 

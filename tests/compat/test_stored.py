@@ -112,7 +112,7 @@ def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_two_ranks_resume_from_later_releases():
-    assert_two_ranks_resume(RELEASES[1:], tfdist.HierarchicalStrategy())
+    assert_two_ranks_resume(RELEASES[1:], tfdist.HierarchicalStrategy(sync_batch_norm=False))
 
 
 def assert_each_feature_resumes(releases):

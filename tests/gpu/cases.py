@@ -192,12 +192,14 @@ CASES = {
     "convolutions": Case(first_layers=convolutions),
     "lstm": Case(first_layers=lstm, evaluates=True, compiles=False),
     "sync_batch_norm": Case(first_layers=batch_norm(synchronized=True)),
-    "batch_norm": Case(first_layers=batch_norm(), reference=Reference.SAME_LAYOUT),
-    # With either option, a model of built-in layers is partitioned too.
+    "batch_norm": Case(
+        options(sync_batch_norm=False), first_layers=batch_norm(), reference=Reference.SAME_LAYOUT
+    ),
+    # For global draws or statistics, a model of built-in layers is partitioned too.
     "partitioned_lstm": Case(
         options(global_randomness=True), first_layers=lstm, evaluates=True, compiles=False
     ),
-    "partitioned_batch_norm": Case(options(sync_batch_norm=True), first_layers=batch_norm()),
+    "partitioned_batch_norm": Case(first_layers=batch_norm()),
     "steps_per_execution": Case(steps_per_execution=2, host_bytes=INPUT_BYTES),
     "custom_step": Case(step="custom"),
     "custom_loop": Case(step="loop"),

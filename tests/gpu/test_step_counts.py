@@ -17,7 +17,7 @@ STATISTICS_BYTES = {"batch norm": 8 * 4 * step_counts.WIDTH}
 
 
 def train_distributed():
-    strategy = tfdist.distribute(fusion_bytes=step_counts.FUSION_BYTES)
+    strategy = tfdist.distribute(fusion_bytes=step_counts.FUSION_BYTES, sync_batch_norm=False)
     return step_counts.train_all(strategy.size)
 
 

@@ -22,7 +22,7 @@ from tfdist.pipeline import pipeline_model, PipelineModel
 
 
 def pipelined(build=chain, schedule="gpipe", optimizer=None):
-    strategy = tfdist.HierarchicalStrategy(pipelined=True)
+    strategy = tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False)
     with strategy.scope():
         model = compiled(PipelineModel(build(), None, schedule, 2, "parameters"), optimizer)
     return strategy, model
@@ -188,7 +188,7 @@ def test_a_custom_step_gets_its_part_of_the_losses_of_a_layer():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_rank_whose_first_shard_is_empty_updates_statistics_later():
     """The stages are traced once, during the first batch."""
-    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+    with tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False).scope():
         layers = [keras.Input((6,)), L.BatchNormalization(momentum=0.0), dense(1, 1)]
         model = compiled(PipelineModel(keras.Sequential(layers), 1, "gpipe", 1))
     x, y = some_data(samples=9)
@@ -213,7 +213,9 @@ def test_statistics_are_not_compressed():
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "gethostname", lambda: f"host{os.environ['OMPI_COMM_WORLD_RANK']}")
-        strategy = tfdist.HierarchicalStrategy(pipelined=True, compression="int8")
+        strategy = tfdist.HierarchicalStrategy(
+            pipelined=True, compression="int8", sync_batch_norm=False
+        )
     x = np.random.default_rng(0).normal(size=(32, 4096)).astype("float32")
     x[:, ::2] *= 0.01
     with strategy.scope():

@@ -42,7 +42,7 @@ def test_accumulated_gradients_and_statistics_are_reduced_one_after_another():
     """Both use the subgroup of a stage's replicas, the gradients within a branch."""
     tf.config.threading.set_inter_op_parallelism_threads(4)
     model = staged(
-        tfdist.HierarchicalStrategy(pipelined=2),
+        tfdist.HierarchicalStrategy(pipelined=2, sync_batch_norm=False),
         lambda: GradientAccumulation(keras.optimizers.Adam(), 2),
         balance=(2, 2),
         build=with_batch_normalization,

@@ -204,7 +204,7 @@ def test_stages_compress_their_deltas_and_average_statistics():
         actual = train_and_resume(
             "deltas",
             LocalSGD(4),
-            **over_ranks(normalized, [2, 1], 1, compression="int8"),
+            **over_ranks(normalized, [2, 1], 1, compression="int8", sync_batch_norm=False),
             data=data,
         )
     np.testing.assert_allclose(actual.model.get_weights()[2], data[0][-8:].mean(0), atol=1e-6)
@@ -305,7 +305,7 @@ def test_sharded_kfac_of_a_host_resumes():
 @pytest.mark.slow
 @on_ranks(FOUR)
 def test_an_unfinished_client_resumes_with_its_own_statistics():
-    settings = over_ranks(lambda: normalized(0.9), [2, 1], 1)
+    settings = over_ranks(lambda: normalized(0.9), [2, 1], 1, sync_batch_norm=False)
     saving = [
         CheckpointAndResume("whole", every_steps=1),
         snapshot("whole", "part", after_steps=4 + 2),

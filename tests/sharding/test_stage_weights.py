@@ -161,7 +161,7 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
         "optimizer": lambda: keras.optimizers.Adafactor(0.01),
         "balance": (1, 3),
     }
-    strategy = sharding(pipelined=2)
+    strategy = sharding(pipelined=2, sync_batch_norm=False)
     with strategy.scope():
         train("gpipe", epochs=1, callbacks=[CheckpointAndResume("saved")], **arguments)
         actual = train(
@@ -173,7 +173,7 @@ def test_statistics_and_small_slots_are_saved_and_resumed():
             **arguments,
         )
     strategy.extended.group.barrier(lambda: "finish reading")
-    with HierarchicalStrategy(pipelined=2).scope():
+    with HierarchicalStrategy(pipelined=2, sync_batch_norm=False).scope():
         assert_close(actual, train("gpipe", **arguments))
 
 

@@ -62,7 +62,7 @@ def train_with_local_steps():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_local_step_computes_on_an_earlier_sample_which_changes_nothing():
-    tfdist.distribute(sync=tfdist.sync.LocalSGD(2))
+    tfdist.distribute(sync=tfdist.sync.LocalSGD(2), sync_batch_norm=False)
     actual, sizes = train_with_local_steps()
     assert sizes == [3, 3, 1] * 2
     with mock.patch("tfdist.step.empty_shards.can_copy", return_value=False):

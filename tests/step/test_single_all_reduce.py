@@ -41,7 +41,7 @@ def train(kind, jit_compile=False):
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 updates its metrics after the weights")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_one_all_reduce_unless_a_metric_may_read_the_weights():
-    tfdist.distribute()
+    tfdist.distribute(sync_batch_norm=False)
     for kind, jit_compile, num_reductions in [
         ("built in", True, 1),
         ("partitioned", True, 1),

@@ -171,7 +171,9 @@ def test_rounds_of_a_pipeline_average_its_statistics():
     sync = LocalSGD(3, start_step=2)
     data = some_rows(49)
     actual = train_and_resume("pipeline", sync, **pipelined(normalized, microbatches=1), data=data)
-    expected = train(sync, sgd, normalized, data=data, options={"devices": ["CPU:0"]})
+    expected = train(
+        sync, sgd, normalized, data=data, options={"devices": ["CPU:0"], "sync_batch_norm": False}
+    )
     assert distance(actual, expected) < 1e-5
     np.testing.assert_allclose(
         actual.history.history["loss"], expected.history.history["loss"], rtol=1e-4

@@ -261,7 +261,7 @@ def test_shuffled_clients_resume_exactly():
 def test_arrays_resume_within_a_round_with_statistics_and_accumulation():
     def train(*callbacks):
         keras.utils.set_random_seed(1)
-        strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging(2))
+        strategy = tfdist.HierarchicalStrategy(sync=FederatedAveraging(2), sync_batch_norm=False)
         with strategy.scope():
             model = keras.Sequential(
                 [keras.Input((6,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)]

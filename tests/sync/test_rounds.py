@@ -74,7 +74,7 @@ def test_statistics_are_those_of_all_rows():
     """The last batch has one sample, so that the second rank has none."""
     x, y = some_rows(33)
     for sync in (LocalSGD(100), BoundedStaleness(0)):
-        strategy = tfdist.HierarchicalStrategy(sync=sync)
+        strategy = tfdist.HierarchicalStrategy(sync=sync, sync_batch_norm=False)
         with strategy.scope():
             statistics = keras.layers.BatchNormalization(momentum=0.5)
             model = keras.Sequential([keras.Input((6,)), statistics, keras.layers.Dense(1)])
@@ -154,7 +154,7 @@ def test_a_whole_program_exchanges_less_often():
 def check_statistics_resume_in_the_middle_of_a_round():
     def run(sync, folder, *others):
         keras.utils.set_random_seed(0)
-        strategy = tfdist.HierarchicalStrategy(sync=sync)
+        strategy = tfdist.HierarchicalStrategy(sync=sync, sync_batch_norm=False)
         with strategy.scope():
             model = keras.Sequential(
                 [keras.Input((6,)), keras.layers.BatchNormalization(), keras.layers.Dense(1)]

@@ -61,8 +61,8 @@ def test_both_options_make_the_number_of_ranks_irrelevant():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))
-def test_by_default_partitioning_keeps_each_replicas_statistics_and_stream():
-    strategy = tfdist.HierarchicalStrategy()
+def test_partitioning_keeps_each_replicas_statistics_and_stream():
+    strategy = tfdist.HierarchicalStrategy(sync_batch_norm=False)
     dropout = 0.3 if KERAS_3 else 0.0  # Keras 2 takes a new seed for each replica that it traces
     with strategy.scope():
         unpartitioned = train(dropout=dropout)

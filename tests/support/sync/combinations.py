@@ -88,4 +88,4 @@ def pipelined(build=mlp, schedule="gpipe", microbatches=2):
             build(), schedule=schedule, microbatches=microbatches, balance="parameters"
         )
 
-    return {"build": pipeline, "options": {"pipelined": True}}
+    return {"build": pipeline, "options": {"pipelined": True, "sync_batch_norm": False}}
