@@ -118,7 +118,12 @@ def work(case, side):
 
     import tfdist
 
-    tfdist.distribute(**({case: side == "new"} if case in OPTIONS else {}))
+    options = {} if case in REVISIONS and side == "baseline" else {"sync_batch_norm": False}
+    if case in OPTIONS:
+        options[case] = side == "new"
+    if case == "simclr" and side == "baseline":
+        options["loss_reduction"] = "mean"
+    tfdist.distribute(**options)
 
     class Turns(keras.callbacks.Callback):
         def __init__(self):

@@ -78,6 +78,7 @@ SIDES = {
     "horovodrun": Side(2, 1, uses_horovod=True),
     "shard_optimizer": Side(2, 1, options={"shard_optimizer": True}),
     "shard_weights": Side(2, 1, options={"shard_weights": True}),
+    "sync_batch_norm": Side(2, 1, options={"sync_batch_norm": True}),
     "flat": Side(4, hosts=2, baseline="flat"),
     "hierarchical": Side(4, hosts=2, options={"algorithm": "hierarchical"}, baseline="flat"),
     "hierarchical_fp16": Side(

@@ -39,7 +39,10 @@ def train(side: Side, name: str, rank: int, turns: Turns) -> None:
     if side.method in ("tfdist", "sharded"):
         import tfdist
 
-        tfdist.distribute(communicator="mpi", shard_optimizer=side.method == "sharded")
+        # The other sides do not synchronize batch normalization either.
+        tfdist.distribute(
+            communicator="mpi", shard_optimizer=side.method == "sharded", sync_batch_norm=False
+        )
     elif side.method == "data-parallel":
         keras.distribution.set_distribution(keras.distribution.DataParallel())
     elif side.framework != "jax":

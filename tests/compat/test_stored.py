@@ -99,7 +99,7 @@ def assert_two_ranks_resume(releases, strategy):
 @pytest.mark.every_stack
 @on_ranks(Layout(2, 1, "mpi"))
 def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
-    strategy = tfdist.HierarchicalStrategy()
+    strategy = tfdist.HierarchicalStrategy(sync_batch_norm=False)  # as when they were written
     assert_two_ranks_resume(RELEASES[:1], strategy)
     assert_resumes("formats/4", "dgc", strategy, pathlib.Path(f"4-{strategy.rank}"))
     for number in range(5, FORMAT + 1):

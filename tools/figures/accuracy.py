@@ -1,4 +1,4 @@
-"""The tables and the plot of accuracy.json and dgc_accuracy.json."""
+"""The tables and the plot of accuracy.json, dgc_accuracy.json and batch_norm_accuracy.json."""
 
 import pathlib
 from statistics import mean, stdev
@@ -101,3 +101,12 @@ def plot(results: dict, path: pathlib.Path) -> None:
     axis.grid(axis="y", alpha=0.3)
     axis.legend()
     figure.savefig(path, dpi=120)
+
+
+def batch_norm_accuracy(results: dict) -> Rows:
+    yield ["Network", "Samples per replica", "Batches", "Plain Keras", "tfdist", "Difference"]
+    sides = results["accuracies"]
+    for name, plain in sides["plain"].items():
+        ours = sides["tfdist"][name]
+        cells = [f"{100 * mean(runs):.2f}±{100 * stdev(runs):.2f}" for runs in (plain, ours)]
+        yield [*name.split(), *cells, f"{100 * (mean(ours) - mean(plain)):+.2f}"]

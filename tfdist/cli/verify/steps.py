@@ -15,6 +15,7 @@ from tfdist._compat.patches import Patch
 from tfdist.cli.verify.hooks import Function, intercept
 from tfdist.cli.verify.recorder import Recorder
 from tfdist.integration.losses.metrics import following_outputs, output_loss_weight
+from tfdist.step.batch_norm.choice import batch_norm_layers
 
 # These delete or replace files, or would let the ranks resume where the reference has stopped.
 _DROPPED_CALLBACKS = frozenset(
@@ -39,6 +40,11 @@ def hook_model_methods(patch: Patch, recorder: Recorder) -> None:
         bound = inspect.signature(original).bind(model, *args, **kwargs)
         callbacks = _kept_callbacks(bound.arguments.get("callbacks"), recorder)
         bound.arguments["callbacks"] = [RecordSteps(), *callbacks]
+        if batch_norm_layers(model):
+            recorder.result.hints.add(
+                "Batch normalization on shards of 32 samples or more keeps each replica's "
+                "statistics. To rule that out, pass sync_batch_norm=True."
+            )
         if steps_per_execution(model) != 1:
             recorder.result.notes.add("Set steps_per_execution=1, to compare each step.")
             model.steps_per_execution = 1
