@@ -282,7 +282,7 @@ pictures: .venv/ready
 # Each has the versions of a file in locks/, except `pair` and `next`, whose purpose is to try others.
 # What trains, out of wheels. `dev` adds the tools of the tests, and `tested` compiles Horovod.
 .venv/ready: locks/current.txt setup.cfg tools/environment.sh
-	./tools/environment.sh $(PYTHON) .venv $< $(TENSORFLOW),cli,examples,mpi
+	./tools/environment.sh $(PYTHON) .venv $< $(TENSORFLOW),examples,mpi
 
 .venv/dev: .venv/ready
 	.venv/bin/python -m pip install --quiet -e '.[dev]'

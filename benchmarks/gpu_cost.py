@@ -8,8 +8,8 @@ allocator are real and large kernels are skipped. Since no values are computed, 
 check is stubbed, gradients count as finite, and the comparison of weights reads zeros. Each token
 looks up another row of a sharded table.
 
-The sides `shard_optimizer`, `shard_weights` and `sync_batch_norm` are 2x1 with that option. The last
-runs only if it is named.
+The sides `shard_optimizer`, `shard_weights` and `sync_batch_norm` are 2x1 with that option.
+The last runs only if it is named.
 
 Memory and counts are those of the busiest GPU in a step. Kernel bytes are the mean of rank 0's
 GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HLO dumps) and bytes

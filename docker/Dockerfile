@@ -32,7 +32,7 @@ COPY setup.cfg pyproject.toml README.md LICENSE ./
 COPY tfdist tfdist
 COPY callbacks callbacks
 RUN pip wheel --no-deps --no-build-isolation --wheel-dir /build/wheel . \
-    && pip install "$(echo /build/wheel/tfdist-*.whl)[mpi,horovod,cli,examples]" \
+    && pip install "$(echo /build/wheel/tfdist-*.whl)[mpi,horovod,examples]" \
     && pip uninstall -y cmake
 
 FROM ${BASE_IMAGE}

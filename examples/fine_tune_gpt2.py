@@ -1,6 +1,6 @@
 """Fine-tunes KerasHub's distilgpt2 on Python's language reference, samples it and saves a preset.
 
-    pip install '.[hub,cli,mpi]'
+    pip install '.[hub,mpi]'
     tfdist run -np 2 examples/fine_tune_gpt2.py
         all weights
     tfdist run -np 2 examples/fine_tune_gpt2.py --lora 4

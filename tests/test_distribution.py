@@ -16,7 +16,7 @@ import tfdist
 from tests.support.harness import launch_environ
 
 ROOT = pathlib.Path(__file__).parent.parent
-# What the README's `pip install '.[tensorflow-cpu,cli]'` does not bring.
+# What the README's `pip install '.[tensorflow-cpu]'` does not bring.
 OF_OTHER_EXTRAS = (
     "cryptography",
     "grain",
@@ -24,7 +24,6 @@ OF_OTHER_EXTRAS = (
     "matplotlib",
     "mpi4py",
     "prometheus_client",
-    "psutil",
     "pysyncobj",
 )
 UNUSED = ("scipy.signal", "sklearn")  # Keras imports them where they are installed, which is slow

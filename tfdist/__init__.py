@@ -6,8 +6,9 @@ read the code, start with `strategy/hierarchical.py` and then `step/runner.py`.
 
 from __future__ import annotations
 
-import importlib
-from typing import Any, TYPE_CHECKING
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 from tfdist._compat.registration import register_lazily
 from tfdist._compat.versions import explain_failed_import
@@ -32,46 +33,34 @@ if TYPE_CHECKING:
 else:
     # Imported when first used: TensorFlow takes three seconds, which the command line need not wait
     # for.
-    _MODULES = (
-        "callbacks",
-        "compression",
-        "data",
-        "errors",
-        "mixed_precision",
-        "optimizers",
-        "pipeline",
-        "sync",
+    _load, _, _names = lazy_loader.attach(
+        __name__,
+        "callbacks compression data errors mixed_precision optimizers pipeline sync".split(),
+        {
+            "cluster.run_function": ["run"],
+            "cluster.topology": ["Topology"],
+            "errors": ["RankMismatchError"],
+            "integration.rank_zero": ["rank_zero_only"],
+            "step.global_batch.per_sample": ["per_sample"],
+            "strategy": ["HierarchicalStrategy"],
+            "strategy.data_parallel": ["data_parallel"],
+            "strategy.distribute": ["distribute"],
+        },
     )
-    _NAMES = {
-        "HierarchicalStrategy": "strategy",
-        "RankMismatchError": "errors",
-        "Topology": "cluster.topology",
-        "data_parallel": "strategy.data_parallel",
-        "distribute": "strategy.distribute",
-        "per_sample": "step.global_batch.per_sample",
-        "rank_zero_only": "integration.rank_zero",
-        "run": "cluster.run_function",
-    }
 
-    def _import(module: str) -> object:
+    def __getattr__(name: str) -> object:
         try:
-            return importlib.import_module(f"tfdist.{module}")
+            return _load(name)
         except Exception as error:
-            from tfdist._compat.installation import explain_failed_tensorflow
+            if name in _names:
+                from tfdist._compat.installation import explain_failed_tensorflow
 
-            explain_failed_tensorflow(error)
-            explain_failed_import(error)
+                explain_failed_tensorflow(error)
+                explain_failed_import(error)
             raise
 
-    def __getattr__(name: str) -> Any:
-        if name in _MODULES:
-            return _import(name)
-        if name in _NAMES:
-            return getattr(_import(_NAMES[name]), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
     def __dir__() -> list[str]:
-        return sorted([*_MODULES, *_NAMES, "__version__"])
+        return sorted([*_names, "__version__"])
 
 
 __version__ = "1.4.0"

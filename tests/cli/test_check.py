@@ -4,6 +4,7 @@ import re
 import shutil
 import subprocess
 import sys
+import types
 
 import pytest
 from typer.testing import CliRunner
@@ -141,19 +142,18 @@ def test_the_result_is_found_among_other_output():
     assert read_result("nothing") is None
 
 
-def test_interfaces(tmp_path):
-    for name, state, mtu, speed in (
-        ("lo", "up", 65536, None),
-        ("eth0", "up", 9000, 10000),
-        ("eth1", "down", 1500, 1),
-        ("v0", "up", 1500, -1),
-    ):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "operstate").write_text(f"{state}\n")
-        (tmp_path / name / "mtu").write_text(f"{mtu}\n")
-        if speed is not None:
-            (tmp_path / name / "speed").write_text(f"{speed}\n")
-    assert read_interfaces(tmp_path) == [
+def test_interfaces(monkeypatch):
+    stats = {
+        name: types.SimpleNamespace(isup=is_up, mtu=mtu, speed=speed)
+        for name, is_up, mtu, speed in (
+            ("lo", True, 65536, 0),
+            ("v0", True, 1500, 0),
+            ("eth0", True, 9000, 10000),
+            ("eth1", False, 1500, 1),
+        )
+    }
+    monkeypatch.setattr("psutil.net_if_stats", lambda: stats)
+    assert read_interfaces() == [
         {"name": "eth0", "mtu_bytes": 9000, "rate_mbit": 10000},
         {"name": "v0", "mtu_bytes": 1500, "rate_mbit": 0},
     ]

@@ -8,13 +8,9 @@ each other host, and through `pmix` it starts MPI ranks on this one. `environ` a
 forwarded variables off command lines.
 """
 
-import sys
-
 
 def main() -> None:
     """Runs the command line; the entry point of the script `tfdist`."""
-    try:
-        from tfdist.cli.app import app
-    except ImportError as error:
-        sys.exit(f"The command line needs typer and rich: pip install 'tfdist[cli]' ({error}).")
+    from tfdist.cli.app import app  # not for each rank, which imports this package too
+
     app()

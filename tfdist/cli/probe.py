@@ -7,13 +7,13 @@ Rank 0 prints one line, RESULT_PREFIX followed by JSON.
 
 import json
 import os
-import pathlib
 import statistics
 import sys
 import time
 from typing import TYPE_CHECKING, TypedDict
 
 import numpy as np
+import psutil
 
 from tfdist.cluster.driver import expects_gpus
 from tfdist.cluster.launch import COLLECTIVES
@@ -48,20 +48,12 @@ class ProbeResult(TypedDict):
     hosts: dict[str, list[Interface]]
 
 
-def read_interfaces(folder: pathlib.Path = pathlib.Path("/sys/class/net")) -> list[Interface]:
+def read_interfaces() -> list[Interface]:
     """Returns the network interfaces of this host that are up, without loopback."""
-    paths = [
-        path
-        for path in sorted(folder.glob("*"))
-        if path.name != "lo" and _read(path / "operstate") == "up"
-    ]
     return [
-        {
-            "name": path.name,
-            "mtu_bytes": int(_read(path / "mtu") or 0),
-            "rate_mbit": max(0, int(_read(path / "speed") or 0)),
-        }
-        for path in paths
+        {"name": name, "mtu_bytes": stats.mtu, "rate_mbit": stats.speed}
+        for name, stats in sorted(psutil.net_if_stats().items())
+        if stats.isup and name != "lo"
     ]
 
 
@@ -123,13 +115,6 @@ def _library(backend: str) -> str:
     if backend == "mpi":
         return str(sys.modules["mpi4py.MPI"].Get_library_version().split(",")[0])
     return "TCP" if backend == "tcp" else "nothing"
-
-
-def _read(path: pathlib.Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
 
 
 def main() -> None:

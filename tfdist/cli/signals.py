@@ -10,6 +10,8 @@ import signal
 import time
 from collections.abc import Callable
 
+import psutil
+
 GRACE_PERIOD_S = 25.0  # within the 30 s that Kubernetes and Slurm give by default
 STOP = signal.SIGURG
 """Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job,
@@ -42,7 +44,7 @@ def send(pid: int, number: int) -> None:
 
 
 def kill_tree(pid: int) -> None:
-    """Kills a process and, on Linux, its descendants, since a rank may be a shell script."""
+    """Kills a process and its descendants, since a rank may be a shell script."""
     children = _children_by_parent()
     tree = [pid]
     for process in tree:
@@ -89,13 +91,8 @@ def _ignores_sigint(pid: int) -> bool:
 
 def _children_by_parent() -> dict[int, list[int]]:
     children = collections.defaultdict(list)
-    entries = os.listdir("/proc") if os.path.isdir("/proc") else []
-    for name in filter(str.isdecimal, entries):
-        with contextlib.suppress(OSError, IndexError):
-            # The format is "pid (command) state parent ...", and the command may contain anything.
-            stat = pathlib.Path("/proc", name, "stat").read_bytes()
-            parent = int(stat.rpartition(b")")[2].split()[1])
-            children[parent].append(int(name))
+    for process in psutil.process_iter(["ppid"]):
+        children[process.info["ppid"]].append(process.pid)
     return children
 
 

@@ -10,13 +10,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from typing import cast, TypeVar
 
+import cloudpickle
+
 from tfdist.cluster.launch import read_launch
 from tfdist.cluster.platforms import INDEPENDENT
 from tfdist.errors import (
     ArgumentTypeError,
     InvalidArgumentError,
     LaunchError,
-    MissingPackageError,
     UsageError,
 )
 
@@ -51,7 +52,6 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         it is first read from the list.
 
     Raises:
-        ImportError: If the command line is not installed.
         ArgumentTypeError: If the function, or an object that it refers to, cannot be pickled; the
             message names it.
         LaunchError: If a rank has failed; its output shows why.
@@ -63,10 +63,6 @@ def run(function: Callable[..., _Result], *arguments: object, np: int = 2) -> li
         >>> tfdist.run(describe, np=2)  # doctest: +SKIP
         ['0 of 2', '1 of 2']
     """
-    try:
-        import cloudpickle
-    except ImportError as error:
-        raise MissingPackageError("`run` needs cloudpickle: pip install 'tfdist[cli]'.") from error
     from tfdist.cluster.model_pickling import dumps, keeping_classes
     from tfdist.cluster.results import Deferred, Results
     from tfdist.cluster.session import Session
@@ -158,8 +154,6 @@ def _run_with_output(command: list[str]) -> int:
 
 def main() -> None:
     """Calls the function on one rank, and writes its result."""
-    import cloudpickle
-
     from tfdist.cluster.model_pickling import dumps_noting_models
     from tfdist.cluster.session import Generators
 

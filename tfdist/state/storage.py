@@ -11,9 +11,10 @@ import logging
 import os
 import pathlib
 import secrets
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import BinaryIO, TYPE_CHECKING, TypeAlias, TypeVar
+
+import tenacity
 
 from tfdist.errors import CheckpointError, InvalidArgumentError, MissingPackageError
 from tfdist.state.transfers import GcsUpload, map_concurrently, S3Upload
@@ -109,26 +110,35 @@ class Storage(abc.ABC):
         self.write(name, lambda file: file.write(b"probe"))
 
     def _retried(self, action: Callable[[], _Result], *, retries: bool = True) -> _Result:
-        delays_s = list(self.delays_s if retries else ())
-        while True:
-            try:
-                return action()
-            except (AbortedError, StorageError):  # the latter has had its retries
-                raise
-            except Exception as error:  # the clients of buckets have error classes of their own
-                cause: BaseException = error
-                # A write to a file that its failure has closed.
-                while isinstance(cause, ValueError) and cause.__context__:
-                    cause = cause.__context__
-                text = f"{type(cause).__name__}: {cause}"
-                if not delays_s or not self._is_transient(cause):
-                    message = (
-                        "Cannot access the checkpoints: check the path, permissions, free space "
-                        "and connection."
-                    )
-                    raise StorageError(message, directory=str(self.location), cause=text) from error
-            _log.warning("%s has failed (%s); retrying in %g s.", self.location, text, delays_s[0])
-            time.sleep(delays_s.pop(0))
+        delays_s = self.delays_s if retries else ()
+        retrying = tenacity.Retrying(
+            retry=tenacity.retry_if_exception(self._may_retry),
+            stop=tenacity.stop_after_attempt(len(delays_s) + 1),
+            wait=tenacity.wait_chain(*map(tenacity.wait_fixed, delays_s or [0])),
+            before_sleep=self._log_retry,
+            reraise=True,
+        )
+        try:
+            return retrying(action)
+        except (AbortedError, StorageError):  # the latter has had its retries
+            raise
+        except Exception as error:  # the clients of buckets have error classes of their own
+            raise StorageError(
+                "Cannot access the checkpoints: check the path, permissions, free space and "
+                "connection.",
+                directory=str(self.location),
+                cause=_describe(error),
+            ) from error
+
+    def _may_retry(self, error: BaseException) -> bool:
+        is_ours = isinstance(error, AbortedError | StorageError)
+        return isinstance(error, Exception) and not is_ours and self._is_transient(_cause(error))
+
+    def _log_retry(self, state: tenacity.RetryCallState) -> None:
+        cause = _describe(state.outcome.exception()) if state.outcome else ""  # type: ignore[arg-type]
+        _log.warning(
+            "%s has failed (%s); retrying in %g s.", self.location, cause, state.upcoming_sleep
+        )
 
     def _stamps(self, names: Collection[str]) -> dict[str, Stamp]:
         sizes = self._sizes()
@@ -327,3 +337,14 @@ def sync(path: str | os.PathLike[str]) -> None:
         # Some mounts do not support `fsync`.
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EACCES):
             raise
+
+
+def _cause(error: BaseException) -> BaseException:
+    """Looks behind the error of a write to a file that its failure has closed."""
+    while isinstance(error, ValueError) and error.__context__:
+        error = error.__context__
+    return error
+
+
+def _describe(error: BaseException) -> str:
+    return f"{type(_cause(error)).__name__}: {_cause(error)}"

@@ -6,19 +6,18 @@ it apart from whatever else listens at an address.
 """
 
 import contextlib
-import fcntl
 import ipaddress
 import json
 import os
 import secrets
 import socket
-import struct
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
+import psutil
 
 from tfdist.cluster.launch import COLLECTIVE_PORT, collective_ports
 from tfdist.comm.backends.control_plane import ControlPlane
@@ -27,7 +26,6 @@ from tfdist.errors import CommunicationError
 
 _MPI_INTERFACES = "OMPI_MCA_btl_tcp_if_include"  # how mpirun passes on `tfdist run --interface`
 LOOPBACK = "127.0.0.1"
-_SIOCGIFADDR = 0x8915
 _CONNECT_S = 5.0
 _POLL_S = 0.05
 _MAX_THREADS = 32
@@ -109,14 +107,13 @@ def _is_in_subnet(address: str, subnet: str) -> bool:
 
 
 def _interface_addresses() -> dict[str, str]:
-    """Returns the IPv4 address of each interface that has one; empty outside Linux."""
-    addresses = {}
-    with socket.socket(type=socket.SOCK_DGRAM) as handle:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):
-                reply = fcntl.ioctl(handle, _SIOCGIFADDR, struct.pack("40s", name.encode()))
-                addresses[name] = socket.inet_ntoa(reply[20:24])  # sin_addr within struct ifreq
-    return addresses
+    """Returns the first IPv4 address of each interface that has one."""
+    return {
+        name: entry.address
+        for name, entries in psutil.net_if_addrs().items()
+        for entry in reversed(entries)
+        if entry.family == socket.AF_INET
+    }
 
 
 def _choose_port(control: ControlPlane, hosts: Sequence[str]) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from types import ModuleType
 
 import numpy as np
+import psutil
 import tensorflow as tf
 
 from tfdist.comm.backends import limits
@@ -153,8 +154,6 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> SocketMesh | None:
 
 def _own_host() -> str:
     """Returns this host's address on the interface that Horovod was told to use, if any."""
-    import psutil  # a dependency of Horovod, without which this module must still import
-
     interface = os.environ.get("HOROVOD_GLOO_IFACE", "").split(",")[0]
     for entry in psutil.net_if_addrs().get(interface, []):
         if entry.family.name == "AF_INET":
