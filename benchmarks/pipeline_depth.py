@@ -10,6 +10,7 @@ each stage: its passes sleep. Writes results/pipeline_depth.json and pipeline_de
 """
 
 import argparse
+import contextlib
 import fcntl
 import json
 import pathlib
@@ -24,6 +25,7 @@ import tensorflow as tf
 from pipeline import Watch
 from profiles import profile_fit
 
+from tfdist import HierarchicalStrategy
 from tfdist.pipeline import PipelineModel
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "examples"))
@@ -108,6 +110,9 @@ def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bo
     options = tf.data.Options()
     options.autotune.enabled = False
     dataset = tf.data.Dataset.from_tensor_slices((x, x)).batch(batch).cache().with_options(options)
+    scope = contextlib.nullcontext
+    if sleeps:  # in a Python function, which tfdist cannot prove to keep samples apart
+        scope = HierarchicalStrategy(pipelined=True, loss_reduction="mean").scope
     models = {}
     watch = Watch()
     for schedule, argument in (("gpipe", "microbatches"), ("spectrain", "async_microbatches")):
@@ -116,10 +121,11 @@ def measure_speed(stages: int, width: int, batch: int, steps: int, *, sleeps: bo
             for _ in range(STAGES)
         ]
         plain = keras.Sequential([keras.Input((width,)), *layers])
-        models[schedule] = PipelineModel(
-            plain, stages, schedule, balance=[STAGES // stages] * stages, **{argument: stages}
-        )
-        models[schedule].compile(ablations.momentum(0.01), "mse")
+        with scope():
+            models[schedule] = PipelineModel(
+                plain, stages, schedule, balance=[STAGES // stages] * stages, **{argument: stages}
+            )
+            models[schedule].compile(ablations.momentum(0.01), "mse")
         models[schedule].fit(dataset, shuffle=False, verbose=0)
     rates: dict[str, list[int]] = {schedule: [] for schedule in models}
     for repeat in range(REPEATS):

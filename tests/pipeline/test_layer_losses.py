@@ -203,7 +203,7 @@ def test_eager_evaluation_of_what_cannot_be_traced_needs_a_statement():
 
     references = plain_reference("eager means", lambda: [evaluate(build(cls)) for cls in layers])
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
-        with pytest.raises(UnsupportedStepError, match="add_loss"):
+        with pytest.raises(UnsupportedStepError, match="cannot be traced"):
             evaluate(PipelineModel(build(EagerMean), 1, "1f1b", 1, [3]))
     strategy = tfdist.HierarchicalStrategy(pipelined=True, loss_reduction="mean")
     for layer, expected in zip(layers, references, strict=True):

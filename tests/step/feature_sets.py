@@ -343,6 +343,7 @@ def strategy_of(features):
         # Ranks name their hosts again after a loss, and on one host they would round differently.
         # An elastic set has its processes to itself, so this need not be undone.
         place_ranks(pytest.MonkeyPatch(), per_host=features.ranks // 2)
+    runs_on_shards = bool(features.sync) or features.optimizer == "KFAC"
     with pytest.MonkeyPatch.context() as monkeypatch:
         place_ranks(monkeypatch, per_host=features.ranks // 2)  # compression is between hosts
         return tfdist.HierarchicalStrategy(
@@ -353,6 +354,7 @@ def strategy_of(features):
             pipelined=pipelined,
             sync=SYNCS[features.sync]() if features.sync else None,
             elastic=features.elastic,
+            loss_reduction="mean" if features.custom_step and runs_on_shards else "auto",
             **({f"shard_{what}": within or True} if what else {}),
         )
 

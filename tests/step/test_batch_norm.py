@@ -112,7 +112,7 @@ def test_large_shards_keep_their_statistics_unless_they_are_unlike():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads the first batch within its step")
+@pytest.mark.versioned
 @on_ranks(Layout(2, 1, "mpi"))
 def test_batches_whose_size_shows_only_when_they_are_read():
     def from_generator():

@@ -24,8 +24,9 @@ def test_fit_evaluate_predict_and_a_custom_step():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_data_composite_inputs_and_eager_steps():
+    assert_matches_plain_keras(dummy_programs.run, "composite", "eager")
     assert_matches_plain_keras(
-        dummy_programs.run, "per_rank", "per_rank_pairs", "composite", "eager"
+        dummy_programs.run, "per_rank", "per_rank_pairs", partition_steps=False
     )
 
 
@@ -33,7 +34,7 @@ def test_per_rank_data_composite_inputs_and_eager_steps():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_pipeline_stage_gets_no_empty_microbatch():
     expected = plain_reference("dummy stages", lambda: dummy_programs.run("stages"))["stages"]
-    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+    with tfdist.HierarchicalStrategy(pipelined=True, loss_reduction="mean").scope():
         keras.utils.set_random_seed(0)
         actual = dummy_programs.stages(
             lambda model: tfdist.pipeline.PipelineModel(model, ["CPU:0", "CPU:0"], "gpipe", 1)

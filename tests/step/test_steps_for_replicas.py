@@ -117,7 +117,7 @@ def test_a_constant_that_may_be_the_count_needs_a_statement():
         return train_heads({"cost": lambda y, p, layer: 0.5 * mean(y, p)})
 
     with tfdist.HierarchicalStrategy().scope():
-        with pytest.raises(UnsupportedStepError, match=r"divides by 2 at .*partition_steps"):
+        with pytest.raises(UnsupportedStepError, match=r"scales by 2 at .*partition_steps"):
             train()
     assert_as_one_process(tfdist.HierarchicalStrategy(partition_steps="always"), "half", train)
 

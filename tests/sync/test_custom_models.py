@@ -49,7 +49,7 @@ class Pair(keras.Model):
 
 
 def build(sync):
-    strategy = tfdist.HierarchicalStrategy(sync=sync)
+    strategy = tfdist.HierarchicalStrategy(sync=sync, loss_reduction="mean")
     keras.utils.set_random_seed(0)
     with strategy.scope():
         model = Pair()

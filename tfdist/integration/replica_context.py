@@ -95,7 +95,7 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
                 operation, [(part, part) for part in copies], options
             )
 
-        results = self.merge_call(reduce, args=tuple(values))
+        results = super().merge_call(reduce, args=tuple(values))
         if record.could_possibly_record():
             results = [
                 self._with_gradient(operation, *pair) for pair in zip(values, results, strict=True)

@@ -10,12 +10,11 @@ import tensorflow as tf
 from tensorflow.python.distribute import distribute_lib
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.model_code import has_user_code
 from tfdist.errors import UnsupportedStepError
-from tfdist.graph.user_code import is_library_module
 from tfdist.spmd.independence import for_any_batch_size
+from tfdist.spmd.rules.keras_layers import is_per_sample_model
 from tfdist.step.batch_norm.choice import batch_norm_layers, MIN_SAMPLES, small_shards_error
-from tfdist.step.layer_independence import why_samples_are_combined
+from tfdist.step.layer_independence import why_samples_are_combined, without_batch_statistics
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
@@ -39,7 +38,7 @@ def why_batches_stay_whole(model: keras.Model) -> str:
     The layers' losses are checked when the stages are traced; see `tfdist.spmd.loss_reductions`.
     """
     reason = _padding(model)
-    if not reason and (has_user_code(model) or _has_custom_activation(model)):
+    if not reason and not is_per_sample_model(model):
         reason = _traced(model, leaves_scope=tf.distribute.has_strategy())
     return reason
 
@@ -52,16 +51,6 @@ def refuse_split_batches(strategy: tf.distribute.Strategy, reason: str) -> None:
             f"model's result: {reason}. To accept what each part gives, create the model after "
             'tfdist.distribute(pipelined=..., loss_reduction="mean").'
         )
-
-
-def _has_custom_activation(model: keras.Model) -> bool:
-    for layer in model._flatten_layers():
-        for name in ("activation", "recurrent_activation"):
-            activation = getattr(layer, name, None)
-            module = getattr(activation, "__module__", None) or ""
-            if callable(activation) and not is_library_module(module):
-                return True
-    return False
 
 
 def _padding(model: keras.Model) -> str:
@@ -92,7 +81,6 @@ def _without_strategy() -> Iterator[None]:
 
 
 def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
-    """Traces inference, in which batch normalization does not look across the batch."""
     if len(model.inputs) == 1 and isinstance(model, keras.Sequential):
         structure = model.inputs[0]
     else:
@@ -100,7 +88,8 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
 
     def forward(*inputs: tf.Tensor) -> object:
         with _without_strategy() if leaves_scope else contextlib.nullcontext():
-            return model(tf.nest.pack_sequence_as(structure, inputs), training=False)
+            with without_batch_statistics(model):
+                return model(tf.nest.pack_sequence_as(structure, inputs), training=True)
 
     try:
         graph = for_any_batch_size(forward, model.inputs).get_concrete_function().graph
@@ -108,6 +97,6 @@ def _traced(model: keras.Model, *, leaves_scope: bool) -> str:
         _log.debug("The model cannot be traced with a dynamic batch size.", exc_info=True)
         if leaves_scope:  # an inlined function lacks AutoGraph
             return _traced(model, leaves_scope=False)
-        return ""
+        return "its layers cannot be traced for batches of any size"
 
     return why_samples_are_combined(graph)

@@ -50,7 +50,7 @@ from tfdist.pipeline.stages import Batch, Stages
 from tfdist.step.batch_norm.choice import global_size
 from tfdist.step.features import optimizer_features
 from tfdist.step.model_partition import is_tied
-from tfdist.step.replicas import as_stage
+from tfdist.step.replicas import as_stage, in_replica
 from tfdist.step.runner import runner_of
 from tfdist.step.weights import stage_weights_of
 from tfdist.xla.compiler import Jit
@@ -196,7 +196,7 @@ class PipelineModel(keras.Model):
         source = as_functional(model)
         may_tie = schedule in PLANS
         inline = cuts_nested_models(source, balance)
-        # Raised by `fit`, so that such a model can still be loaded and predict.
+        # Raised when a batch is split, so that such a model can still be loaded.
         batch_dependence = why_batches_stay_whole(source) if splits or group.size > 1 else ""
 
         # Rank 0 decides the cut: measured times differ, and other ranks that measured would slow it
@@ -242,6 +242,7 @@ class PipelineModel(keras.Model):
         self._hidden.eager_sums = None
         self._hidden.sums_by_signature = {}
         self._hidden.batch_dependence = batch_dependence
+        self._hidden.is_checked = False
         self._hidden.is_default = is_default
         self._hidden.reader = BatchReader(owners)
         self._hidden.trained = set(map(id, model.trainable_weights))
@@ -249,6 +250,8 @@ class PipelineModel(keras.Model):
         self.built = True
 
     def call(self, inputs: object, training: bool | None = None) -> object:
+        if self._hidden.batch_dependence and in_replica():
+            refuse_split_batches(self.distribute_strategy, self._hidden.batch_dependence)
         flat_inputs = inputs_of(self.model, inputs)
         scales_sums = may_split_sums(self, flat_inputs)
         self._hidden.eager_sums = None
@@ -387,6 +390,7 @@ class PipelineModel(keras.Model):
     def make_train_function(
         self, force: bool = False
     ) -> Callable[[Iterator[object]], dict[str, tf.Tensor]]:
+        self._hidden.is_checked = False  # each `fit` may have another batch size
         if getattr(self, "train_function", None) is not None and not force:
             return self.train_function
         if self.minibatches_under_way == 0:
@@ -402,6 +406,9 @@ class PipelineModel(keras.Model):
         # The traced step shards its batches, or does not.
         if had_own_data != self._hidden.reader.has_own_data:
             self._hidden.runner = None
+        if not self._hidden.is_checked:
+            self._check_splitting(batches[0])
+            self._hidden.is_checked = True
         runner = self._get_runner(batches[0])
         begin_steps(self, iterator)
         runner.train(batches)
@@ -430,7 +437,6 @@ class PipelineModel(keras.Model):
                 self.tfdist_features(),
                 optimizer_features(self.optimizer),
             )
-            self._check_splitting(batch)
             if is_keras_loss_scale(self.optimizer):
                 LossScaleOptimizer.take_over(self.optimizer)
             with self.distribute_strategy.scope():

@@ -106,8 +106,8 @@ class StepExecution:
         runner = self._runner
         if self._decision.reason not in WITHOUT_GLOBAL_BATCH:
             return self._run_phases(self._fn)
-        arguments = self._tracer.arguments[0]
-        with runner.shard_check.checking(self._step, self._facts, self._decision, arguments):
+        shard = of_replicas(self._shards[0], runner.group)[0]
+        with runner.shard_check.checking(self._step, self._facts, self._decision, shard):
             return self._run_phases(self._fn)
 
     @without_garbage_collection()

@@ -1,19 +1,39 @@
 """Finds what keeps a forward pass from running on a part of its batch."""
 
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist.graph.traversal import user_line
 from tfdist.spmd.effects import is_random
 from tfdist.spmd.independence import batch_dependencies
 from tfdist.spmd.rules import RULES
 from tfdist.state.metric_handles import accesses_metric_state
+from tfdist.step.batch_norm.choice import batch_norm_layers
+
+
+@contextlib.contextmanager
+def without_batch_statistics(model: keras.Model) -> Iterator[None]:
+    """Makes batch normalization use its moving statistics in training, to check other layers."""
+    layers = batch_norm_layers(model)
+    for layer in layers:
+        layer._trainable = False  # the public setter would change the variables too
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer._trainable = True
 
 
 def why_samples_are_combined(graph: tf.Graph) -> str:
     """Returns how a result or a variable may depend on the whole batch; "" if none does.
 
     Args:
-        graph: A forward pass for batches of any size, without training batch normalization.
+        graph: A forward pass for batches of any size, traced `without_batch_statistics`.
     """
     ops = [op for op in batch_dependencies(graph) if not _is_harmless(op)]
     if not ops:

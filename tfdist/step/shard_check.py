@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.model_code import overrides_apply, replaced_step_methods
+from tfdist._compat.model_code import overridden_methods, overrides_apply, replaced_step_methods
 from tfdist._compat.models.losses import PenaltyInfo
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.compatibility import check_compatible, Feature
@@ -22,7 +22,7 @@ from tfdist.graph.traversal import user_line
 from tfdist.spmd.loss_reductions import classify_tensors, CONSTANT, MEAN, SAMPLES
 from tfdist.step.global_batch.batch_sizes import static_sizes
 from tfdist.step.global_batch.tracing import Trace, trace_globally
-from tfdist.step.layer_independence import why_samples_are_combined
+from tfdist.step.layer_independence import why_samples_are_combined, without_batch_statistics
 from tfdist.step.mode import Decision, Facts, Reason
 from tfdist.step.refusals import unproven_on_shards
 from tfdist.step.step import Step
@@ -39,7 +39,7 @@ class ShardCheck:
 
     @contextlib.contextmanager
     def checking(
-        self, step: Step, facts: Facts, decision: Decision, arguments: object
+        self, step: Step, facts: Facts, decision: Decision, batch: object
     ) -> Iterator[None]:
         """Checks the step that is traced, or runs eagerly, within this context.
 
@@ -47,7 +47,7 @@ class ShardCheck:
             step: The step.
             facts: What is known of it.
             decision: Why it has no global batch.
-            arguments: One replica's positional and keyword arguments.
+            batch: One replica's shard of the batch.
 
         Raises:
             IncompatibleFeaturesError: If the user has stated that steps are partitioned.
@@ -76,11 +76,11 @@ class ShardCheck:
         # With `partition_steps=False`, the user says that the layers keep samples apart.
         is_declared = decision.reason is Reason.NOT_PARTITIONED
         if facts.is_eager:
-            refuse(_problem_with_layers(step, arguments, is_declared=is_declared))
+            refuse(_problem_with_layers(step, batch, is_declared=is_declared))
             yield
         else:
             yield  # first, since Keras 2 builds layers in the step, for the shard's size
-            refuse(_problem_with_layers(step, arguments, is_declared=is_declared))
+            refuse(_problem_with_layers(step, batch, is_declared=is_declared))
         checked.add(step.name)
 
 
@@ -90,14 +90,15 @@ def _custom_method(step: Step) -> str:
     methods = replaced_step_methods(step.model) & {step.method, "compute_loss"}
     if methods:
         return f"its own {min(methods)} may reduce the loss in any way"
+    if "compute_metrics" in overridden_methods(step.model):
+        return "its own compute_metrics may combine samples"
     if step.method == "train_step" and overrides_apply(step.model):
         return "its optimizer's own method would get one replica's gradients"
     return ""
 
 
-def _problem_with_layers(step: Step, arguments: object, *, is_declared: bool) -> str:
-    (data, *_), _ = arguments  # type: ignore[misc]
-    inputs = keras.utils.unpack_x_y_sample_weight(data)[0]
+def _problem_with_layers(step: Step, batch: object, *, is_declared: bool) -> str:
+    inputs = keras.utils.unpack_x_y_sample_weight(batch)[0]
     traced = _trace_layers(step, inputs, None)
     if traced is None and is_declared:
         traced = _trace_layers(step, inputs, static_sizes(inputs))
@@ -116,15 +117,16 @@ def _trace_layers(
     step: Step, inputs: object, sizes: Sequence[int] | None
 ) -> tuple[Trace, list[tf.Tensor]] | None:
     """Returns a forward pass and the losses of its layers; None if it cannot be traced."""
+    model: keras.Model = step.model
     losses: list[tf.Tensor] = []
 
     def forward(inputs: object) -> object:
-        outputs = step.model(inputs, training=step.method == "train_step")
-        losses.extend(filter(tf.is_symbolic_tensor, step.model.losses))
+        outputs = model(inputs, training=step.method == "train_step")
+        losses.extend(filter(tf.is_symbolic_tensor, model.losses))
         return outputs
 
     try:
-        with step.override(skips_batch_norm=True):
+        with without_batch_statistics(model):
             return trace_globally(forward, ((inputs,), {}), sizes), losses
     except Exception:  # the user's layers may raise anything
         _log.debug("The layers of %s cannot be traced.", step.name, exc_info=True)

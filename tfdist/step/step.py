@@ -41,8 +41,6 @@ class Step:
         is_whole_batch: Whether every replica runs it eagerly on all samples.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         syncs_batch_norm: Whether all batch normalization uses the global batch.
-        skips_batch_norm: Whether batch normalization is traced as in inference, to see if other
-            layers combine samples.
         moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
             that it can reset a metric alone.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
@@ -76,7 +74,6 @@ class Step:
         self.is_whole_batch = False
         self.is_in_stage = False
         self.syncs_batch_norm = False
-        self.skips_batch_norm = False
         self.moves_metrics_to_chief = False
         self.has_global_batch = False
         self.merges_slices = call is not None and may_merge_slices(call.model)
@@ -85,7 +82,10 @@ class Step:
         self.comparison: StepComparison | None = None
         self.before_barrier: Callable[[], None] = lambda: None
         self.on_success: list[Callable[[], None]] = []
+        self.restart()
 
+    def restart(self) -> None:
+        """Discards the progress, to start in the current graph."""
         self._shapes: list[str] = []
         self._description = self._purpose
         self.num_reductions = 0

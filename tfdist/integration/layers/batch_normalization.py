@@ -65,8 +65,6 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
     def call(
         self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
     ) -> tf.Tensor:
-        if is_tracing_globally() and current_step().skips_batch_norm:
-            kwargs["training"] = False
         is_training = self.trainable and kwargs.get("training") is not False
         if is_training and isinstance(inputs, tf.Tensor) and _is_per_replica(self):
             # The gradient of a replica's statistics must be a sum over its own samples.

@@ -179,6 +179,12 @@ def _update(
 ) -> object:
     is_builtin = _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
+        values = args[0] if args else kwargs.get("values")
+        is_scalar = isinstance(values, tf.Tensor) and values.shape.rank == 0
+        if is_scalar and type(metric) is keras.metrics.Sum and not current_step().is_whole_batch:
+            step_context().refuse_unless_for_replicas(
+                f"the number that the metric {metric.name!r} adds may not be a sum over samples"
+            )
         return update(*args, **kwargs)
     arguments = _Arguments(args, kwargs)
     samples = arguments.tensors(arguments.samples)

@@ -12,8 +12,8 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
-from tfdist._compat.calls import Call, current_call
-from tfdist._compat.keras_version import keras
+from tfdist._compat.calls import Call, current_call, steps_per_execution
+from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import is_batched
@@ -34,6 +34,12 @@ class _ModelInfo(Record):
     """Whether an earlier batch had small or unlike shards, which its traces must allow for."""
     has_local_trace = Field[bool](False)
     """Whether a training step was traced with each replica's own statistics."""
+
+
+class _CallInfo(Record):
+    """A Keras method's batch size when it began; `BatchSizeRamp` may change it later."""
+
+    size = Field[int | None]()
 
 
 def batch_norm_layers(model: keras.Model) -> list[keras.layers.Layer]:
@@ -84,7 +90,11 @@ class BatchNormChoice:
         if call.method in ("fit", "train_on_batch") and _ModelInfo(call.model).needs_global_batch:
             return True
         size = global_size(call)
-        return size is not None and self._is_small(size)
+        if size is not None:
+            return self._is_small(size)
+        # Otherwise `judge` decides, if it sees the first batch before the step is traced.
+        is_read_eagerly = KERAS_3 and steps_per_execution(call.model) == 1
+        return not (is_read_eagerly and self._may_watch(call))
 
     def synchronizes_batch(self, sizes: Sequence[int] | None) -> bool:
         """Returns the same for a hand-written step, given the static sizes of its arguments."""
@@ -135,7 +145,8 @@ class BatchNormChoice:
     def watch(self, call: Call, *, can_synchronize: bool) -> None:
         """Has the first batch of a `fit` examined, unless its steps are synchronized anyway."""
         self._can_synchronize = can_synchronize
-        self._watched = call if self._may_watch(call) and not self.synchronizes(call) else None
+        is_settled = can_synchronize and self.synchronizes(call)
+        self._watched = call if self._may_watch(call) and not is_settled else None
         self._summaries = []
         if self._is_watching is not None:
             self._is_watching.assign(self._watched is not None)
@@ -226,10 +237,18 @@ class BatchNormChoice:
 
 def global_size(call: Call) -> int | None:
     """Returns the global size of a full batch, if the arguments of a Keras method show it."""
-    if call.method.endswith("_on_batch"):
-        first = tf.nest.flatten(call.arguments.get("x"))[0]
-        return int(first.shape[0] if hasattr(first, "shape") else len(call.arguments["x"]))
-    return None if has_per_rank_data(call) else nominal_size(call)
+    info = _CallInfo(call)
+    if not _CallInfo.size.is_set(call):
+        if call.method.endswith("_on_batch"):
+            info.size = _length(call.arguments.get("x"))
+        else:
+            info.size = None if has_per_rank_data(call) else nominal_size(call)
+    return info.size
+
+
+def _length(batch: object) -> int | None:
+    shapes = (getattr(part, "shape", ()) for part in tf.nest.flatten(batch))
+    return next((shape[0] for shape in map(tf.TensorShape, shapes) if shape.rank), None)
 
 
 def _arrays(shard: object) -> list[tf.Tensor]:

@@ -41,11 +41,13 @@ class LocalConstants:
         step: The step's name.
         meanings: What each number may stand for.
         is_stated: Whether the user has stated that the step describes the global batch.
+        factor: The number of replicas, if the step must not multiply by it either.
     """
 
     step: str
     meanings: dict[int, str]
     is_stated: bool
+    factor: int | None = None
 
     def check_plan(self, plan: Plan) -> None:
         """Looks at the scaling of losses and gradients in a traced step."""
@@ -69,6 +71,7 @@ class LocalConstants:
             divisors = [operands[1]]
         else:
             divisors = [1 / operand for operand in operands if operand]
+            divisors += [operand for operand in operands if operand == self.factor]
         for number in self.meanings:
             # The factor may have been rounded to float16.
             if any(value and math.isclose(value, number, rel_tol=1e-3) for value in divisors):
@@ -78,7 +81,7 @@ class LocalConstants:
     def _refusal(self, divisor: int, location: str) -> Exception:
         return written_for_replicas(
             self.step,
-            f"divides by {divisor}{location}, which may be {self.meanings[divisor]}",
+            f"scales by {divisor}{location}, which may be {self.meanings[divisor]}",
             _DO_NOT_READ if self.is_stated else _STATE_MODE,
         )
 

@@ -62,6 +62,8 @@ class Partitioning:
             return attempt
         if self.is_first(step):
             self._check_constants(tracer, planned, facts)
+        elif step.model is None:  # another function may have the same name
+            self.local_constants(step, facts, None).check_plan(planned.plan)
 
         indivisible = "" if planned.has_one_sample else planned.plan.fallback_reason
         self.reporter.decided(step, decide(facts, Evidence(planned.has_one_sample, indivisible)))
@@ -94,7 +96,9 @@ class Partitioning:
             is_read_in_step=self.count_reads.is_read_in_step,
             is_stated=is_stated,
         )
-        return LocalConstants(step.name, meanings, is_stated)
+        use = self._count_use(step)
+        factor = use.replicas if use.is_hidden and not is_stated else None
+        return LocalConstants(step.name, meanings, is_stated, factor)
 
     def _count_use(self, step: Step) -> CountUse:
         # Ranks compare their reads only before they read a dataset.

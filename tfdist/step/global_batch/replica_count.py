@@ -94,7 +94,7 @@ class _Tracked:
     dtype: type  # Keras's operations ask for it, and do not know subclasses of Python's numbers
 
     def plain(self) -> Number:
-        return self.dtype.__pos__(self)  # type: ignore[attr-defined]
+        return self.dtype(self)
 
     def __reduce__(self) -> tuple[type, tuple[Number]]:
         return self.dtype, (self.plain(),)
