@@ -83,7 +83,7 @@ def test_a_sharded_optimizer_clips_the_gradient_of_the_global_batch():
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2's optimizers do not accumulate")
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_custom_optimizer_accumulates_in_a_step_on_shards():
-    tfdist.distribute(partition_steps=False)
+    tfdist.distribute(loss_reduction="mean")
     check(["optimizer_that_accumulates"], ["capture"])
 
 

@@ -61,7 +61,7 @@ def test_the_mode_and_its_reason_are_explained():
 @on_ranks(Layout(1, 2))
 def test_a_stated_mode_refuses_what_has_no_global_batch():
     tfdist.distribute(partition_steps="always")
-    with refused(UnsupportedStepError, step="Sequential.train_step"):
+    with pytest.raises(UnsupportedStepError, match="reads its rank"):
         train(build(reading_rank))
     with refused(IncompatibleFeaturesError, kfac=True):
         train(build(optimizer=tfdist.optimizers.KFAC()))

@@ -3,7 +3,6 @@ of them.
 """
 
 import pytest
-import tensorflow as tf
 
 import tfdist
 from tests.step.plain_keras import assert_matches_plain_keras
@@ -47,16 +46,13 @@ def test_a_table_whose_optimizer_state_is_split_by_rows():
 @pytest.mark.slow
 @on_ranks(Layout(1, 2))
 def test_every_kind_of_lookup_on_shards():
-    assert_matches_plain_keras(
-        lookup_programs.run, "adam", "dynamic_length", "nested", partition_steps=False
-    )
+    assert_matches_plain_keras(lookup_programs.run, "adam", "dynamic_length", partition_steps=False)
 
 
 @on_ranks(Layout(1, 2))
 def test_lookups_that_cannot_be_seen_on_shards_are_refused():
     tfdist.distribute(partition_steps=False)
-    lookup_programs.USES["nested"] = tf.function(lookup_programs.USES["both"])
-    with pytest.raises(UnsupportedStepError, match="several times within a nested"):
+    with pytest.raises(UnsupportedStepError, match="within a nested"):
         lookup_programs.nested()
     with pytest.raises(UnsupportedStepError, match="run_eagerly"):
         lookup_programs.eager()

@@ -204,6 +204,19 @@ def test_a_step_that_reduces_its_gradients_itself():
         assert_as_one_process(tfdist.HierarchicalStrategy(), "reducing", lambda: train(eager))
 
 
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_local_step_of_one_device_is_that_of_one_process():
+    strategy = tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(1))
+    expected = plain_reference("a mean", lambda: train_heads({"cost": mean}, samples=EVEN))
+    with strategy.scope():
+        actual = train_heads({"cost": lambda y, p, layer: mean(y, p) / replicas()}, samples=EVEN)
+        with pytest.raises(UnsupportedStepError, match="read before the step"):
+            train_heads({"cost": written_before_the_step("count")[0]})
+    # The last two values are logs, which stay per rank.
+    np.testing.assert_allclose(actual["cost"][:-2], expected["cost"][:-2], atol=1e-5)
+
+
 def test_an_unknown_reduction_is_refused():
     with refused(InvalidArgumentError, loss_reduction="average"):
         tfdist.HierarchicalStrategy(loss_reduction="average")

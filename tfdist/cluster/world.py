@@ -61,6 +61,11 @@ class World:
         return self.num_replicas > 1 or self.is_elastic or self.in_local_step
 
     @property
+    def splits_batches(self) -> bool:
+        """Whether several replicas share a step's batch, or may; unlike one in a local step."""
+        return self.num_replicas > 1 or self.is_elastic
+
+    @property
     def alone(self) -> World:
         """This rank alone, for a local step."""
         here = Topology((self.topology.hosts[self.rank],), (self.num_local,))

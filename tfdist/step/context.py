@@ -115,7 +115,7 @@ class StepContext:
             UnsupportedStepError: If the step is expected to give the result of one process.
         """
         step = self.step
-        if step is not None and not step.is_for_replicas:
+        if step is not None and not step.is_for_replicas and self.group.active_world.splits_batches:
             raise unproven_on_shards(step.name, reason)
 
     def warn_once(self, message: str) -> None:

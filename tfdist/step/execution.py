@@ -108,6 +108,8 @@ class StepExecution:
             return self._run_phases(self._fn)
         shard = of_replicas(self._shards[0], runner.group)[0]
         with runner.shard_check.checking(self._step, self._facts, self._decision, shard):
+            if self._step.is_custom and not runner.group.active_world.splits_batches:
+                return self._run_phases(as_only_replica(self._fn, None))  # a local step
             return self._run_phases(self._fn)
 
     @without_garbage_collection()

@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterable
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.model_code import has_user_code
 from tfdist.attached import Field, Record
 from tfdist.comm.slices import Lookup, note_lookups, Sharing
 from tfdist.graph.op_types import CASTS
-from tfdist.graph.traversal import captured_by, needed_operations
+from tfdist.graph.traversal import captured_by, function_names, needed_operations
 from tfdist.spmd.independence import counts_samples, samples_like
 from tfdist.spmd.placement import Batch, REPLICATED
 from tfdist.spmd.plan import place_without_collectives
@@ -49,11 +50,12 @@ def note_lookups_in_graph(
     lookups = [
         Lookup(indices, _sharing(indices, static_count)) for indices in _parts(gradient.indices)
     ]
-    for indices, sharing in lookups:
-        if sharing is Sharing.PER_SAMPLE and _is_joined_in_function(indices):
+    if any(_is_in_function(indices) for indices, _ in lookups):
+        step = context.step
+        if step is not None and step.model is not None and has_user_code(step.model):
             context.refuse_unless_for_replicas(
-                "it looks up a table several times within a nested tf.function, which hides "
-                "whether the samples share a lookup"
+                "it looks up a table within a nested tf.function, branch or loop, which hides "
+                "whether the samples share the lookup"
             )
     # All ranks must decide alike, although their static shapes differ.
     if any(sharing is Sharing.UNIQUE or _is_constant(indices) for indices, sharing in lookups):
@@ -68,14 +70,10 @@ def _parts(indices: tf.Tensor) -> list[tf.Tensor]:
     return [part for tensor in source.op.inputs[:-1] for part in _parts(tensor)]
 
 
-def _is_joined_in_function(indices: tf.Tensor) -> bool:
-    indices = _behind(indices, CASTS)
-    if not tf.is_symbolic_tensor(indices):
-        return False
-    if not indices.op.type.endswith("PartitionedCall"):
-        return bool(indices.op.type == "ConcatV2")
-    function = indices.graph._get_function(indices.op.get_attr("f").name)
-    return _is_joined_in_function(function.graph.outputs[indices.value_index])
+def _is_in_function(indices: tf.Tensor) -> bool:
+    """Returns whether a lookup was made in a nested function, branch or loop."""
+    source = _behind(indices, (*CASTS, "Reshape"))
+    return tf.is_symbolic_tensor(source) and bool(function_names(source.op))
 
 
 def _sharing(indices: tf.Tensor, static_count: int | None) -> Sharing:

@@ -60,7 +60,7 @@ class ShardCheck:
                 Feature.KFAC: facts.trains_with_kfac,
             }
         )
-        if step.model is None or not self._group.active_world.has_other_replicas:
+        if step.model is None or not self._group.active_world.splits_batches:
             yield
             return
 
