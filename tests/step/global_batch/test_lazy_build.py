@@ -85,4 +85,6 @@ def test_the_size_is_that_of_the_global_batch_or_of_a_shard():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_local_steps_get_the_size_of_a_shard():
     check(ForOneProcess, BATCH // 2, sync=tfdist.sync.LocalSGD(1))
-    check(ForOneProcess, BATCH // 2, sync=tfdist.sync.LocalSGD(1, start_step=1))
+    check(
+        ForOneProcess, BATCH // 2, sync=tfdist.sync.LocalSGD(1, start_step=1), loss_reduction="mean"
+    )

@@ -1,8 +1,8 @@
 """The replica API of `tf.distribute`, as one process answers it.
 
 In a step that describes the global batch there is one replica: its id is 0, and its collectives
-return their argument. A traced step gets `OnlyReplica` as its context. An eager step, or the local step
-of a single device, runs in the real replicas, whose context asks `is_only_replica`.
+return their argument. A traced step gets `OnlyReplica` as its context. An eager step, or the
+local step of a single device, runs in the real replicas, whose context asks `is_only_replica`.
 """
 
 from __future__ import annotations
