@@ -2,7 +2,7 @@
 
 from tfdist.spmd.operands import Operands, UnknownError
 from tfdist.spmd.placement import most_specific
-from tfdist.spmd.rules.registry import ALL, broadcast, EITHER, FIRST, labels, rule, RULES, SECOND
+from tfdist.spmd.rules.registry import ALL, broadcast, EITHER, FIRST, labels, rule, SECOND
 from tfdist.spmd.signature import Signature
 
 
@@ -37,9 +37,6 @@ def _elementwise(op: Operands) -> Signature:
         result.append(most_specific([dim for dim in dims if dim != 1] or [1]))
     inputs = [broadcast(shape, rank) for shape in shapes]
     return Signature(inputs, [labels(rank)], shape=tuple(result))
-
-
-TYPES = frozenset(name for name, entry in RULES.items() if entry.signature is _elementwise)
 
 
 @rule("Bitcast")
