@@ -21,6 +21,8 @@ CHANGES = {
     "tfdist.callbacks.PolynomialDecay: end is missing",
     "tfdist.callbacks.RollbackOnDivergence: the default of threshold was 10.0 and is None",
     "tfdist.callbacks.RollbackOnDivergence: the default of skip_batches was False and is True",
+    "tfdist.HierarchicalStrategy: the default of sync_batch_norm was False and is 'auto'",
+    "tfdist.distribute: the default of sync_batch_norm was False and is 'auto'",
     "tfdist.optimizers.DGC: the default of flush_momentum was False and is None",
     "tfdist.pipeline.PipelineModel: the default of schedule was 'spectrain' and is 'gpipe'",
     "tfdist plan: --fusion-bytes is missing",

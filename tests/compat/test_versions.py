@@ -78,7 +78,8 @@ def test_untested_versions_are_not_refused():
     check_versions("2.14.0", "2.14.0")
 
 
-def test_a_failed_import_names_an_old_tensorflow():
+def test_a_failed_import_names_an_old_tensorflow(monkeypatch):
+    monkeypatch.delitem(vars(tfdist), "distribute", raising=False)  # cached by an earlier test
     with mock.patch.object(importlib, "import_module", side_effect=ImportError):
         with pytest.raises(ImportError):
             tfdist.distribute()
