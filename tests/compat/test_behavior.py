@@ -59,7 +59,9 @@ def uncompiled(layer):
 @pytest.mark.slow
 @pytest.mark.parametrize("layer", [PythonScale, ComputedShape])
 def test_a_pipeline_accepts_jit_compile(layer):
-    model = PipelineModel(around(layer()), TWO_STAGES, "gpipe", 2, [2, 1])
+    # `ComputedShape` reads the first sample of its batch, so that must not be split.
+    microbatches = 1 if layer is ComputedShape else 2
+    model = PipelineModel(around(layer()), TWO_STAGES, "gpipe", microbatches, [2, 1])
     assert_close(results(model, jit_compile=True), uncompiled(layer))
 
 

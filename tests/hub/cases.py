@@ -7,7 +7,7 @@ import tfdist
 _OPTIONS = {
     "shard_optimizer": {"shard_optimizer": True},
     "shard_weights": {"shard_weights": True},
-    "gpipe": {"pipelined": 2},
+    "gpipe": {"pipelined": 2, "loss_reduction": "mean"},
 }
 
 

@@ -113,13 +113,14 @@ class Subclassed(keras.Model):
         return inputs()
 
 
-def trained(model):
+def trained(model, optimizer=None):
     tokens = padded()[0]
     gate, weights = np.random.default_rng(1).uniform(0.5, 1.5, (2, 16, 5)).astype("float32")
     data = {"tokens": tokens, "gate": gate}, np.roll(tokens, 1, axis=1)
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     accuracy = keras.metrics.SparseCategoricalAccuracy()
-    model.compile(keras.optimizers.SGD(0.1, momentum=0.9), loss, weighted_metrics=[accuracy])
+    optimizer = optimizer or keras.optimizers.SGD(0.1, momentum=0.9)
+    model.compile(optimizer, loss, weighted_metrics=[accuracy])
     history = fit(model, data, sample_weight=weights, batch_size=8)
     plain = model.unpipelined() if hasattr(model, "unpipelined") else model
     return [history["loss"], history[accuracy.name], *plain.get_weights()]
@@ -152,6 +153,16 @@ def test_tied_embeddings_and_a_masked_loss(build):
     model = PipelineModel(build(), TWO_STAGES, "gpipe", 2, [2, 3])
     assert model._hidden.cut.output_masks
     assert_close(trained(model), expected())
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_adam_trains_a_table_that_is_also_the_head():
+    """Its gradient is dense in the plain model too, so it is not refused."""
+    plain = plain_reference("tied, Adam", lambda: trained(language_model(), "adam"))
+    with HierarchicalStrategy(pipelined=2).scope():
+        model = PipelineModel(language_model(), microbatches=2)
+        assert_close(trained(model, "adam"), plain)
 
 
 def test_asynchronous_schedules_refuse_tied_stages():

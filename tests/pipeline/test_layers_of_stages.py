@@ -10,7 +10,7 @@ from tests.support.harness import Layout, on_ranks
 from tests.support.pipeline.pipeline_model import assert_close, compiled, fit, fit_plain
 from tests.support.references import plain_reference, tfdist_reference
 from tests.support.training import dense, some_data
-from tfdist import mixed_precision
+from tfdist import HierarchicalStrategy, mixed_precision
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.optimizers.capabilities import scales_loss
 from tfdist._compat.updates import loss_scale
@@ -419,11 +419,20 @@ def test_operations_dropout_and_layers_that_read_weights():
     check_a_layer_that_reads_a_weight_by_itself()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("clipnorm", [None, 1.0])
-def test_a_warning_says_where_dense_embedding_gradients_change_the_result(clipnorm, caplog):
-    plain = keras.Sequential([keras.Input((2,), dtype="int32"), L.Embedding(3, 2), dense(1, 1)])
+def fit_embedding(optimizer):
+    table = L.Embedding(3, 2, name="table")
+    plain = keras.Sequential([keras.Input((2,), dtype="int32"), table, dense(3, 1)])
     model = PipelineModel(plain, ["CPU:0", "CPU:0"], "gpipe", 1, [1, 1])
-    model.compile(keras.optimizers.SGD(clipnorm=clipnorm), "mse")
-    model.fit(np.ones((2, 2), "int32"), np.ones((2, 2, 1), "float32"), verbose=0)
-    assert caplog.text.count("repeated embedding index") == (1 if clipnorm else 0)
+    model.compile(optimizer, "mse")
+    model.fit(np.ones((2, 2), "int32"), np.ones((2, 2, 3), "float32"), verbose=0)
+    return int(model.optimizer.iterations.numpy())
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1))
+def test_embeddings_are_refused_where_dense_gradients_would_change_the_result():
+    assert fit_embedding(keras.optimizers.SGD()) == 1
+    with pytest.raises(UnsupportedError, match="repeated index of .*table.*loss_reduction"):
+        fit_embedding(keras.optimizers.SGD(clipnorm=1.0))
+    with HierarchicalStrategy(pipelined=True, loss_reduction="mean").scope():
+        assert fit_embedding(keras.optimizers.SGD(clipnorm=1.0)) == 1

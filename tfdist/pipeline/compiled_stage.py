@@ -48,6 +48,8 @@ class CompiledStage:
 
     Attributes:
         inexact_layers: The names of the layers whose losses may change if a batch is split.
+        is_sparse: For each variable, whether its gradient consists of the slices of lookups; None
+            if it has no gradient.
         captured_ids: The ids of the tensors that the layers capture, such as variable handles.
     """
 
@@ -193,6 +195,12 @@ class CompiledStage:
             wanted = [*(inputs if self._wants_input_gradients else []), *weights]
             ends = [value for value in outputs if value.dtype.is_floating]
             grads = tf.gradients([*ends, loss], wanted, grad_ys=gradients) if wanted else []
+        self.is_sparse = [
+            None if value is None or not variable.trainable else isinstance(value, tf.IndexedSlices)
+            for variable, value in zip(
+                self.variables, grads[len(grads) - len(weights) :], strict=True
+            )
+        ]
         grads = [None if value is None else tf.convert_to_tensor(value) for value in grads]
         if self._wants_input_gradients:  # the previous stage expects a gradient for each output
             for index, tensor in enumerate(inputs):

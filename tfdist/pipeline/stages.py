@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import may_merge_slices
 from tfdist._compat.models.graph import attach_mask, inputs_of, outputs_like
+from tfdist._compat.optimizers.capabilities import accumulates
 from tfdist._compat.optimizers.nested import nested
 from tfdist._compat.updates import loss_scale, rescale
 from tfdist._compat.variables import first_copy, hide_batch_size, unwrap, variable_path
@@ -99,7 +101,9 @@ class Stages:
             for k, part in enumerate(self._cut.parts)
             if may_be_empty and _normalizations(part.model)
         }
-        self._warn_of_embeddings(model)
+        # K-FAC and accumulation make gradients dense in the plain model too.
+        if not (may_merge_slices(model) or factors is not None or accumulates(model.optimizer)):
+            self._check_lookups()
 
     def check_losses(self, microbatches: int) -> None:
         """Refuses this process's layers whose losses may change because batches are split."""
@@ -139,19 +143,31 @@ class Stages:
             notice(_log, "A stage of the pipeline is not compiled: %s.", reason)
         self._runner.context.log_fallback(reason)
 
-    def _warn_of_embeddings(self, model: keras.Model) -> None:
-        layers = (layer for part in self._cut.parts for layer in part.model._flatten_layers())
+    def _check_lookups(self) -> None:
+        """Refuses tables whose slices plain Keras would clip or square before it adds them.
+
+        In a pipeline over ranks this is a collective, since stages may share a table.
+        """
+        variables = self._model.model.trainable_variables
+        indices = {id(variable): index for index, variable in enumerate(variables)}
+        # For each variable, the stages that give it a dense gradient, and a sparse one.
+        counts = np.zeros((len(variables), 2), np.int32)
+        for k, stage in self._compiled.items():
+            for variable, is_sparse in zip(self.variables[k], stage.is_sparse, strict=True):
+                if is_sparse is not None and id(variable) in indices:
+                    counts[indices[id(variable)], int(is_sparse)] += 1
+        if self._owners is not None:
+            counts = self._owners.along.all_gather_stacked(counts).sum(0)
         tables = [
-            layer.name
-            for layer in layers
-            if isinstance(layer, keras.layers.Embedding) and layer.trainable_weights
+            variable_path(variable)
+            for variable, (dense, sparse) in zip(variables, counts, strict=True)
+            if sparse and not dense
         ]
-        if tables and getattr(self._strategy, "is_chief", True) and not may_merge_slices(model):
-            _log.warning(
-                "A pipeline sums the gradients of a repeated embedding index before the "
-                "optimizer clips or squares them. Plain Keras may do so afterwards, and then "
-                "gives other weights. Received: layers=%s",
-                tables,
+        if tables:
+            refuse_split_batches(
+                self._strategy,
+                f"it adds the gradients of a repeated index of {tables}, which this optimizer "
+                "clips or squares one by one in the plain model",
             )
 
     def _compile(self, stage: int, device: str, jit: Jit, factors: Factors | None) -> CompiledStage:
