@@ -28,7 +28,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist
-from tfdist.data.fingerprint import fingerprint_of, joined
+from tfdist.data.checks.fingerprint import fingerprint_of, joined
 
 RANKS = (1, 2, 4)
 BATCH = 32

@@ -4,7 +4,7 @@ import pathlib
 import re
 
 from tfdist.data.causes import Unsplit
-from tfdist.data.datasets.table import Split, TRANSFORMATIONS
+from tfdist.data.table import Split, TRANSFORMATIONS
 
 PAGE = pathlib.Path(__file__).resolve().parents[1] / "docs/reference/input_rules.md"
 # As users write them; None for what TensorFlow inserts by itself.

@@ -12,10 +12,10 @@ from tfdist._compat.optimizers.capabilities import accumulating, batches_of_upda
 from tfdist.callbacks._parts.step_batch import declared_batch_size, gather_from_readers
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
-from tfdist.data.datasets.chain import kind_of, operations, ramp_of, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.iteration_count import reshuffles_of
-from tfdist.data.datasets.ramp import Ramp
+from tfdist.data.analysis.chain import kind_of, operations, ramp_of, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.ramp import Ramp
+from tfdist.data.randomness.iteration_count import reshuffles_of
 from tfdist.data.transformations import steps_of
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import fit_callbacks, fit_data, running_fit, set_steps

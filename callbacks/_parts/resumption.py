@@ -22,9 +22,9 @@ from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.datasets.chain import sources
+from tfdist.data.analysis.chain import sources
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.unseeded import draws_by_pass
+from tfdist.data.randomness.unseeded import draws_by_pass
 from tfdist.data.split.dataset import SplitDataset
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.pipeline.draining import restoring

@@ -8,13 +8,13 @@ from typing import TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
-from tfdist.data.datasets.chain import sources
+from tfdist.data.analysis.chain import sources
+from tfdist.data.analysis.dataset_info import IteratorInfo
+from tfdist.data.analysis.resources import original_of
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.dataset_info import IteratorInfo
 from tfdist.data.datasets.fast_forward import interleaves, validation_data
-from tfdist.data.datasets.iteration_count import reshuffles_of, times_shuffled
 from tfdist.data.datasets.per_rank import is_per_rank
-from tfdist.data.datasets.resources import original_of
+from tfdist.data.randomness.iteration_count import reshuffles_of, times_shuffled
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
 # Reading them creates iterators, or saves some.

@@ -12,9 +12,9 @@ from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import steps_per_execution
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import group_of, is_ours
+from tfdist.data.analysis.chain import batch_size_of, kind_of, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.batches import is_batched
-from tfdist.data.datasets.chain import batch_size_of, kind_of, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.loop import fit_data, running_fit
 from tfdist.integration.fit.ramped_input import are_arrays

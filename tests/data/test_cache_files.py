@@ -15,7 +15,7 @@ from tests.data.random_chains import identity_model
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tests.support.steps import logged
-from tfdist.data.datasets import cache_claims
+from tfdist.data.caches import cache_claims
 
 Dataset = tf.data.Dataset
 VALUES = np.arange(8, dtype="float32")[:, None]

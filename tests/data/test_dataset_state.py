@@ -15,12 +15,12 @@ from tests.data.chains import files, images
 from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.datasets import chain
-from tfdist.data.datasets.elastic_map import unmapped_batches
+from tfdist.data.analysis import chain
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import _shard_files
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import redirect_cached_reads, rewrite_for_ranks
+from tfdist.data.elastic.elastic_map import unmapped_batches
 
 Dataset = tf.data.Dataset
 WORLD = World(0, Topology(("a", "b"), (1, 1)))
@@ -228,7 +228,7 @@ def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
 ):
     monkeypatch.setattr("tfdist.data.datasets.rebuild.resource_of", lambda dataset: None)
     # The dataset must predate all strategies, also those of earlier tests in this process.
-    monkeypatch.setattr("tfdist.data.datasets.cache_files._groups", [])
+    monkeypatch.setattr("tfdist.data.caches.cache_files._groups", [])
     redirect_cached_reads()
     dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)
     assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))

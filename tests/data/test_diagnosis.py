@@ -3,7 +3,7 @@ import re
 
 import pytest
 
-from tfdist.data.diagnosis import explain_difference, likely_cause, reads_data, reason_of
+from tfdist.data.checks.diagnosis import explain_difference, likely_cause, reads_data, reason_of
 
 FACTS = {
     "elements": 4,

@@ -10,10 +10,10 @@ from tests.data.chains import CHAINS
 from tests.support.data.sharded_map import _join, batches_of
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.datasets.elastic_input import _MappedInput, _PartialReads
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import PreshardedInput
-from tfdist.data.grain_batches import read_grain
+from tfdist.data.elastic.elastic_input import _MappedInput, _PartialReads
+from tfdist.data.python.grain_batches import read_grain
 from tfdist.integration.fit.inputs import _dataset
 
 SHARDED = [name for name, (_, is_sharded) in CHAINS.items() if is_sharded]

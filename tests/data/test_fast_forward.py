@@ -16,8 +16,8 @@ from tests.support.references import plain_reference, tfdist_reference
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.launch import JOINING
-from tfdist.data.datasets.chain import without_read_ahead
-from tfdist.data.datasets.iteration_count import first_unshuffled
+from tfdist.data.analysis.chain import without_read_ahead
+from tfdist.data.randomness.iteration_count import first_unshuffled
 
 
 def shuffled(seed=1, count=12):

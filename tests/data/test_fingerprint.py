@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.fingerprint import fingerprint_of, has_labels, numbered
+from tfdist.data.checks.fingerprint import fingerprint_of, has_labels, numbered
 
 NUMBERS = np.arange(12).reshape(4, 3)
 LONG = np.zeros((2, 3000), "float32")

@@ -2,8 +2,8 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tfdist.data.datasets.chain import _why_impure
-from tfdist.data.map_analysis import trace, why_not_pure
+from tfdist.data.analysis.chain import _why_impure
+from tfdist.data.analysis.map_analysis import trace, why_not_pure
 
 VARIABLE = tf.Variable([1.0, 2.0])
 TABLE = tf.lookup.StaticHashTable(tf.lookup.KeyValueTensorInitializer(["a", "b"], [1, 2]), -1)

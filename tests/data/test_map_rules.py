@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.map_analysis import trace, why_not_per_sample
+from tfdist.data.analysis.map_analysis import trace, why_not_per_sample
 
 SAMPLES = 7
 RANDOM = np.random.default_rng(0)

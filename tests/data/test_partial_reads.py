@@ -5,8 +5,8 @@ import pytest
 
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.grain_batches import read_grain
-from tfdist.data.partial_reads import FINGERPRINT_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.python.grain_batches import read_grain
+from tfdist.data.python.partial_reads import FINGERPRINT_KEY, ShardReader, SHARDS_KEY
 
 grain = pytest.importorskip("grain", reason="grain is not installed in this environment")
 

@@ -19,7 +19,7 @@ from tests.support.versions import needs_keras
 from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.partial_reads import ShardReader
+from tfdist.data.python.partial_reads import ShardReader
 from tfdist.errors import UnsupportedError
 
 KERAS_3 = not keras.__version__.startswith("2.")

@@ -8,7 +8,7 @@ import tensorflow as tf
 from tests.support.data.sharded_map import joined_batches
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.datasets.chain import kind_of, sources
+from tfdist.data.analysis.chain import kind_of, sources
 from tfdist.data.datasets.global_input import GlobalInput
 
 WORLD = World(0, Topology(("a", "b"), (1, 1)))

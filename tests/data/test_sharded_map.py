@@ -8,7 +8,7 @@ from tests.data.chains import CHAINS
 from tests.support.data.sharded_map import batches_of, joined_batches
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
-from tfdist.data.datasets.chain import read_chain
+from tfdist.data.analysis.chain import read_chain
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.sharding_plan import plan_sharding
 

@@ -24,7 +24,7 @@ from tests.support.data.counting import (
     text_files,
 )
 from tests.support.harness import Layout, on_ranks
-from tfdist.data.datasets.chain import read_chain
+from tfdist.data.analysis.chain import read_chain
 from tfdist.data.split import nodes
 
 Dataset = tf.data.Dataset

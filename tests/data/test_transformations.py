@@ -2,7 +2,7 @@ import pytest
 import tensorflow as tf
 
 from tests.support.errors import refused
-from tfdist.data.datasets.chain import ramp_of, static_batch_size, unseeded_shuffle
+from tfdist.data.analysis.chain import ramp_of, static_batch_size, unseeded_shuffle
 from tfdist.data.transformations import rampable, steps_of
 from tfdist.errors import InvalidArgumentError
 

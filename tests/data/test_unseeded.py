@@ -11,7 +11,7 @@ import tfdist
 from tests.data.shards import samples_of, shards_by_epoch, tiny_model, with_targets
 from tests.support.data.counting import Interrupt, Interrupted, logged_lines
 from tests.support.harness import Layout, on_ranks
-from tfdist.data.datasets import unseeded
+from tfdist.data.randomness import unseeded
 
 Dataset = tf.data.Dataset
 TWO = Layout(2, 1, "tensorflow")
@@ -254,7 +254,7 @@ def test_a_pipeline_whose_order_depends_on_timing_trains():
 
 
 def test_what_cannot_race_keeps_its_threads():
-    from tfdist.data.datasets.races import depends_on_timing
+    from tfdist.data.randomness.races import depends_on_timing
 
     views = Dataset.range(9).shuffle(9).map(draw, 4)
     assert not depends_on_timing(Dataset.zip((views.repeat(), views.repeat())))

@@ -15,7 +15,7 @@ from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting
 from tfdist.comm.process_group import group_of
-from tfdist.data.first_batch import compare_first_batch
+from tfdist.data.read_once.first_batch import compare_first_batch
 from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
 
 TWO = Layout(2, 1, "tensorflow")

@@ -7,28 +7,15 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 from tfdist.data.causes import Reason, Unsharded
+from tfdist.data.table import name_of, Shard, shard_of, TRANSFORMATIONS
 
-BATCHES = ("batch", "padded_batch", "ragged_batch", "rampable")
-# These select or reorder elements without looking into them; `unbatch` only where it undoes
-# `batch`.
-ORDER = (
-    "shuffle",
-    "take",
-    "skip",
-    "repeat",
-    "shard",
-    "prefetch",
-    "options",
-    "assert_cardinality",
-    "unbatch",
-)
-# After these, a sample has the same position in every pass, and so belongs to the same rank.
-_FIXED_ORDER = ("map", "take", "skip", "shard", "prefetch", "options", "assert_cardinality")
+BATCHES = tuple(kind for kind in TRANSFORMATIONS if shard_of(kind) is Shard.BATCH)
+_KEEPS_ELEMENTS = (Shard.ORDER, Shard.FIXED_ORDER)
 _NEEDS_ALL_SAMPLES = {
-    "filter": Unsharded.FILTERS,
-    "flat_map": Unsharded.READS,
-    "interleave": Unsharded.READS,
-    "parallel_interleave": Unsharded.READS,
+    Shard.FILTER: Unsharded.FILTERS,
+    Shard.READER: Unsharded.READS,
+    Shard.BATCH: Unsharded.OTHER,
+    Shard.ALL: Unsharded.OTHER,
 }
 _SMALL_BYTES = 1024
 _TIMES_LARGER = 4
@@ -140,7 +127,7 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     reason = _why_global(node)
     if reason or not node.inputs:
         return ShardingPlan(node, "global", reason=reason)
-    is_end = is_end and node.kind in ORDER
+    is_end = is_end and shard_of(node.kind) in _KEEPS_ELEMENTS
     inputs = tuple(_of_batches(upstream, is_end=is_end) for upstream in node.inputs)
     if node.kind == "shuffle":
         return _of_shuffle(node, inputs[0], "local")
@@ -155,7 +142,7 @@ def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
     reason = _why_global(node)
     if reason:
         return ShardingPlan(node, "global", reason=reason)
-    are_fixed = has_fixed_shards and node.kind in _FIXED_ORDER
+    are_fixed = has_fixed_shards and shard_of(node.kind) in (Shard.MAP, Shard.FIXED_ORDER)
     inputs = tuple(_of_samples(upstream, has_fixed_shards=are_fixed) for upstream in node.inputs)
     if node.kind == "cache" and inputs[0].is_sharded and not has_fixed_shards:
         return ShardingPlan(node, "global", reason=Reason(Unsharded.CACHE_MOVES))
@@ -187,9 +174,8 @@ def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPla
 def _why_global(node: Node) -> Reason | None:
     if node.kind == "shuffle":
         return None  # see `_of_shuffle`
-    if node.kind not in (*ORDER, "map", "cache", "zip"):
-        cause = _NEEDS_ALL_SAMPLES.get(node.kind, Unsharded.OTHER)
-        return Reason(cause, node.kind) if node.inputs else None
+    if cause := _NEEDS_ALL_SAMPLES.get(shard_of(node.kind)):
+        return Reason(cause, name_of(node.kind)) if node.inputs else None
     return node.why_global()
 
 
@@ -219,9 +205,11 @@ def explain_plan(plan: ShardingPlan, size: int) -> str:
     for subplan in plan.walk():
         description = scopes[subplan.scope]
         if subplan.reason:
-            description += f", since {subplan.reason.with_remedy()}"
-        lines.append((subplan.node.kind, description))
+            description += f". {subplan.reason.with_remedy()}"
+        lines.append((name_of(subplan.node.kind), description))
         if not subplan.inputs:
-            lines += [(node.kind, "all") for last in subplan.node.inputs for node in last.walk()]
+            lines += [
+                (name_of(node.kind), "all") for last in subplan.node.inputs for node in last.walk()
+            ]
     width = max(len(kind) for kind, _ in lines)
     return "\n".join(f"{kind:<{width}}  {text}" for kind, text in lines)

@@ -7,12 +7,12 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_trained_on
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.analysis.chain import static_batch_size
 from tfdist.data.causes import Reason
-from tfdist.data.datasets.chain import static_batch_size
-from tfdist.data.datasets.facts import facts_of
-from tfdist.data.datasets.iteration_count import rereads_repeated_shuffle
-from tfdist.data.diagnosis import NUMBER_BITS, reason_of
+from tfdist.data.checks.diagnosis import NUMBER_BITS, reason_of
+from tfdist.data.checks.facts import facts_of
 from tfdist.data.input_wait import InputWait
+from tfdist.data.randomness.iteration_count import rereads_repeated_shuffle
 from tfdist.data.split.share import Facts, InputLayout
 
 

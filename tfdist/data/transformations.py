@@ -7,10 +7,10 @@ import tensorflow as tf
 
 from tfdist.arguments import check_number
 from tfdist.comm.tensors import host_variable
-from tfdist.data.datasets.cache_files import stating_path
-from tfdist.data.datasets.chain import sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.ramp import Ramp
+from tfdist.data.analysis.chain import sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.ramp import Ramp
+from tfdist.data.caches.cache_files import stating_path
 from tfdist.errors import ArgumentTypeError
 
 _ONE_TO_ONE = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "OptionsDataset")

@@ -11,8 +11,8 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.models.resuming import clear_resume_epoch
 from tfdist._compat.older_keras import last_step
 from tfdist._compat.variables import finalize_layers
-from tfdist.data.datasets.elastic_input import as_iterated
-from tfdist.data.datasets.iteration_count import iteration_count, replay_iterations
+from tfdist.data.elastic.elastic_input import as_iterated
+from tfdist.data.randomness.iteration_count import iteration_count, replay_iterations
 from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.state import callback_states

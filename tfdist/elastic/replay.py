@@ -13,8 +13,8 @@ from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.data.batches import take_shard
-from tfdist.data.fingerprint import fingerprint_of, numbered
-from tfdist.data.local_shards import LocalShards, PendingBatch
+from tfdist.data.checks.fingerprint import fingerprint_of, numbered
+from tfdist.data.elastic.local_shards import LocalShards, PendingBatch
 from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Operation
 from tfdist.integration.fit.loop import steps_of_execution

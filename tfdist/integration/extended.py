@@ -22,10 +22,10 @@ from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import first_copy, read_copy
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, mean, variable_on
-from tfdist.data.datasets.cache_files import creating_shards
+from tfdist.data.caches.cache_files import creating_shards
 from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
-from tfdist.data.datasets.iteration_count import count_iterators
 from tfdist.data.datasets.per_rank import PerRankInput
+from tfdist.data.randomness.iteration_count import count_iterators
 from tfdist.data.split.sources import split_dataset
 from tfdist.integration.fit.earlier_models import foreign_variable_error
 from tfdist.integration.fit.jit_compile import requested_jit

@@ -14,8 +14,8 @@ from tfdist._compat.older_keras import GLOBAL_SEED_GENERATOR
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import copies, unwrap
 from tfdist.comm.process_group import is_ours
-from tfdist.data.datasets.unseeded import ignores_global_seed
-from tfdist.data.random_maps import SeedInfo
+from tfdist.data.randomness.random_maps import SeedInfo
+from tfdist.data.randomness.unseeded import ignores_global_seed
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
 from tfdist.state.random_states import is_python_unseeded

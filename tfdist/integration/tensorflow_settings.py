@@ -21,7 +21,7 @@ from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.compute_threads import usable_cores
 from tfdist.comm.coordinator import Coordinator
-from tfdist.data.datasets.unseeded import patch_dataset_functions
+from tfdist.data.randomness.unseeded import patch_dataset_functions
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
 from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist.data.fingerprint import fingerprint_of, numbered
+from tfdist.data.checks.fingerprint import fingerprint_of, numbered
 from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.pipeline.own_batches import join_batches
 from tfdist.pipeline.stage_ranks import StageRanks

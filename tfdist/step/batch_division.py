@@ -12,8 +12,8 @@ from tfdist._compat.calls import current_call, is_running, passes_whole_batch
 from tfdist.comm.gather import Samples
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.batches import count_samples, take_shard
-from tfdist.data.fingerprint import fingerprint_of, numbered, with_norm
-from tfdist.data.local_shards import LocalShards
+from tfdist.data.checks.fingerprint import fingerprint_of, numbered, with_norm
+from tfdist.data.elastic.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.step.batch_shard import BatchShard
 from tfdist.step.components import SyncPolicy

@@ -13,7 +13,7 @@ from tensorflow.python.distribute import distribute_utils
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.data.map_analysis import trace, why_not_per_sample
+from tfdist.data.analysis.map_analysis import trace, why_not_per_sample
 from tfdist.errors import UsageError
 from tfdist.spmd.rules.keras_losses import is_per_sample_loss
 from tfdist.step.context import StepContext

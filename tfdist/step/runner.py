@@ -20,7 +20,7 @@ from tfdist.compatibility import Features
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.data.dummy_samples import DummySamples
-from tfdist.data.local_shards import LocalShards
+from tfdist.data.elastic.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
 from tfdist.state.initial_values import InitialValues

@@ -15,9 +15,9 @@ from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.compression import PowerSGD
-from tfdist.data.datasets.cache_files import use_rank_files
+from tfdist.data.caches.cache_files import use_rank_files
+from tfdist.data.checks.diagnosis import explain_difference
 from tfdist.data.datasets.rewrites import redirect_cached_reads
-from tfdist.data.diagnosis import explain_difference
 from tfdist.data.input_wait import InputWait
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks

@@ -21,7 +21,7 @@ from tfdist.cluster.launch import is_child_of_rank
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
-from tfdist.data.datasets.cache_files import taking_turns
+from tfdist.data.caches.cache_files import taking_turns
 from tfdist.data.datasets.global_input import explain_dataset
 from tfdist.data.split.sources import explain_split
 from tfdist.errors import ArgumentTypeError, UsageError

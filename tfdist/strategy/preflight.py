@@ -14,9 +14,9 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import all_variables, finalize_layers, first_copy, unwrap
 from tfdist.comm.coordinator import Coordinator
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.data.datasets.chain import static_batch_size, unseeded_shuffle
+from tfdist.data.analysis.chain import static_batch_size, unseeded_shuffle
 from tfdist.data.datasets.per_rank import is_per_rank
-from tfdist.data.datasets.unseeded import renew_input_seed
+from tfdist.data.randomness.unseeded import renew_input_seed
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.settings import call_settings, lasting_settings
 from tfdist.integration.optimizers.adoption import adopt, make_replica_safe

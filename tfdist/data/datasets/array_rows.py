@@ -4,7 +4,7 @@ import math
 
 import tensorflow as tf
 
-from tfdist.data.datasets.chain import kind_of
+from tfdist.data.analysis.chain import kind_of
 from tfdist.graph.user_code import is_keras_module
 
 _SMALL_ROW_BYTES = 256

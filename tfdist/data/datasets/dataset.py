@@ -17,11 +17,11 @@ from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.global_input import GlobalInput
-from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
-from tfdist.data.datasets.unseeded import distributed_passes, number_in_order, repeating_draw
+from tfdist.data.randomness.iteration_count import first_unshuffled
+from tfdist.data.randomness.unseeded import distributed_passes, number_in_order, repeating_draw
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import UsageError
 

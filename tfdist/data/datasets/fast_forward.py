@@ -9,12 +9,12 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.inputs import has_unread_iterator_after, has_unread_iterator_before
 from tfdist.cluster.notice import notice
-from tfdist.data.datasets.chain import sources
+from tfdist.data.analysis.chain import sources
+from tfdist.data.analysis.resources import original_of
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.elastic_input import for_elastic_steps
-from tfdist.data.datasets.iteration_count import advance_nested_shuffles, shuffles_of
-from tfdist.data.datasets.resources import original_of
-from tfdist.data.datasets.unseeded import distributed_passes, draws_by_pass
+from tfdist.data.elastic.elastic_input import for_elastic_steps
+from tfdist.data.randomness.iteration_count import advance_nested_shuffles, shuffles_of
+from tfdist.data.randomness.unseeded import distributed_passes, draws_by_pass
 
 _log = logging.getLogger(__name__)
 _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")

@@ -11,20 +11,20 @@ import tensorflow as tf
 
 from tfdist.arguments import InputCheck
 from tfdist.cluster.world import World
-from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import Padding, take_shards
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     has_state,
     read_chain,
     sources,
     without_read_ahead,
 )
-from tfdist.data.datasets.facts import facts_of, lookups_of
+from tfdist.data.batch_source import BatchSource, Elements
+from tfdist.data.batches import Padding, take_shards
+from tfdist.data.checks.facts import facts_of, lookups_of
+from tfdist.data.checks.fingerprint import Coverage, has_labels
 from tfdist.data.datasets.fast_map import fast_map
-from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.datasets.sharded_map import ShardedMap
-from tfdist.data.fingerprint import Coverage, has_labels
+from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import (
     BATCHES,
     explain_plan,

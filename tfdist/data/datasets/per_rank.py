@@ -16,15 +16,15 @@ from tensorflow.python.data.experimental.ops import distribute
 from tfdist._compat.calls import Call
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.analysis.chain import operations, sources, static_batch_size
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, take_shard
-from tfdist.data.datasets.chain import operations, sources, static_batch_size
-from tfdist.data.datasets.facts import facts_of
+from tfdist.data.checks.facts import facts_of
+from tfdist.data.checks.fingerprint import accumulate
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.datasets.rewrites import with_own_caches
-from tfdist.data.fingerprint import accumulate
-from tfdist.data.partial_reads import FINGERPRINT_KEY, SHARDS_KEY
+from tfdist.data.python.partial_reads import FINGERPRINT_KEY, SHARDS_KEY
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)

@@ -7,11 +7,11 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.data.util import nest
 
+from tfdist.data.analysis.chain import batch_size_of
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.resources import original_of, resource_of
 from tfdist.data.batches import Padding
-from tfdist.data.datasets.chain import batch_size_of
-from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.fast_map import wrap_variant
-from tfdist.data.datasets.resources import original_of, resource_of
 from tfdist.data.sharding_plan import Node
 
 _log = logging.getLogger(__name__)

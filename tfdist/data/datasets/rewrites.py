@@ -9,7 +9,10 @@ from tensorflow.python.data.ops import dataset_ops
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.notice import notice
-from tfdist.data.datasets.cache_files import (
+from tfdist.data.analysis.chain import is_repeatable, is_unordered, read_chain, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.resources import resource_of
+from tfdist.data.caches.cache_files import (
     agree_on_file,
     avoid_shared_write,
     copy_cache,
@@ -20,15 +23,12 @@ from tfdist.data.datasets.cache_files import (
     requested_file,
     should_share,
 )
-from tfdist.data.datasets.chain import is_repeatable, is_unordered, read_chain, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.data.datasets.global_input import in_order
-from tfdist.data.datasets.iteration_count import count_iterators
-from tfdist.data.datasets.races import depends_on_timing, without_threads
+from tfdist.data.datasets.reapply import can_reapply, reapply
 from tfdist.data.datasets.rebuild import no_autograph
-from tfdist.data.datasets.resources import resource_of
-from tfdist.data.datasets.table import can_reapply, reapply
-from tfdist.data.datasets.unseeded import begin_pass, shared_draws
+from tfdist.data.randomness.iteration_count import count_iterators
+from tfdist.data.randomness.races import depends_on_timing, without_threads
+from tfdist.data.randomness.unseeded import begin_pass, shared_draws
 from tfdist.data.sharding_plan import Node
 from tfdist.errors import UnsupportedError
 

@@ -13,6 +13,8 @@ from tensorflow.python.data.util import nest
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN
+from tfdist.data.analysis.chain import call_mapped, is_parallel, is_random_map, retraced_for_shards
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.batches import (
     count_samples,
     divides_evenly,
@@ -21,14 +23,8 @@ from tfdist.data.batches import (
     slice_batch,
     take_shards,
 )
-from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_and_arrays
-from tfdist.data.datasets.chain import call_mapped, is_parallel, is_random_map, retraced_for_shards
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.fast_map import fast_map, fast_scan
-from tfdist.data.datasets.rebuild import Batching, no_autograph, remap
-from tfdist.data.datasets.table import reapply
-from tfdist.data.diagnosis import NUMBER_BITS
-from tfdist.data.fingerprint import (
+from tfdist.data.checks.diagnosis import NUMBER_BITS
+from tfdist.data.checks.fingerprint import (
     accumulate,
     Coverage,
     fingerprint_of,
@@ -36,6 +32,10 @@ from tfdist.data.fingerprint import (
     with_norm,
     zipped,
 )
+from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_and_arrays
+from tfdist.data.datasets.fast_map import fast_map, fast_scan
+from tfdist.data.datasets.reapply import reapply
+from tfdist.data.datasets.rebuild import Batching, no_autograph, remap
 from tfdist.data.sharding_plan import BATCHES, Node, ShardingPlan
 
 _Built = TypeVar("_Built")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist.data.datasets.cache_files import discard
+from tfdist.data.caches.cache_files import discard
 
 _SOURCE = ".source"
 Gather = Callable[[str, int], list[int]]

@@ -17,14 +17,14 @@ import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of
+from tfdist.data.analysis.dataset_info import IteratorInfo
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, Padding, with_unknown_batch_size
+from tfdist.data.checks.fingerprint import numbered_checksum
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.dataset_info import IteratorInfo
 from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
 from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
-from tfdist.data.datasets.unseeded import number_in_order
-from tfdist.data.fingerprint import numbered_checksum
+from tfdist.data.randomness.unseeded import number_in_order
 from tfdist.data.split.share import Share
 from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
 from tfdist.errors import RankMismatchError

@@ -9,11 +9,12 @@ from collections.abc import Callable
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.datasets.chain import call_mapped, has_state, read_chain
-from tfdist.data.datasets.table import reapply, Split, TRANSFORMATIONS
-from tfdist.data.fingerprint import fingerprint_of
+from tfdist.data.analysis.chain import call_mapped, has_state, read_chain
+from tfdist.data.checks.fingerprint import fingerprint_of
+from tfdist.data.datasets.reapply import reapply
 from tfdist.data.sharding_plan import Node
 from tfdist.data.split.selection import gather
+from tfdist.data.table import Split, TRANSFORMATIONS
 
 _NUM_FILES = 8
 _NUM_RECORDS = 2  # of each file

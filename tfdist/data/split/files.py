@@ -10,20 +10,21 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist.cluster.world import World
-from tfdist.data.causes import Unsplit
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     call_mapped,
     has_state,
     is_repeatable,
     operations,
 )
+from tfdist.data.causes import Unsplit
+from tfdist.data.datasets.reapply import interleave_like, reapply
 from tfdist.data.datasets.rebuild import no_autograph
-from tfdist.data.datasets.table import interleave_like, reapply, Split
 from tfdist.data.sharding_plan import Node
 from tfdist.data.split import caches, nodes, safety
 from tfdist.data.split.part import Part, select
 from tfdist.data.split.selection import Selection, take_turns
 from tfdist.data.split.share import CannotSplitError
+from tfdist.data.table import Split
 from tfdist.plans.samples import file_groups
 
 _KEEP_VALUES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)

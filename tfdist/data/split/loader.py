@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from tfdist.cluster.world import World
 from tfdist.data.causes import Unsplit
-from tfdist.data.loader_workers import iterate
+from tfdist.data.python.loader_workers import iterate
 from tfdist.data.split.generators import seeded
 from tfdist.data.split.probe import is_cheap, Probe
 from tfdist.data.split.share import CannotSplitError, InputLayout, sizes_by_rank

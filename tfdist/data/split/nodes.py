@@ -4,9 +4,9 @@ import math
 
 import tensorflow as tf
 
-from tfdist.data.datasets.chain import operations
-from tfdist.data.datasets.table import Split, TRANSFORMATIONS
+from tfdist.data.analysis.chain import operations
 from tfdist.data.sharding_plan import Node
+from tfdist.data.table import Split, TRANSFORMATIONS
 
 _MAX_INDICES = 10**8
 

@@ -6,10 +6,10 @@ from typing import Literal, NamedTuple
 
 import tensorflow as tf
 
-from tfdist.data.causes import Unsharded, Unsplit
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     is_repeatable,
 )
+from tfdist.data.causes import Unsharded, Unsplit
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.data.split import nodes, safety
 from tfdist.data.split.selection import gather, Selection, take_turns

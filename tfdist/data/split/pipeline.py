@@ -27,20 +27,20 @@ import zlib
 import tensorflow as tf
 
 from tfdist.cluster.world import World
-from tfdist.data.batches import local_batch_size
-from tfdist.data.causes import Unsplit
-from tfdist.data.datasets.cache_files import copy_cache, requested_file
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     call_mapped,
     is_repeatable,
     read_chain,
     retraced_for_shards,
     why_not_for_shards,
 )
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.facts import checksum_of_arrays, facts_of
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.batches import local_batch_size
+from tfdist.data.caches.cache_files import copy_cache, requested_file
+from tfdist.data.causes import Unsplit
+from tfdist.data.checks.facts import checksum_of_arrays, facts_of
+from tfdist.data.datasets.reapply import rank_seed, reapply
 from tfdist.data.datasets.rebuild import Batching, on_element, remap
-from tfdist.data.datasets.table import rank_seed, reapply, Split
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.data.split import caches, nodes, safety
 from tfdist.data.split.file_checks import sample_files
@@ -48,6 +48,7 @@ from tfdist.data.split.files import FileSplitter
 from tfdist.data.split.part import Part, select
 from tfdist.data.split.selection import Selection
 from tfdist.data.split.share import CannotSplitError, Facts, InputLayout, Share, sizes_by_rank
+from tfdist.data.table import Split
 
 _KEEP_BATCHES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
 

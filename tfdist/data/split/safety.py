@@ -2,8 +2,7 @@
 
 import tensorflow as tf
 
-from tfdist.data.causes import Unsplit
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     graphs_of,
     has_random_ops,
     has_reproducible_draws,
@@ -12,10 +11,11 @@ from tfdist.data.datasets.chain import (
     operations,
     sources,
 )
-from tfdist.data.datasets.table import TRANSFORMATIONS
-from tfdist.data.map_analysis import Effect, impurities
+from tfdist.data.analysis.map_analysis import Effect, impurities
+from tfdist.data.causes import Unsplit
 from tfdist.data.sharding_plan import Node
 from tfdist.data.split.share import CannotSplitError
+from tfdist.data.table import TRANSFORMATIONS
 
 # TensorFlow marks these as stateful, but each call creates its own.
 _OWN_STATE = ("CSVDataset", "CSVDatasetV2", "DummyMemoryCache")

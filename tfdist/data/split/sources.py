@@ -20,15 +20,15 @@ from tfdist._compat.keras_version import keras
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of, is_ours
-from tfdist.data.batches import count_samples
-from tfdist.data.causes import Reason, Unsplit
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     calls_python,
     kind_of,
     operations,
     sources,
     without_read_ahead,
 )
+from tfdist.data.batches import count_samples
+from tfdist.data.causes import Reason, Unsplit
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.per_rank import is_per_rank, is_presharded

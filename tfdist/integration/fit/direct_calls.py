@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
-from tfdist.data.local_shards import AnyBatchSize
+from tfdist.data.elastic.local_shards import AnyBatchSize
 from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
 from tfdist.step.global_batch.batch_sizes import BySize
 from tfdist.step.runner import runner_of

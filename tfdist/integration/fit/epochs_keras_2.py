@@ -14,7 +14,7 @@ from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.fast_forward import fast_forward
-from tfdist.data.torch_loaders import TorchInput
+from tfdist.data.python.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import ComparedPyDataset, with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input

@@ -16,12 +16,12 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.lazy_slots import saving_all_slots
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of
-from tfdist.data.batch_order import BatchOrder
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.elastic_input import for_elastic_steps
 from tfdist.data.datasets.fast_forward import fast_forward
-from tfdist.data.torch_loaders import TorchInput
+from tfdist.data.elastic.elastic_input import for_elastic_steps
+from tfdist.data.python.batch_order import BatchOrder
+from tfdist.data.python.torch_loaders import TorchInput
 from tfdist.integration.fit.inputs import split_loader, SplitPyDataset, with_local_shards
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input

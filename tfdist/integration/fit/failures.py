@@ -11,7 +11,7 @@ from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import is_ours
-from tfdist.data.diagnosis import reads_data
+from tfdist.data.checks.diagnosis import reads_data
 from tfdist.errors import CompilationError
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of

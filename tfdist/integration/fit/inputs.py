@@ -17,14 +17,14 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import check_input
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import is_ours, ProcessGroup
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.first_batch import compare_first_batch
-from tfdist.data.grain_batches import GrainBatches, read_grain
-from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.python.grain_batches import GrainBatches, read_grain
+from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.python.torch_loaders import TorchInput
+from tfdist.data.read_once.first_batch import compare_first_batch
 from tfdist.data.split.loader import OwnLoader
 from tfdist.data.split.py_dataset import OwnBatches
 from tfdist.data.split.sources import check_order, check_reads_all, splitting_call, splitting_python
-from tfdist.data.torch_loaders import TorchInput
 from tfdist.step.runner import runner_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does

@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras
-from tfdist.data.grain_batches import read_grain
+from tfdist.data.python.grain_batches import read_grain
 from tfdist.errors import UsageError
 from tfdist.integration.fit.ramped_input import array_batch_size
 from tfdist.state.position import TrainingPosition

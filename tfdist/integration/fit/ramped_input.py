@@ -10,10 +10,10 @@ import tensorflow as tf
 
 from tfdist._compat.calls import current_call, is_running, is_trained_on
 from tfdist._compat.keras_version import keras
-from tfdist.data.datasets.chain import kind_of, read_chain, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.iteration_count import reshuffles_of
-from tfdist.data.datasets.table import can_reapply, reapply
+from tfdist.data.analysis.chain import kind_of, read_chain, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.datasets.reapply import can_reapply, reapply
+from tfdist.data.randomness.iteration_count import reshuffles_of
 from tfdist.data.sharding_plan import Node
 from tfdist.data.transformations import rampable, steps_of
 from tfdist.errors import InvalidArgumentError

@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from tfdist._compat.calls import Call, current_call
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.python.torch_loaders import TorchInput
 from tfdist.data.split.sources import input_seeds
-from tfdist.data.torch_loaders import TorchInput
 from tfdist.integration.fit.lifecycle import Fit
 from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.preemption.stopping import stopper_of

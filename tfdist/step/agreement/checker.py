@@ -15,7 +15,7 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist.comm.comparison import GatherTexts, NORM_RANGE, Request
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.datasets.chain import has_random_ops, operations, source_arrays, sources
+from tfdist.data.analysis.chain import has_random_ops, operations, source_arrays, sources
 from tfdist.data.tracker import InputTracker
 from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import assigned_value, Assignments, handle_id, portable_name

@@ -19,8 +19,8 @@ from tfdist._compat.call_stack import calling_module
 from tfdist._compat.calls import Call, current_call, passes_whole_batch
 from tfdist._compat.patches import Patch
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.data.analysis.chain import static_batch_size
 from tfdist.data.batches import is_batched
-from tfdist.data.datasets.chain import static_batch_size
 from tfdist.graph.user_code import is_library_module
 from tfdist.step.batch_division import of_replicas
 

@@ -18,8 +18,8 @@ from typing import cast, NamedTuple, TypeVar
 
 import tensorflow as tf
 
+from tfdist.data.analysis.map_analysis import why_not_pure
 from tfdist.data.batches import with_unknown_batch_size
-from tfdist.data.map_analysis import why_not_pure
 from tfdist.errors import UsageError
 from tfdist.graph.traversal import called_graphs
 from tfdist.spmd.effects import is_random, is_stateful

@@ -13,7 +13,7 @@ from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import empty_like, with_unknown_batch_size
 from tfdist.data.datasets.fast_forward import must_read, replay_pass
 from tfdist.data.datasets.global_input import in_order
-from tfdist.data.datasets.iteration_count import reshuffles_of, uncounted_iterator
+from tfdist.data.randomness.iteration_count import reshuffles_of, uncounted_iterator
 from tfdist.errors import InvalidArgumentError
 from tfdist.plans.clients import assign_clients, sample_clients
 from tfdist.sync.federated_averaging import FederatedAveraging

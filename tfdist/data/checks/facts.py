@@ -9,7 +9,7 @@ import zlib
 import numpy as np
 import tensorflow as tf
 
-from tfdist.data.datasets.chain import (
+from tfdist.data.analysis.chain import (
     effects_of,
     graphs_of,
     is_parallel,
@@ -18,11 +18,11 @@ from tfdist.data.datasets.chain import (
     source_arrays,
     sources,
 )
-from tfdist.data.datasets.dataset_info import DatasetInfo
-from tfdist.data.datasets.resources import original_of
-from tfdist.data.fingerprint import fingerprint_of
-from tfdist.data.map_analysis import Effect
-from tfdist.data.random_maps import captured_from, has_draws
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.map_analysis import Effect
+from tfdist.data.analysis.resources import original_of
+from tfdist.data.checks.fingerprint import fingerprint_of
+from tfdist.data.randomness.random_maps import captured_from, has_draws
 
 _MAX_FACTS = 8
 _MAX_LABELS = 2**25  # testing them takes a copy

@@ -9,7 +9,7 @@ import tensorflow as tf
 from google.protobuf.message import DecodeError
 from tensorflow.core.framework import graph_pb2
 
-from tfdist.data.datasets.dataset_info import DatasetInfo
+from tfdist.data.analysis.dataset_info import DatasetInfo
 
 _IGNORE = tf.data.experimental.ExternalStatePolicy.IGNORE
 

@@ -21,22 +21,22 @@ from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of, is_ours, ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import check_compatible, Feature
+from tfdist.data.analysis.chain import without_read_ahead
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import pad_to_longest, take_shard
-from tfdist.data.datasets.chain import without_read_ahead
+from tfdist.data.checks.diagnosis import NUMBER_BITS
+from tfdist.data.checks.fingerprint import accumulate, Coverage, fingerprint_of, numbered, with_norm
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.elastic_map import unmapped_batches
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.global_input import GlobalInput, in_order, READ_AHEAD_STEPS
-from tfdist.data.datasets.iteration_count import first_unshuffled
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 from tfdist.data.datasets.sharded_map import cached_on_dataset
-from tfdist.data.diagnosis import NUMBER_BITS
-from tfdist.data.fingerprint import accumulate, Coverage, fingerprint_of, numbered, with_norm
-from tfdist.data.local_shards import layout_of, PendingBatch
-from tfdist.data.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
+from tfdist.data.elastic.elastic_map import unmapped_batches
+from tfdist.data.elastic.local_shards import layout_of, PendingBatch
+from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
+from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import ShardingPlan
 
 Reread = Callable[[int, World], object]

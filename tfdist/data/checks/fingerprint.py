@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tfdist.comm.comparison import NORM_MASK, NORM_SHIFT
 from tfdist.comm.process_group import EVEN
-from tfdist.data.diagnosis import NUMBER_BITS
+from tfdist.data.checks.diagnosis import NUMBER_BITS
 
 _SAMPLE_BYTES = 4096
 _NUMBER = 2**NUMBER_BITS - 1

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist.data.analysis.dataset_info import FunctionInfo
 from tfdist.data.batches import with_unknown_batch_size
-from tfdist.data.datasets.dataset_info import FunctionInfo
-from tfdist.data.random_maps import has_constant_seed, has_draws, is_draw
+from tfdist.data.randomness.random_maps import has_constant_seed, has_draws, is_draw
 from tfdist.graph.op_types import (
     READ_ONLY,
     SELF_SEEDING,

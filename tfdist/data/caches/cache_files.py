@@ -23,7 +23,9 @@ import tensorflow as tf
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.datasets.cache_claims import (
+from tfdist.data.analysis.chain import is_repeatable, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.caches.cache_claims import (
     claim,
     is_claimed,
     is_claimed_by,
@@ -32,8 +34,6 @@ from tfdist.data.datasets.cache_claims import (
     mark_as_shared,
     warn_of_other_job_size,
 )
-from tfdist.data.datasets.chain import is_repeatable, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo
 from tfdist.errors import InvalidArgumentError
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.

@@ -1,18 +1,16 @@
-"""The transformations of tf.data that tfdist knows: how each is reapplied, and how it is split.
+"""Applies a user's transformation to other inputs.
 
-A pipeline with any other transformation is not split. Whatever is reapplied keeps its order despite
-`deterministic=False`, which ranks and resumed runs rely on.
+It keeps its order despite `deterministic=False`, which ranks and resumed runs rely on.
 """
 
-import enum
 import zlib
 from collections.abc import Callable, Sequence
-from typing import cast, NamedTuple
+from typing import NamedTuple
 
 import tensorflow as tf
 from tensorflow.python.data.util import nest
 
-from tfdist.data.datasets.chain import call_mapped, call_traced
+from tfdist.data.analysis.chain import call_mapped, call_traced
 from tfdist.data.datasets.rebuild import (
     Batching,
     no_autograph,
@@ -22,19 +20,6 @@ from tfdist.data.datasets.rebuild import (
     shuffle_like,
 )
 from tfdist.data.sharding_plan import Node
-
-
-class Split(enum.Enum):
-    """How `shard_input` gives a rank its share of a transformation; the manual shows the values."""
-
-    SOURCE = "A rank takes some of its elements"
-    ONE_TO_ONE = "Runs on the share"
-    ANY_SHARE = "Runs on the share if the samples are shuffled"
-    READER = "Splits its files or their records if the samples are shuffled"
-    BY_POSITION = "Selects the same samples as in one process"
-    BATCH = "Makes a rank's shards, or some whole batches"
-    JOIN = "Splits each of its inputs"
-    AFTER = "Every rank runs it, and takes some of its elements if their order is fixed"
 
 
 class Target(NamedTuple):
@@ -53,31 +38,14 @@ class Target(NamedTuple):
         return self.inputs[0]
 
 
-_Apply = Callable[[Node, Target], tf.data.Dataset]
-
-
-class Transformation(NamedTuple):
-    """A row of the table.
-
-    Attributes:
-        apply: Reapplies it; None if it cannot be.
-        selects: Whether the result of its first function decides which elements follow.
-    """
-
-    split: Split
-    apply: _Apply | None = None
-    selects: bool = False
-
-
 def reapply(node: Node, *inputs: tf.data.Dataset, stream: int | None = None) -> tf.data.Dataset:
     """Applies a user's transformation to other inputs; `can_reapply` must hold."""
-    apply = cast(_Apply, TRANSFORMATIONS[node.kind].apply)
-    return apply(node, Target(inputs, stream))
+    return _APPLY[node.kind](node, Target(inputs, stream))
 
 
 def can_reapply(node: Node) -> bool:
     """Returns whether `reapply` knows a transformation."""
-    return node.kind in TRANSFORMATIONS and TRANSFORMATIONS[node.kind].apply is not None
+    return node.kind in _APPLY
 
 
 def interleave_like(
@@ -206,46 +174,28 @@ def _shard(node: Node, target: Target) -> tf.data.Dataset:
     return target.first.shard(node.dataset._num_shards, node.dataset._index)
 
 
-TRANSFORMATIONS = {
-    "tensor_slice": Transformation(Split.SOURCE),
-    "range": Transformation(Split.SOURCE),
-    "csv": Transformation(Split.SOURCE),
-    "random": Transformation(Split.SOURCE),
-    "sparse_tensor_slice": Transformation(Split.SOURCE),
-    "tensor": Transformation(Split.SOURCE),
-    "map": Transformation(Split.ONE_TO_ONE, _map),
-    "cache": Transformation(Split.ONE_TO_ONE, _cache),
-    "prefetch": Transformation(Split.ONE_TO_ONE, _prefetch),
-    "options": Transformation(Split.ONE_TO_ONE, _options),
-    "assert_cardinality": Transformation(Split.ONE_TO_ONE, _assert_cardinality),
-    "shuffle": Transformation(Split.ANY_SHARE, _shuffle),
-    "filter": Transformation(Split.ANY_SHARE, _filter, selects=True),
-    "ignore_errors": Transformation(Split.ANY_SHARE, _ignore_errors),
-    "repeat": Transformation(Split.ANY_SHARE, _repeat),
-    "flat_map": Transformation(Split.READER, _read),
-    "interleave": Transformation(Split.READER, _read),
-    "parallel_interleave": Transformation(Split.READER, _read),
-    "unbatch": Transformation(Split.READER, _unbatch),
-    # These three wrap a `flat_map` or an `interleave`.
-    "tfrecord": Transformation(Split.READER),
-    "text_line": Transformation(Split.READER),
-    "fixed_length_record": Transformation(Split.READER),
-    "take": Transformation(Split.BY_POSITION, _take),
-    "skip": Transformation(Split.BY_POSITION, _skip),
-    "batch": Transformation(Split.BATCH, _batch),
-    "padded_batch": Transformation(Split.BATCH, _batch),
-    "ragged_batch": Transformation(Split.BATCH, _batch),
-    "rampable": Transformation(Split.BATCH),
-    "zip": Transformation(Split.JOIN, _zip),
-    "concatenate": Transformation(Split.JOIN, _concatenate),
-    # TensorFlow puts this one before each `unbatch`.
-    "restructured": Transformation(Split.ONE_TO_ONE, _restructure),
-    "group_by_window": Transformation(Split.AFTER, _group_by_window, selects=True),
-    "take_while": Transformation(Split.AFTER, selects=True),
-    "shard": Transformation(Split.AFTER, _shard),
-    "rebatch": Transformation(Split.AFTER),
-    "window": Transformation(Split.AFTER),
-    "scan": Transformation(Split.AFTER),
-    "unique": Transformation(Split.AFTER),
-    "directed_interleave": Transformation(Split.AFTER),
+_APPLY: dict[str, Callable[[Node, Target], tf.data.Dataset]] = {
+    "assert_cardinality": _assert_cardinality,
+    "batch": _batch,
+    "cache": _cache,
+    "concatenate": _concatenate,
+    "filter": _filter,
+    "flat_map": _read,
+    "group_by_window": _group_by_window,
+    "ignore_errors": _ignore_errors,
+    "interleave": _read,
+    "map": _map,
+    "options": _options,
+    "padded_batch": _batch,
+    "parallel_interleave": _read,
+    "prefetch": _prefetch,
+    "ragged_batch": _batch,
+    "repeat": _repeat,
+    "restructured": _restructure,
+    "shard": _shard,
+    "shuffle": _shuffle,
+    "skip": _skip,
+    "take": _take,
+    "unbatch": _unbatch,
+    "zip": _zip,
 }

@@ -33,12 +33,17 @@ from tensorflow.python.framework.random_seed import DEFAULT_GRAPH_SEED
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.attached import Field, Record
-from tfdist.data.datasets.chain import held_tensors, holds_datasets, sources
-from tfdist.data.datasets.dataset_info import FunctionInfo
-from tfdist.data.datasets.resources import graph_of
-from tfdist.data.function_copies import call_copy
-from tfdist.data.random_maps import has_unseeded_draws, StreamInfo
-from tfdist.data.stateless_draws import lacks_stateless_form, read_key, stateless_form, write_key
+from tfdist.data.analysis.chain import held_tensors, holds_datasets, sources
+from tfdist.data.analysis.dataset_info import FunctionInfo
+from tfdist.data.analysis.resources import graph_of
+from tfdist.data.randomness.function_copies import call_copy
+from tfdist.data.randomness.random_maps import has_unseeded_draws, StreamInfo
+from tfdist.data.randomness.stateless_draws import (
+    lacks_stateless_form,
+    read_key,
+    stateless_form,
+    write_key,
+)
 from tfdist.state.seeds import get_input_seed, set_input_seed
 
 _is_tracing = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)

@@ -10,7 +10,7 @@ import tensorflow as tf
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN
 from tfdist.data.batches import shard_bounds
-from tfdist.data.local_shards import layout_of
+from tfdist.data.elastic.local_shards import layout_of
 from tfdist.errors import UnsupportedError
 
 FINGERPRINT_KEY = "tfdist_mark"

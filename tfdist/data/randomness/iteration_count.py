@@ -6,10 +6,10 @@ import tensorflow as tf
 from tensorflow.python.data.ops import iterator_ops
 
 from tfdist._compat.patches import Patch, patch
-from tfdist.data.datasets.chain import kind_of, sources
-from tfdist.data.datasets.dataset_info import DatasetInfo, IteratorInfo
-from tfdist.data.datasets.resources import graph_of, original_of
-from tfdist.data.datasets.unseeded import begin_pass
+from tfdist.data.analysis.chain import kind_of, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo, IteratorInfo
+from tfdist.data.analysis.resources import graph_of, original_of
+from tfdist.data.randomness.unseeded import begin_pass
 
 
 @patch(

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tfdist.attached import Field, Record
 from tfdist.cluster.world import World
-from tfdist.data.datasets.ramp import Ramp
+from tfdist.data.analysis.ramp import Ramp
 
 
 class DatasetInfo(Record):

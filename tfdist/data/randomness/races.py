@@ -13,11 +13,11 @@ import itertools
 import tensorflow as tf
 from tensorflow.python.data.util import structure
 
-from tfdist.data.datasets.chain import graphs_of, is_parallel, kind_of, operations, sources
+from tfdist.data.analysis.chain import graphs_of, is_parallel, kind_of, operations, sources
 from tfdist.data.datasets.fast_map import wrap_variant
 from tfdist.data.datasets.rebuild import on_element
-from tfdist.data.datasets.table import TRANSFORMATIONS
-from tfdist.data.random_maps import has_draws, is_draw
+from tfdist.data.randomness.random_maps import has_draws, is_draw
+from tfdist.data.table import TRANSFORMATIONS
 from tfdist.graph.traversal import called_graphs
 
 

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tfdist.attached import Field, Record
 from tfdist.comm.tensors import host_variable
-from tfdist.data.function_copies import call_copy, has_default_seeds, has_seeds, seeds_of
+from tfdist.data.randomness.function_copies import call_copy, has_default_seeds, has_seeds, seeds_of
 from tfdist.graph.traversal import called_graphs
 
 _SEED_STRIDE = 1_000_003

@@ -17,7 +17,7 @@ from tfdist._compat.calls import Call, is_torch_loader, is_trained_on
 from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.datasets.per_rank import is_per_rank
-from tfdist.data.loader_workers import iterate
+from tfdist.data.python.loader_workers import iterate
 from tfdist.data.split.loader import OwnLoader
 from tfdist.errors import UnsupportedError
 from tfdist.state.random_states import random_state, set_random_state

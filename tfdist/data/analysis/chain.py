@@ -14,13 +14,13 @@ from tensorflow.python.data.ops.structured_function import StructuredFunctionWra
 from tensorflow.python.data.util import structure
 from tensorflow.python.framework import config
 
+from tfdist.data.analysis.dataset_info import DatasetInfo, FunctionInfo
+from tfdist.data.analysis.map_analysis import Effect, impurities, why_not_per_sample
+from tfdist.data.analysis.ramp import Ramp
+from tfdist.data.analysis.resources import graph_of, original_of, resource_of
 from tfdist.data.batches import with_unknown_batch_size
 from tfdist.data.causes import Reason, Unsharded
-from tfdist.data.datasets.dataset_info import DatasetInfo, FunctionInfo
-from tfdist.data.datasets.ramp import Ramp
-from tfdist.data.datasets.resources import graph_of, original_of, resource_of
-from tfdist.data.map_analysis import Effect, impurities, why_not_per_sample
-from tfdist.data.random_maps import call_on_stream, has_draws, has_seeded_draws
+from tfdist.data.randomness.random_maps import call_on_stream, has_draws, has_seeded_draws
 from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.graph.traversal import called_graphs
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import tensorflow as tf
 from tensorflow.python.data.util import nest
 
+from tfdist.data.analysis.chain import call_mapped, retraced_for_shards
 from tfdist.data.batches import count_samples, shard_bounds, slice_batch, take_shard
-from tfdist.data.datasets.chain import call_mapped, retraced_for_shards
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
 from tfdist.data.datasets.sharded_map import cached_on_dataset, reorder, Unmapped, unmapped

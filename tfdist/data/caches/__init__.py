@@ -1,0 +1,1 @@
+"""The files of `Dataset.cache`, which allow only one writer."""

@@ -1,0 +1,1 @@
+"""What ranks compare of their input, and how a difference is explained."""

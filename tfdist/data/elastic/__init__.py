@@ -1,0 +1,1 @@
+"""The input of a job whose ranks may change."""

@@ -1,0 +1,1 @@
+"""Sources outside of `tf.data`: `PyDataset`, Grain and PyTorch's `DataLoader`."""
