@@ -4,36 +4,23 @@ import pathlib
 import re
 
 from tfdist.data.causes import Unsplit
-from tfdist.data.table import Split, TRANSFORMATIONS
+from tfdist.data.table import name_of, Split, TRANSFORMATIONS
 
 PAGE = pathlib.Path(__file__).resolve().parents[1] / "docs/reference/input_rules.md"
-# As users write them; None for what TensorFlow inserts by itself.
-_NAMES = {
-    "tensor_slice": "from_tensor_slices",
-    "sparse_tensor_slice": None,
-    "tensor": "from_tensors",
-    "csv": "CsvDataset",
-    "options": "with_options",
-    "parallel_interleave": None,
-    "tfrecord": "TFRecordDataset",
-    "text_line": "TextLineDataset",
-    "fixed_length_record": "FixedLengthRecordDataset",
-    "restructured": None,
-    "directed_interleave": "sample_from_datasets",
-}
 
 
 def transformations() -> str:
     rows = ["| Transformations | With `shard_input` |", "|---|---|"]
     for split in Split:
         kinds = [kind for kind, row in TRANSFORMATIONS.items() if row.split is split]
-        names = filter(None, (_NAMES.get(kind, kind) for kind in kinds))
+        # TensorFlow inserts that one by itself.
+        names = dict.fromkeys(name_of(kind) for kind in kinds if kind != "restructured")
         rows.append(f"| {', '.join(f'`{name}`' for name in names)} | {split.value} |")
     return "\n".join(rows)
 
 
 def causes() -> str:
-    rows = ["| It falls back, since | Remedy |", "|---|---|"]
+    rows = ["| Cause | Remedy |", "|---|---|"]
     rows += [f"| {cause.explanation.format('…')} | {cause.remedy} |" for cause in Unsplit]
     return "\n".join(rows)
 

@@ -70,7 +70,14 @@ INPUTS = {
     "rows": lambda: {"x": Rows()},
     "rows, class_weight": lambda: {"x": Rows(), "class_weight": dict.fromkeys(range(16), 1.0)},
 }
-DEFAULT = dict.fromkeys(INPUTS, "GlobalInput") | {"OFF": "PerRankInput", "rows": "PreshardedInput"}
+EVERY_RANK = dict.fromkeys(INPUTS, "GlobalInput") | {
+    "OFF": "PerRankInput",
+    "rows": "PreshardedInput",
+}
+DEFAULT = EVERY_RANK | dict.fromkeys(
+    ["stateful Python", "from_generator", "generator", "PyDataset", "rows, class_weight"],
+    "ReadOnceInput",
+)
 SPLIT = dict.fromkeys(
     ["dataset", "stateless Python", "stateful Python", "PyDataset", "rows, class_weight"],
     "SplitInput",
@@ -78,7 +85,7 @@ SPLIT = dict.fromkeys(
 JOBS = {
     "default": (dict, DEFAULT),
     "shard_input": (lambda: {"shard_input": True}, DEFAULT | SPLIT),
-    "sync": (lambda: {"sync": tfdist.sync.LocalSGD(2)}, DEFAULT),
+    "sync": (lambda: {"sync": tfdist.sync.LocalSGD(2)}, EVERY_RANK),
 }
 
 

@@ -8,10 +8,10 @@ from tests.support.data.counting import parse
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.causes import Unsplit
+from tfdist.data.explanation import explain_split
 from tfdist.data.split.pipeline import split_pipeline
 from tfdist.data.split.rows import deserialize, RowQueue, serialize
 from tfdist.data.split.share import CannotSplitError
-from tfdist.data.split.sources import explain_split
 from tools import input_rules
 
 Dataset = tf.data.Dataset
@@ -45,11 +45,11 @@ def test_a_bad_record_shifts_no_other(file):
 
 def test_the_explanation_tells_keeping_a_share_from_reading_one(file):
     world = World(0, Topology(("a",) * RANKS, (1,) * RANKS))
-    records = explain_split(tf.data.TextLineDataset([file]).shuffle(16).batch(4), world, "")
+    records = explain_split(tf.data.TextLineDataset([file]).shuffle(16).batch(4), world)
     assert "each rank keeps 1/4" in records
     assert "read by 4 ranks" in records
     assert "tensor_slice" not in records
-    assert "each rank reads 1/4" in explain_split(Dataset.range(16).shuffle(16).batch(4), world, "")
+    assert "each rank reads 1/4" in explain_split(Dataset.range(16).shuffle(16).batch(4), world)
 
 
 def test_groups_stay_complete():

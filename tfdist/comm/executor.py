@@ -38,7 +38,7 @@ from tfdist.comm.reducers.rows import to_shards, unpad_shard
 from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
-from tfdist.errors import RankMismatchError
+from tfdist.errors import RankMismatchError, TfdistError
 from tfdist.plans.buckets import MAX_MESSAGE_BYTES, plan_buckets, plan_gradients, plan_large_buckets
 from tfdist.plans.owners import Route, SPLIT_BY_ROWS
 from tfdist.plans.segments import plan_cuts
@@ -79,7 +79,7 @@ class Sequencer:
         self._backend = backend
         self._coordinator = coordinator
         self.clock: StepClock | None = None
-        self.mismatch: RankMismatchError | None = None
+        self.mismatch: TfdistError | None = None
         if not backend.is_alone:
             self._token = host_variable(0, tf.int64)
 

@@ -65,7 +65,7 @@ class NamedSubgroup(Subgroup):
         self.continues_alone = backend.is_elastic and usage in ("local steps", "background")
         self._reducer: SubgroupReducer | None = None
         self._mesh_reducer: ElasticReducer | None = None
-        self._thread = WorkerThread("tfdist-subgroup")
+        self._thread = WorkerThread[np.ndarray]("tfdist-subgroup")
 
     def connect_backend(self, world: World) -> None:
         """Connects through the backend. This is a collective of all ranks of the job."""

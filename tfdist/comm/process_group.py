@@ -24,7 +24,7 @@ from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.sparse import begin_sparse
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable
-from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.errors import TfdistError, UnsupportedError
 from tfdist.xla.scopes import is_compiled_for_gpus, outside_xla
 
 _Batch = TypeVar("_Batch")
@@ -329,11 +329,11 @@ class ProcessGroup:
     def last_fingerprint(self) -> int:
         return abs(int(self._fingerprint.numpy())) % EVEN
 
-    def record_mismatch(self, error: RankMismatchError) -> None:
+    def record_mismatch(self, error: TfdistError) -> None:
         """Keeps an error for `mismatch_in`, before it passes through a graph."""
         self._global_executor.mismatch = error
 
-    def mismatch_in(self, message: str) -> RankMismatchError | None:
+    def mismatch_in(self, message: str) -> TfdistError | None:
         """Returns the barrier's error behind a message; TensorFlow passes on only its text."""
         error = self._global_executor.mismatch
         return error if error is not None and str(error) in message else None

@@ -1,16 +1,18 @@
-"""The thread on which a subgroup's background all-reduces run."""
+"""The thread on which background collectives run."""
 
 import concurrent.futures
 import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import Generic, TypeVar
 
-import numpy as np
 import tensorflow as tf
 
+_Result = TypeVar("_Result")
 
-class WorkerThread:
+
+class WorkerThread(Generic[_Result]):
     """Calls functions in order, on the CPU, on a thread that starts with the first.
 
     The thread is a daemon, unlike those of a thread pool: a failing rank must not wait at exit for
@@ -18,14 +20,14 @@ class WorkerThread:
     """
 
     def __init__(self, name: str) -> None:
-        self._queue = queue.SimpleQueue[tuple[Callable[[], np.ndarray], Future[np.ndarray]]]()
+        self._queue = queue.SimpleQueue[tuple[Callable[[], _Result], Future[_Result]]]()
         self._thread = threading.Thread(target=self._run, daemon=True, name=name)
         self._lock = threading.Lock()
-        self._last: Future[np.ndarray] | None = None
+        self._last: Future[_Result] | None = None
 
-    def submit(self, compute: Callable[[], np.ndarray]) -> Future[np.ndarray]:
+    def submit(self, compute: Callable[[], _Result]) -> Future[_Result]:
         """Queues a function, and returns the future of its result."""
-        future = Future[np.ndarray]()
+        future = Future[_Result]()
         with self._lock:
             if self._last is None:
                 self._thread.start()
@@ -33,16 +35,20 @@ class WorkerThread:
             self._queue.put((compute, future))
         return future
 
-    def wait(self) -> None:
+    def wait(self, timeout_s: float | None = None) -> None:
         """Waits until all queued functions have returned or raised."""
         if self._last is not None:
-            concurrent.futures.wait([self._last])
+            concurrent.futures.wait([self._last], timeout_s)
 
     def _run(self) -> None:
         while True:
-            compute, future = self._queue.get()
-            try:
-                with tf.device("CPU:0"):
-                    future.set_result(compute())
-            except Exception as error:
-                future.set_exception(error)
+            # In a function of its own, so that the idle thread holds nothing of the last call.
+            _resolve(*self._queue.get())
+
+
+def _resolve(compute: Callable[[], _Result], future: Future[_Result]) -> None:
+    try:
+        with tf.device("CPU:0"):
+            future.set_result(compute())
+    except Exception as error:
+        future.set_exception(error)

@@ -1,9 +1,17 @@
 """Input pipelines for distributed training.
 
-By default every rank iterates the same global batches, decodes only its own shard of each, and
-compares a fingerprint of what it has read with the other ranks. Start with `batches`, which defines
-the shards, and `sharding_plan`, which decides what can run after sharding. `datasets` applies that
-plan to `tf.data`, and `partial_reads` handles Python data.
+Start with `route`, which decides how an input reaches the replicas, and `routing`, which builds
+that. `batches` defines the shards, and `table` says what each transformation of tf.data allows.
+
+```
+datasets     every rank iterates the same global batches, and decodes only its own shard of each
+read_once    rank 0 runs Python input, and sends the shards
+split        each rank reads only its share, under `shard_input`
+python       sources that load by index, and what keeps PyTorch's loaders in step
+elastic      the same for ranks that may change
+```
+
+`analysis`, `randomness`, `caches` and `checks` serve these routes.
 """
 
 from tfdist.data.transformations import augment as augment

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+from collections.abc import Sequence
 from typing import Literal, Protocol
 
 import tensorflow as tf
@@ -24,8 +25,8 @@ whole batches          a batch that the step shards itself
 class BatchSource(Protocol):
     """The input of a `RankDataset`. Subclass it to inherit the defaults.
 
-    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput`, `SplitInput` and the clients
-    of federated averaging.
+    Implemented by `GlobalInput`, `PerRankInput`, `PreshardedInput`, `SplitInput`, `ReadOnceInput`
+    and the clients of federated averaging.
 
     Attributes:
         common_dataset: The dataset that all ranks have in common, if there is one; it explains a
@@ -74,6 +75,10 @@ class BatchSource(Protocol):
     @abc.abstractmethod
     def skip(self, steps: int) -> BatchSource:
         """Returns this source without its first steps, to resume within an epoch."""
+
+    def check_shards(self, shards: Sequence[object]) -> None:
+        """Sees the shards of each batch that is read eagerly. It may be a collective."""
+        return None
 
     def batch_like(self, *, may_read: bool) -> object:
         """Returns specs or tensors to build a model from.

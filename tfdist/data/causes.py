@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Cause(enum.Enum):
-    """An explanation, in which `{}` stands for the detail of a `Reason`, and its remedy."""
+    """A sentence, in which `{}` stands for the detail of a `Reason`, and one with its remedy."""
 
     def __init__(self, explanation: str, remedy: str) -> None:
         self.explanation = explanation
@@ -18,117 +18,153 @@ class Cause(enum.Enum):
 class Unsharded(Cause):
     """Why, by default, every rank applies a transformation to all samples."""
 
-    DRAWS = "its function {}", "pass num_parallel_calls, or use tfdist.data.augment"
-    MODIFIES_STATE = "its function {}", "pass num_parallel_calls, or put the layer into the model"
-    FUNCTION = "its function {}", ""
-    COMBINES_SAMPLES = "its function {}", "map before `batch`, or put the layer into the model"
-    FILTERS = "filter needs all samples", "filter before `map`"
-    READS = "{} needs all samples", "map after it"
-    OTHER = "{} needs all samples", ""
-    CACHE_FILE = "cache writes all samples to a file", "distribute(shard_input=True)"
+    DRAWS = "The function of `map` {}", "Pass `num_parallel_calls`, or use `tfdist.data.augment`"
+    MODIFIES_STATE = (
+        "The function of `map` {}",
+        "Pass `num_parallel_calls`, or put the layer into the model",
+    )
+    FUNCTION = "The function of `map` {}", ""
+    COMBINES_SAMPLES = (
+        "The function of `map` {}",
+        "Map before `batch`, or put the layer into the model",
+    )
+    FILTERS = "`filter` needs all samples", "Filter before `map`"
+    READS = "`{}` needs all samples", "Map after it"
+    OTHER = "`{}` needs all samples", ""
+    CACHE_FILE = "`cache` writes all samples to a file", "Use `distribute(shard_input=True)`"
     CACHE_VARIES = (
-        "cache keeps one pass over data that may differ between passes",
-        "nothing random before `cache`; `list_files` shuffles by default",
+        "`cache` keeps one pass over data that may differ between passes",
+        "Put nothing random before it; `list_files` shuffles by default",
     )
     CACHE_MOVES = (
-        "a cached sample may belong to another rank in the next epoch",
-        "distribute(shard_input=True)",
+        "A sample in `cache` may belong to another rank in the next epoch",
+        "Use `distribute(shard_input=True)`",
     )
-    CACHE_IS_ELASTIC = "a cache must fit any number of ranks", ""
+    CACHE_IS_ELASTIC = "In an elastic job, `cache` must fit any number of ranks", ""
     LARGE_SHUFFLE = (
-        "shuffle cannot be moved, as its source is large or cannot be serialized",
-        "shuffle before `map`",
+        "`shuffle` cannot be moved, as its source is large or cannot be serialized",
+        "Shuffle before `map`",
     )
-    UNBATCHES = "unbatch needs whole batches", "map after it"
-    PADS = "padded_batch needs the longest sample", "map before it, or pass static padded_shapes"
-    UNEQUAL_SHAPES = "its input samples differ in shape", ""
-    LARGE_INPUT = "its input is larger than what it returns", ""
+    UNBATCHES = "`unbatch` needs whole batches", "Map after it"
+    PADS = (
+        "`padded_batch` needs the longest sample",
+        "Map before it, or pass static `padded_shapes`",
+    )
+    UNEQUAL_SHAPES = "The samples that `map` receives differ in shape", ""
+    LARGE_INPUT = "The samples that `map` receives are larger than its results", ""
+
+
+class Unsent(Cause):
+    """Why every rank runs Python input, which must then give all the same samples."""
+
+    DISTRIBUTED_BY_SCRIPT = (
+        "The script has distributed this dataset, so ranks may read it at different times",
+        "Seed its Python code alike on all ranks, or pass the dataset itself to `fit`",
+    )
+    SYNC = (
+        "With `sync`, ranks do not wait for each other's batches",
+        "Seed the input alike on all ranks",
+    )
+    NO_TRANSPORT = (
+        "The ranks cannot connect to each other outside of Horovod",
+        "Seed the input alike on all ranks",
+    )
+    ELEMENTS = "Its elements are not batches of tensors", ""
+    CACHED_ORDER = (
+        "`cache` keeps the order of a `shuffle`, which each rank's own loops must find too",
+        "Shuffle after `cache`",
+    )
 
 
 class Unsplit(Cause):
     """Why an input falls back to the default, despite `shard_input`."""
 
     UNKNOWN = (
-        "it is not known how to split `{}`",
+        "tfdist cannot split `{}`",
         "Use the transformations that can be split, or decode in a `map` after this one",
     )
-    UNBATCHED = "it is not batched", "End the pipeline with `batch`"
-    GENERATOR = "it comes from a Python generator", "Use a `PyDataset`, or `interleave` over files"
-    ONE_ELEMENT = "its source has only one element", "Use `from_tensor_slices`"
-    STATE = "the function of {}", "Move the state into the model"
+    UNBATCHED = "The dataset is not batched", "End the pipeline with `batch`"
+    GENERATOR = (
+        "A Python generator cannot skip the samples of other ranks",
+        "Use a `PyDataset`, or `interleave` over files",
+    )
+    ONE_ELEMENT = "The dataset's source has only one element", "Use `from_tensor_slices`"
+    STATE = "The function of {}", "Move the state into the model"
     PYTHON_READER = (
-        "the Python function of `{}` gets only an integer, and may keep its own position",
+        "The Python function of `{}` gets only an integer, and may keep its own position",
         "If that integer decides the sample, use `tf.numpy_function(..., stateful=False)`",
     )
     SEQUENTIAL_PYTHON = (
-        "the Python function of `{}` is called in order, and may keep its own position",
+        "The Python function of `{}` is called in order, and may keep its own position",
         "If its arguments decide the sample, pass `num_parallel_calls` or `stateful=False`",
     )
     VARYING_ORDER = (
-        "elements are chosen by their position in `{}`, whose order may vary",
+        "Elements are chosen by their position after `{}`, whose order may vary",
         "Shuffle the samples before `batch`, and after any `take`, `skip` or `zip`; or shuffle "
         "nothing, as with `list_files(..., shuffle=False)`",
     )
     MAP_BEFORE_POSITION = (
-        "elements are chosen by their position after `map` and `{}`",
+        "Elements are chosen by their position after `map` and `{}`",
         "Shuffle the samples, and apply `map` after any `take`, `skip` or `zip`",
     )
     FEW_FILES = (
-        "a rank's own files would not mix as well, and ranks may not get the same records from one",
+        "A rank's own files would not mix as well, and ranks may not get the same records from one",
         "Write more files, or move shuffles and Python code out of the function that reads them",
     )
     EQUAL_NAMES = (
-        "the inputs of `{}` vary in order, and no file name or number is known to tell them apart",
+        "The inputs of `{}` vary in order, and no file name or number is known to tell them apart",
         "Shuffle only after it; or give it files with distinct names, without a `map` between",
     )
     RANDOM_FILTER = (
         "`filter` may select by random numbers that are seeded or cached",
         "Filter first",
     )
-    FAILING_ZIP = "an error in one input of `zip` could shift the other", "Zip before decoding"
+    FAILING_ZIP = "An error in one input of `zip` could shift the other", "Zip before decoding"
     ENDLESS_INPUT = "`concatenate` has an endless input", "Repeat after `concatenate`"
-    RAMPED_BATCHES = "what follows `rampable` needs whole batches", "Map before `rampable`"
+    RAMPED_BATCHES = "What follows `rampable` needs whole batches", "Map before `rampable`"
     SHORT_BATCHES = (
-        "what follows `batch` needs whole batches, and each rank's last one would be short",
+        "What follows `batch` needs whole batches, and each rank's last one would be short",
         "Repeat after `batch`, and keep the remainder",
     )
-    BUCKET_REMAINDERS = "each rank would drop the remainder of each bucket", "Keep the remainder"
+    BUCKET_REMAINDERS = (
+        "Each rank would drop the remainder of each bucket of `bucket_by_sequence_length`",
+        "Keep the remainder",
+    )
     DROPS_REMAINDER = (
         "`drop_remainder` would drop other samples than in one process",
         "Keep the remainder in evaluations",
     )
-    ENDS_EARLY = "`{}` may end it early", "Omit that argument"
+    ENDS_EARLY = "`{}` may end an epoch within a pass over the data", "Omit that argument"
     STATEFUL_MODEL = (
-        "the model is stateful, and needs its batches in the order of one process",
+        "The model is stateful, and needs its batches in the order of one process",
         "Do not shuffle, and pass `shuffle=False` to `fit`",
     )
-    ONE_BATCH = "it has only one batch", "Use a smaller batch size"
+    ONE_BATCH = "The `PyDataset` has only one batch", "Use a smaller batch size"
     NOT_INDEXED = (
-        "reading a batch changes which samples its batches have",
+        "Reading a batch of the `PyDataset` changes which samples its batches have",
         "Let the index decide the samples, and shuffle in `on_epoch_end`",
     )
     ENDLESS_WITH_HOOKS = (
-        "it is endless, and its epoch hooks may shuffle it differently on each rank",
+        "The `PyDataset` is endless, and its epoch hooks may shuffle it differently on each rank",
         "Give it a length, and omit `steps_per_epoch`",
     )
-    NO_BATCH_AXIS = "its batches hold a {} without a batch axis", "Return arrays"
-    CUSTOM_LOADER = "its DataLoader overrides `__iter__`", "Move that code into `collate_fn`"
+    NO_BATCH_AXIS = "A batch of the `PyDataset` holds a {} without a batch axis", "Return arrays"
+    CUSTOM_LOADER = "The `DataLoader` overrides `__iter__`", "Move that code into `collate_fn`"
     NO_SAMPLER = (
-        "its DataLoader has no batch sampler of known length",
+        "The `DataLoader` has no batch sampler of known length",
         "Use a dataset with `__getitem__` and `__len__`, and pass `batch_size`",
     )
 
 
 class Reason(NamedTuple):
-    """A cause as it applies to one pipeline."""
+    """A cause as it applies to one input."""
 
     cause: Cause
     detail: str = ""
 
     def __str__(self) -> str:
-        return self.cause.explanation.format(self.detail)
+        return f"{self.cause.explanation.format(self.detail)}."
 
     def with_remedy(self) -> str:
         """Appends what to write instead."""
-        remedy = self.cause.remedy
-        return f"{self}. Instead: {remedy[0].lower()}{remedy[1:]}" if remedy else str(self)
+        return f"{self} {self.cause.remedy}." if self.cause.remedy else str(self)

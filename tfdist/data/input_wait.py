@@ -1,4 +1,4 @@
-"""Tells the user once when training waits for input that every rank reads in full."""
+"""Tells the user once when training waits for input that a rank reads in full."""
 
 import logging
 import time
@@ -51,7 +51,7 @@ class InputWait:
             self._has_reported = True
             notice(
                 _log,
-                "Training spends %.0f%% of its time waiting for input, which every rank reads in "
+                "Training spends %.0f%% of its time waiting for input, which a rank reads in "
                 "full. With tfdist.distribute(shard_input=True), each reads only its share.",
                 100 * share,
             )

@@ -1,47 +1,118 @@
-"""Tracks which dataset the steps read, to explain a failure or a difference between ranks."""
+"""The state that a strategy's inputs share, and all that they need of its steps."""
 
+from __future__ import annotations
+
+import contextlib
 import itertools
 import json
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, Protocol
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, is_trained_on
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.scatter import BackgroundScatter
+from tfdist.data import route
 from tfdist.data.analysis.chain import static_batch_size
-from tfdist.data.causes import Reason
+from tfdist.data.batch_source import BatchSource
 from tfdist.data.checks.diagnosis import NUMBER_BITS, reason_of
 from tfdist.data.checks.facts import facts_of
+from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.input_wait import InputWait
 from tfdist.data.randomness.iteration_count import rereads_repeated_shuffle
 from tfdist.data.split.share import Facts, InputLayout
 
 
+class InputOptions(Protocol):
+    """The arguments of the strategy that concern its input."""
+
+    @property
+    def shard_input(self) -> bool: ...
+
+    @property
+    def global_randomness(self) -> bool: ...
+
+    @property
+    def pipelined(self) -> bool | int: ...
+
+
+class Sync(Protocol):
+    """What input needs of a sync policy."""
+
+    has_local_steps: bool
+    has_client_data: bool
+
+    def client_data(self, dataset: tf.data.Dataset) -> BatchSource: ...
+
+
+class Argument(NamedTuple):
+    """The input of a Keras method, while Keras makes a dataset of it.
+
+    Attributes:
+        layout: How a Python source was split, under `shard_input`.
+    """
+
+    x: object
+    facts: route.Facts
+    layout: InputLayout | None = None
+
+
 class InputTracker:
     """What the steps of a strategy read.
 
+    Args:
+        observe: Is shown the shards of each batch.
+
     Attributes:
+        dummies: Supplies a sample to replicas that have none.
+        sync: The sync policy; None without one.
+        scatter: Sends the shards of input that rank 0 reads; None outside of a strategy.
+        knows_rank: Whether the script has asked for its rank, by which it may have split its data.
+        argument: The input that a Keras method is preparing.
         dataset: The user's dataset that was iterated last; None if none was.
+        is_read_once: Whether rank 0 reads that one for all.
         first_stages: The first rank of each pipeline over ranks; empty without any.
         trains_on_whole_batches: Whether `fit` gives each batch to one rank, instead of sharding it.
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
         wait: Measures the wait for input, on the rank that would report it.
-        python_layout: How the Python source behind the next dataset was split, or why it was not.
-        split_facts: What ranks have last compared of a split input.
+        split_facts: What ranks have last compared of an input, in place of its samples.
         iterator_names: Numbers the iterators of split inputs.
         notices: The lines about inputs that were logged, such as why one was not split.
     """
 
-    def __init__(self, group: ProcessGroup) -> None:
+    def __init__(
+        self,
+        group: ProcessGroup,
+        options: InputOptions,
+        observe: Callable[[Sequence[object]], None],
+    ) -> None:
         self._group = group
+        self.options = options
+        self.observe = observe
+        self.dummies = DummySamples(group)
+        self.sync: Sync | None = None
+        self.scatter: BackgroundScatter | None = None
+        self.knows_rank = False
+        self.argument: Argument | None = None
         self.dataset: tf.data.Dataset | None = None
+        self.is_read_once = False
         self.first_stages: list[int] = []
         self.trains_on_whole_batches = False
         self.is_sharded = False
         self.wait: InputWait | None = None
-        self.python_layout: InputLayout | Reason | None = None
         self.split_facts: Facts = {}
         self.iterator_names = itertools.count()
         self.notices: set[str] = set()
+
+    @contextlib.contextmanager
+    def preparing(self, argument: Argument) -> Iterator[None]:
+        """Declares from what Keras makes the next dataset that it distributes."""
+        self.argument = argument
+        try:
+            yield
+        finally:
+            self.argument = None
 
     @property
     def batch_size(self) -> int | None:
@@ -76,19 +147,25 @@ class InputTracker:
             facts = {**facts_of(self.dataset), "reread": rereads_repeated_shuffle(self.dataset)}
         return json.dumps({**facts, **self.split_facts})
 
-    def explain_failure(self, message: str, *, is_split: bool = False) -> str:
+    def explain_failure(self, message: str) -> str:
         """Prefixes an error message with which batch could not be read, and why.
 
         Other ranks see only this first line.
         """
-        if is_split:  # its position in the user's dataset is unknown
+        rank = 0 if self.is_read_once else self._group.rank
+        if self.options.shard_input and not self.is_read_once:  # the position is unknown
             reason = reason_of(message)
-            return f"Rank {self._group.rank} cannot read batches of its share: {reason}\n{message}"
+            return f"Rank {rank} cannot read batches of its share: {reason}\n{message}"
         number = self._group.last_fingerprint % 2**NUMBER_BITS
         size = self.batch_size
         which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""
         return (
-            f"Rank {self._group.rank} cannot read batch {number + 1} of its dataset{which}: "
+            f"Rank {rank} cannot read batch {number + 1} of its dataset{which}: "
             f"{reason_of(message)}\n"
             f"{message}"
         )
+
+
+def inputs_of(strategy: tf.distribute.Strategy) -> InputTracker:
+    """Returns the tracker of a `HierarchicalStrategy`."""
+    return strategy.extended.inputs

@@ -94,12 +94,10 @@ def cache(
 ) -> Callable[[tf.data.Dataset], tf.data.Dataset]:
     """Caches in a file as `Dataset.cache` does, and states whether its path is this rank's own.
 
-    With `Dataset.cache`, tfdist has to guess that from the digits in the path.
-
     Args:
         filename: The path of the cache.
         per_rank: True if each rank passes another path, which it then writes as named. False if
-            all pass the same; rank 1 then writes `filename.rank1`, and so on.
+            all pass the same; as with `Dataset.cache`, rank 1 of 4 then writes `filename.rank1of4`.
 
     Returns:
         The argument for `dataset.apply`.

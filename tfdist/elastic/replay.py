@@ -14,13 +14,15 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.data.batches import take_shard
 from tfdist.data.checks.fingerprint import fingerprint_of, numbered
-from tfdist.data.elastic.local_shards import LocalShards, PendingBatch
+from tfdist.data.elastic.local_shards import LocalShards, PendingBatch, received
 from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Operation
 from tfdist.integration.fit.loop import steps_of_execution
 from tfdist.state.store import Snapshot, StateStore
 from tfdist.step.features import pipeline_features
 from tfdist.step.runner import runner_of
+
+_END_OF_DATA = "end of data"
 
 
 class Replayer(Protocol):
@@ -50,13 +52,19 @@ class ReplayableStep:
         # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to
         # a `tf.function`.
         batches = data if isinstance(data, list | tuple) else list(itertools.islice(data, count))
-        return self._recovery.run_step(
+        result = self._recovery.run_step(
             lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains
         )
+        if isinstance(result, str) and result == _END_OF_DATA:
+            raise StopIteration
+        return result
 
     def _step(self, batches: Sequence[object], *, is_pipeline: bool) -> object:
         if not batches:
             raise StopIteration
+        batches = received(batches)
+        if not batches:  # the ranks have communicated, so this attempt must be committed
+            return _END_OF_DATA
         # The graph has the old number of ranks as a constant.
         if self._num_retraces != self._recovery.num_retraces:
             self._num_retraces = self._recovery.num_retraces

@@ -17,16 +17,16 @@ from tensorflow.python.distribute import (
 from tensorflow.python.distribute.values import PerReplica
 from tensorflow.python.eager import def_function
 
-from tfdist._compat.calls import current_call, is_trained_on
+from tfdist._compat.calls import current_call
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import first_copy, read_copy
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import Gradient, mean, variable_on
 from tfdist.data.caches.cache_files import creating_shards
-from tfdist.data.datasets.dataset import distribute_dataset, RankDataset
+from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.per_rank import PerRankInput
 from tfdist.data.randomness.iteration_count import count_iterators
-from tfdist.data.split.sources import split_dataset
+from tfdist.data.routing import distribute_dataset
 from tfdist.integration.fit.earlier_models import foreign_variable_error
 from tfdist.integration.fit.jit_compile import requested_jit
 from tfdist.integration.fit.start_progress import start_phase
@@ -66,6 +66,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     Attributes:
         runner: The step runner.
         group: Its process group.
+        inputs: What its steps read.
         means: The scalars that the last custom step returned, as means over the global batch, by
             name.
         random_owner: Returns the owner of the replicas' seed generator: the running model, or the
@@ -77,6 +78,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     ) -> None:
         self.runner = runner
         self.group = runner.group
+        self.inputs = runner.inputs
         self.means: dict[str, tf.Tensor] = {}
         self.random_owner: Callable[[], object] = lambda: None
         self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = (
@@ -157,12 +159,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
     def _experimental_distribute_dataset(
         self, dataset: tf.data.Dataset, options: object
     ) -> RankDataset:
-        if self.runner.sync.has_client_data and is_trained_on(current_call()):
-            return RankDataset(self.runner.sync.client_data(dataset), self._container_strategy())
-        split = split_dataset(dataset, self._container_strategy())
-        if split is not None:
-            return split
-        return distribute_dataset(dataset, self._container_strategy(), self.runner.inputs)
+        return distribute_dataset(dataset, self._container_strategy())
 
     def _distribute_datasets_from_function(
         self, dataset_fn: Callable[..., tf.data.Dataset], options: object

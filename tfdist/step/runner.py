@@ -19,7 +19,6 @@ from tfdist.comm.tensors import Copies, Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import has_per_rank_data
-from tfdist.data.dummy_samples import DummySamples
 from tfdist.data.elastic.local_shards import LocalShards
 from tfdist.data.tracker import InputTracker
 from tfdist.state.compression_state import CompressionState
@@ -113,8 +112,8 @@ class StepRunner:
         self.options = options or StepOptions()
         self.context = StepContext(group, global_randomness=self.options.global_randomness)
         self.batch_norm = BatchNormChoice(group, self.options)
-        self.inputs = InputTracker(group)
-        self.agreement = AgreementChecker(group, self.inputs)
+        self.inputs = InputTracker(group, self.options, self.batch_norm.observe)
+        self.agreement = AgreementChecker(group)
         self.state = StateStore(group)
         self.initial_values = InitialValues(group)
         self.global_generator = None
@@ -126,7 +125,7 @@ class StepRunner:
         self.has_global_outputs = False
         self.has_global_metrics = False
         self.is_called_by_keras = False
-        self.dummies = DummySamples(group)
+        self.dummies = self.inputs.dummies
         self.compression_state = CompressionState(group)
         self.state.register("compression", self.compression_state)
 

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import sys
 from typing import NamedTuple
 
 from tfdist._compat.versions import is_untested_tensorflow, name_stack
@@ -13,6 +14,7 @@ from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
+from tfdist.comm.scatter import BackgroundScatter
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.compression import PowerSGD
 from tfdist.data.caches.cache_files import use_rank_files
@@ -59,6 +61,8 @@ class Assembly(NamedTuple):
 def assemble(options: Options) -> Assembly:
     """Connects the ranks, and gives the step runner the components that the options ask for."""
     api_in_use.check_strategy()
+    # A script that has imported one of these by itself can ask it for its rank.
+    knows_rank = not api_in_use.connected and bool({"horovod", "mpi4py"} & sys.modules.keys())
     communicator = _connect(options)
     control, backend = communicator
     if not backend.is_alone:
@@ -121,6 +125,8 @@ def assemble(options: Options) -> Assembly:
     # A worker that joins may end a round before it has traced a step.
     runner.group.round_comparison = StepComparison(runner.agreement, "The step")
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
+    runner.inputs.scatter = BackgroundScatter(control, coordinator)
+    runner.inputs.knows_rank = knows_rank
     could_split = not (options.shard_input or options.pipelined or options.sync or world.is_elastic)
     if could_split and world.size > 1 and world.rank == 0:
         runner.inputs.wait = InputWait()
@@ -139,7 +145,7 @@ def assemble(options: Options) -> Assembly:
             communicator, control, runner, coordinator, executor.host_reducer, options.algorithm
         )
     if sync is not None:
-        runner.sync = policy = policy_for(sync)(sync, runner)
+        runner.sync = runner.inputs.sync = policy = policy_for(sync)(sync, runner)
         # The policy may still be writing residuals, so its state is saved before "compression".
         runner.state.register(
             "background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy

@@ -22,8 +22,7 @@ from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.tensors import check_numbers
 from tfdist.data.caches.cache_files import taking_turns
-from tfdist.data.datasets.global_input import explain_dataset
-from tfdist.data.split.sources import explain_split
+from tfdist.data.explanation import explain_input
 from tfdist.errors import ArgumentTypeError, UsageError
 from tfdist.graph.user_code import is_keras_module, is_library_module
 from tfdist.integration.extended import HierarchicalExtended
@@ -165,6 +164,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
         It is None if TF_CONFIG is not set and no resolver was passed.
         """
+        self.extended.inputs.knows_rank = True
         if self._cluster_resolver is None and os.environ.get("TF_CONFIG"):
             self._cluster_resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         return self._cluster_resolver
@@ -172,6 +172,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def rank(self) -> int:
         """This process's rank, from 0."""
+        self.extended.inputs.knows_rank = True
+        return self._rank
+
+    @property
+    def _rank(self) -> int:
         refuse_in_global_trace("its rank")
         return self._world.rank
 
@@ -189,13 +194,13 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     @property
     def local_size(self) -> int:
         """The number of processes on this host."""
-        host = self.topology.hosts[self.rank]
+        host = self.topology.hosts[self._rank]
         return len(self.topology.ranks_on(host))
 
     @property
     def is_chief(self) -> bool:
         """Whether this is rank 0, which prints."""
-        return self.rank == 0
+        return self._rank == 0
 
     @property
     def verbose(self) -> int:
@@ -234,7 +239,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             **self._settings,
             "devices": self.devices,
             "pipelined": self.pipelined,
-            "rank": self.rank,
+            "rank": self._rank,
             "size": self.size,
             "num_replicas_in_sync": self._world.num_replicas,
             "topology": str(self.topology),
@@ -257,7 +262,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             >>> with strategy.chief_first():
             ...     os.makedirs("/tmp/tfdist-data", exist_ok=True)
         """
-        turn = self.topology.turn(self.rank)
+        turn = self.topology.turn(self._rank)
         for _ in range(turn):
             self._coordinator.barrier("take turns in chief_first")
         with taking_turns():
@@ -495,8 +500,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             )
         return super().gather(value, axis)
 
-    def explain_input(self, dataset: tf.data.Dataset) -> str:
-        """Reports whether a rank runs each dataset transformation on all samples or on its own.
+    def explain_input(self, dataset: object) -> str:
+        """Reports which rank reads what of an input in `fit`, and why.
+
+        It takes any `x` of `fit`, and reads none of it. For a dataset that every rank iterates, it
+        shows whether a rank runs each transformation on all samples or on its own.
 
         Example:
             >>> dataset = tf.data.Dataset.range(8).map(tf.square).batch(4)
@@ -506,9 +514,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             map    its own, 1 of 1
             range  all
         """
-        options = self.extended.runner.options
-        table = explain_dataset(dataset, self._world, global_randomness=options.global_randomness)
-        return explain_split(dataset, self._world, table) if options.shard_input else table
+        return explain_input(dataset, self)
 
     def explain_step(self, model: keras.Model) -> str:
         """Reports how a model's steps run, why, and which tensors they gather.

@@ -109,7 +109,7 @@ def _check_known_values(strategy: tf.distribute.Strategy) -> None:
                 f"A test all-reduce did not return {expected}: the backend is faulty in {strategy}."
             )
             raise RankMismatchError(
-                message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy.rank
+                message, result=rows[(rows != expected).any(1)][0].tolist(), rank=strategy._rank
             )
 
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mailbox import Mailbox
+from tfdist.comm.backends.p2p.transport import Transport
 
 AWAKE_S = 1e-3
 """How long a rank busy-polls for a short message before it sleeps: a small model's steps follow
@@ -90,6 +91,15 @@ class ControlPlane(abc.ABC):
         All ranks must call it.
         """
         return None
+
+    @property
+    def has_transport(self) -> bool:
+        """Whether `open_transport` works."""
+        return False
+
+    def open_transport(self, interrupt: Interrupt) -> Transport:
+        """Opens point-to-point connections for another thread. All ranks must call it."""
+        raise NotImplementedError
 
     def late_ranks(self) -> list[int]:
         """Returns the ranks that this one is waiting for, if known; called from another thread."""

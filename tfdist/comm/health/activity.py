@@ -14,7 +14,9 @@ from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import NamedTuple
 
-_WAITS = re.compile(r"tfdist/(comm/(backends/|reducers/|health/|coordinator)|sync/policies/)")
+_WAITS = re.compile(
+    r"tfdist/(comm/(backends/|reducers/|health/|coordinator|scatter)|sync/policies/)"
+)
 _CALLBACK_LIST = re.compile(r"keras/src/callbacks(/callback_list)?\.py$")
 _LIBRARY = re.compile(r"/lib(64)?/python3")
 _frames_lock = threading.RLock()

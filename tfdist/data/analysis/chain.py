@@ -102,6 +102,11 @@ def has_random_ops(dataset: tf.data.Dataset) -> bool:
     return bool(effects_of(dataset) & {Effect.DRAWS, Effect.MODIFIES_STATE})
 
 
+def calls_stateful_python(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline has a generator, or a Python function that may keep a state."""
+    return Effect.PYTHON in effects_of(dataset)
+
+
 def calls_python(dataset: tf.data.Dataset) -> bool:
     """Returns whether functions in a pipeline call Python code."""
     return any("PyFunc" in op.type for source in sources(dataset) for op in operations(source))

@@ -1,10 +1,9 @@
 """Chooses the file of each rank's `cache(file)`, since TensorFlow allows a file only one writer.
 
-Rank 0 writes the file that the script has named, and the others append their rank, unless the
-script has already put the rank into the path. It can state that with `tfdist.data.cache`; otherwise
-a digit in the path is taken for a sign of it, with a warning. The writer's claim stays, since its
-file may hold only its shard, or be complete just because it is ahead. Other ranks read a claimed
-file only where all are known to have the same dataset.
+Rank 0 writes the file that the script has named, and the others append their rank and the size of
+the job, unless the script states with `tfdist.data.cache` that the path is their own. The writer's
+claim stays, since its file may hold only its shard, or be complete just because it is ahead. Other
+ranks and other jobs read a claimed file only where all are known to have the same dataset.
 
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
@@ -14,7 +13,6 @@ import contextlib
 import contextvars
 import functools
 import logging
-import re
 import uuid
 from collections.abc import Callable, Iterator
 
@@ -25,22 +23,14 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.data.analysis.chain import is_repeatable, sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
-from tfdist.data.caches.cache_claims import (
-    claim,
-    is_claimed,
-    is_claimed_by,
-    is_only_user,
-    is_shared,
-    mark_as_shared,
-    warn_of_other_job_size,
-)
+from tfdist.data.caches.cache_claims import claim, is_claimed, Writer, writer_of
 from tfdist.errors import InvalidArgumentError
 
 # The group of the newest strategy, if any. It is process-wide, like the patch that reads it.
 _groups: list[ProcessGroup] = []
 _takes_turns = contextvars.ContextVar("tfdist_takes_turns", default=False)
 _is_per_rank = contextvars.ContextVar("tfdist_is_per_rank", default=False)
-_has_own_path = contextvars.ContextVar[bool | None]("tfdist_has_own_path", default=None)
+_has_own_path = contextvars.ContextVar("tfdist_has_own_path", default=False)
 _log = logging.getLogger(__name__)
 
 
@@ -100,9 +90,9 @@ def patch_cache(patch: Patch) -> None:
 
         file = tf.compat.as_str(file)
         if not _groups:
-            if _is_complete(file):
-                warn_of_other_job_size(file, 1)
-            return create(self, filename, name)
+            alone = Writer(0, 1)
+            is_foreign = is_claimed(file) and writer_of(file) != alone
+            return create(self, alone.file_for(file) if is_foreign else filename, name)
 
         cached = create(self, file if _can_share(file) else _claim_rank_file(file, self), name)
         DatasetInfo(cached).requested_file = file
@@ -168,7 +158,9 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
     """
     file = requested_file(cache)
     DatasetInfo(cache).requested_file = file
-    rank_file = f"{file}.rank{rank}"
+    writer = Writer(rank, _groups[0].global_world.size if _groups else 1)
+    rank_file = writer.file_for(file)
+    first_file = writer._replace(rank=0).file_for(file)
     is_in_use = DatasetInfo(cache).has_agreed_on_file
     DatasetInfo(cache).has_agreed_on_file = True
     is_on_every_host = on_all_ranks(_is_complete(file))
@@ -181,10 +173,10 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
     if is_on_every_host:
         return file
 
-    if current_file(cache) == file and not _can_keep_requested_file(cache, rank):
+    if current_file(cache) == file and not _can_keep_requested_file(cache, writer):
         redirect(cache, rank_file)
-    if on_all_ranks(_is_complete(f"{file}.rank0")):
-        return f"{file}.rank0"
+    if on_all_ranks(_is_complete(first_file)):
+        return first_file
     # The ranks that fill theirs now would get another order than this one has stored.
     is_stale = _is_complete(rank_file) and not is_in_use and not is_repeatable(cache)
     if is_stale and current_file(cache) == rank_file:
@@ -194,17 +186,19 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
 
 def discard(file: str) -> None:
     """Deletes a cache file that tfdist has named, and that is useless without another rank's."""
-    notice(_log, "The cache %s is filled anew, since another rank lacks its own.", file)
+    notice(
+        _log, "The cache %s is filled anew, since the cache file of another rank is missing.", file
+    )
     for path in (f"{file}.index", *tf.io.gfile.glob(f"{file}.data-*")):
         tf.io.gfile.remove(path)
 
 
-def _can_keep_requested_file(cache: tf.data.Dataset, rank: int) -> bool:
+def _can_keep_requested_file(cache: tf.data.Dataset, writer: Writer) -> bool:
     file = requested_file(cache)
     if _is_complete(file):
         # A file that only some hosts have could give them another order than the others.
         return is_repeatable(cache)
-    return is_claimed_by(file, rank)
+    return writer_of(file) == writer
 
 
 def redirect(cache: tf.data.Dataset, file: str) -> None:
@@ -236,80 +230,30 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
     (group,) = _groups
     if group.is_joining:
         # A worker has no rank of its own until it has joined.
-        for candidate in (f"{file}.rank0", file):
-            if _is_complete(candidate):
-                return candidate
+        complete = tf.io.gfile.glob(f"{file}.rank0of*.index") + tf.io.gfile.glob(f"{file}.index")
+        if complete:
+            return complete[0].removesuffix(".index")
         return f"{file}.worker{uuid.uuid4().hex[:8]}"
-
-    rank = group.global_world.rank
-    rank_file = f"{file}.rank{rank}"
-    num_ranks = group.global_world.size
-    if not _is_complete(rank_file) and _may_claim(file, dataset, rank, num_ranks):
-        _claim_or_check(file, rank, num_ranks)
+    writer = Writer(group.global_world.rank, group.global_world.size)
+    if not _is_complete(writer.file_for(file)) and _may_claim(file, dataset, writer):
+        if not _is_complete(file):
+            claim(file, writer)
         # Without a folder there is no claim yet, and the first read tries again.
-        if is_claimed_by(file, rank) or not is_claimed(file):
+        if writer_of(file) == writer or not is_claimed(file):
             return file
-    if rank == 0:  # one warning of stale shards is enough
-        _claim_or_check(rank_file, rank, num_ranks)
-    return rank_file
+    return writer.file_for(file)
 
 
-def _may_claim(file: str, dataset: tf.data.Dataset, rank: int, num_ranks: int) -> bool:
-    """Returns whether this rank may write to the very path that the script has named.
-
-    Without a statement from the script, and on two ranks:
-
-    ```
-    "cache"               on both    rank 0 writes it, and rank 1 writes "cache.rank1"
-    "cache0" and "cache1"            each writes its own, as the script intends
-    "cache-v1"            on both    as in the first row, once rank 0 is seen to use the path too
-    ```
-    """
-    # A later run without tfdist would take a shard under a common name for the whole dataset.
-    has_priority = rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)
-    if _has_own_path.get() is not None:
-        is_free = not is_claimed(file) or is_claimed_by(file, rank)
-        if _has_own_path.get() and not is_free:
+def _may_claim(file: str, dataset: tf.data.Dataset, writer: Writer) -> bool:
+    """Returns whether a rank may write to the very path that the script has named."""
+    if _has_own_path.get():
+        earlier = writer_of(file)
+        if is_claimed(file) and (earlier is None or earlier.rank != writer.rank):
             raise InvalidArgumentError(
                 "Another rank has claimed this cache file, in this job or an earlier one. Put the "
                 "global rank into its path, or pass per_rank=False.",
                 filename=file,
             )
-        return bool(_has_own_path.get()) or (has_priority and is_free)
-    numbers = {int(digits) for digits in re.findall("[0-9]+", file)}
-    if rank == 0 and is_claimed_by(file, 0):
-        # The claim may be that of an earlier job, which did not shard.
-        return has_priority or (0 in numbers and not is_shared(file))
-    if is_claimed(file):
-        is_own = is_claimed_by(file, rank)
-        if 0 in numbers and not is_own:
-            mark_as_shared(file)
-        return is_own
-    if has_priority:
         return True
-    # Neither test is enough: "v1" looks like rank 1's path, and another rank may just be late.
-    if rank in numbers:
-        is_own = is_only_user(file, rank)
-        if is_own:
-            _warn_of_guess(rank)
-        return is_own
-    if any(number < num_ranks for number in numbers):
-        mark_as_shared(file)
-    return False
-
-
-@functools.cache
-def _warn_of_guess(rank: int) -> None:
-    _log.warning(
-        "Rank %d takes a cache file for its own, since the path contains that number and no other "
-        "rank has named it. State whether it is: "
-        "dataset.apply(tfdist.data.cache(path, per_rank=True)), or per_rank=False.",
-        rank,
-    )
-
-
-def _claim_or_check(file: str, rank: int, num_ranks: int) -> None:
-    if _is_complete(file):
-        warn_of_other_job_size(file, num_ranks)
-    else:
-        claim(file, rank, num_ranks)
+    # A later run without tfdist would take a shard under a common name for the whole dataset.
+    return writer.rank == 0 and not _is_per_rank.get() and not _is_shard(dataset)

@@ -58,7 +58,10 @@ _DIFFERENT = {
         "the cycle length of `interleave` depends on the host's cores. Set it: interleave(..., "
         "cycle_length=16)"
     ),
-    "elements": "its length differs between ranks. Check that the files were copied to every host",
+    "elements": (
+        "its length differs between ranks. Check that the files were copied to every host. If the "
+        "script splits the data by rank, remove that, or state it with AutoShardPolicy.OFF"
+    ),
 }
 _READABLE = ("shuffle seeds", "cores", "elements")  # a fingerprint means nothing to a reader
 _PRESENT = {
@@ -72,7 +75,8 @@ _PRESENT = {
     ),
     "Python": (
         "it comes from Python code that yields different samples on each rank. Seed that code, "
-        "sort what it lists, and do not iterate over sets"
+        "sort what it lists, and do not iterate over sets. If only its augmentation differs, pass "
+        'check_input="off"'
     ),
     "drawn in parallel": (
         "functions draw random numbers in parallel, in any order. Remove num_parallel_calls, "
@@ -88,11 +92,14 @@ _REREAD = (
     "ranks have read ahead by different amounts in an earlier pass over shuffle(...).repeat(). "
     "Create that dataset anew for each `fit`, and do not both shuffle and repeat validation data"
 )
-_ELSE = (
-    "its source arrays differ. Pass the whole arrays on all ranks, since each takes its own "
-    "shard. Create the strategy before them, so that all ranks draw the same random numbers, and "
-    "seed your own generators identically on all ranks: np.random.default_rng(0)"
+LIKELY_CAUSES = (
+    "a split, shuffle or augmentation has no seed, or columns or words come from a set, whose "
+    "order differs between processes. Create the strategy before the data, so that all ranks draw "
+    "the same random numbers; seed your own generators, as in np.random.default_rng(0); and sort "
+    "sets. Pass all of the data on all ranks, since each takes its own shard. If only the "
+    'augmentation differs, pass check_input="off"'
 )
+_ELSE = f"its source arrays differ, since {LIKELY_CAUSES}"
 _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 
 

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tfdist.data.analysis.chain import (
     effects_of,
     graphs_of,
+    held_tensors,
     is_parallel,
     kind_of,
     operations,
@@ -94,6 +95,21 @@ def checksum_of_arrays(dataset: tf.data.Dataset) -> int:
             DatasetInfo(source).array_checksum = zlib.crc32(repr(exact).encode())
         checksums.append(DatasetInfo(source).array_checksum)
     return zlib.crc32(repr(checksums).encode())
+
+
+def checksum_of_pipeline(dataset: tf.data.Dataset) -> int:
+    """Fingerprints all that selects a pipeline's samples: its arrays, arguments and constants."""
+    parts: list[object] = [lookups_of(dataset)]
+    for source in sources(dataset):
+        tensors = [value for value in vars(source).values() if isinstance(value, tf.Tensor)]
+        with tf.init_scope(), tf.device("CPU:0"):
+            eager = [
+                one for one in (*tensors, *held_tensors(source)) if not tf.is_symbolic_tensor(one)
+            ]
+            parts += [kind_of(source), *(int(fingerprint_of(one, "all")) for one in eager)]
+        constants = (op.get_attr("value") for op in operations(source) if op.type == "Const")
+        parts += [zlib.crc32(constant.SerializeToString()) for constant in constants]
+    return zlib.crc32(repr(parts).encode())
 
 
 def _is_exact(array: tf.Tensor) -> bool:

@@ -51,22 +51,15 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
 
 
 def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start") -> tf.Tensor:
-    """Stores in a fingerprint the norm of the first sample's numbers that its hash leaves out."""
+    """Stores in a fingerprint the norm of the first sample's floats, unless they may differ."""
     tensors = _components(batch)
-    if covers == "labels":
-        samples = [
-            _weighted_by_position(tensor[:1])
-            for tensor in tensors
-            if tensor.shape.rank and tensor.dtype != tf.string and not tensor.dtype.is_complex
-        ]
-    elif any(map(_is_exact, tensors)):
+    samples = []
+    if covers != "labels" and any(map(_is_exact, tensors)):
         samples = [
             tf.cast(tensor[:1], tf.float64)
             for tensor in tensors
             if tensor.shape.rank and tensor.dtype.is_floating
         ]
-    else:
-        samples = []
     if not samples:
         return _without_norm(fingerprint)
 
@@ -75,13 +68,6 @@ def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start")
     bits = _norm(tf.bitcast(tf.add_n(norms), tf.int64))
     # They are all zero for a norm of 0 or 2, but zero stands for no norm.
     return _without_norm(fingerprint) + tf.maximum(bits, 1 << NORM_SHIFT)
-
-
-def _weighted_by_position(tensor: tf.Tensor) -> tf.Tensor:
-    """Flattens and scales a tensor, since all one-hot labels would have the same norm."""
-    flat = tf.cast(tf.reshape(tensor, [-1]), tf.float64)
-    size = tf.cast(tf.size(flat), tf.float64)
-    return flat * (1 + tf.range(size) / size)
 
 
 def zipped(fingerprints: list[tf.Tensor]) -> tf.Tensor:
@@ -97,17 +83,6 @@ def _norm(fingerprint: tf.Tensor) -> tf.Tensor:
 
 def _without_norm(fingerprint: tf.Tensor) -> tf.Tensor:
     return tf.bitwise.bitwise_and(fingerprint, ~NORM_MASK)
-
-
-def has_labels(spec: object) -> bool:
-    """Returns whether `fingerprint_of` finds labels in batches of this spec.
-
-    Ragged lengths and sparse shapes do not count.
-    """
-    dense_specs = tf.nest.map_structure(
-        lambda part: part if isinstance(part, tf.TensorSpec) else None, spec
-    )
-    return bool(_labels(dense_specs))
 
 
 def joined(fingerprints: list[tf.Tensor]) -> tf.Tensor:

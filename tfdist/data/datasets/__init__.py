@@ -1,8 +1,6 @@
 """Distributed `tf.data` datasets and iterators.
 
-Start with `dataset.distribute_dataset`, which picks a batch source from `global_input` or
-`per_rank`. `chain` inspects the user's pipeline, `sharded_map` rebuilds it for one rank, and
-`iterator` passes the shards to the replicas. `elastic_input` handles ranks that change, and
-`fast_forward` restores the order of the data when a run resumes. `cache_files` gives each rank its
-own cache file.
+`dataset` and `iterator` pass the shards of a batch source to the replicas. `global_input` is the
+default source, for which `sharded_map` rebuilds the user's pipeline, and `per_rank` has the others.
+`fast_forward` restores the order of the data when a run resumes.
 """

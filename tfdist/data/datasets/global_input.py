@@ -12,6 +12,7 @@ import tensorflow as tf
 from tfdist.arguments import InputCheck
 from tfdist.cluster.world import World
 from tfdist.data.analysis.chain import (
+    calls_stateful_python,
     has_state,
     read_chain,
     sources,
@@ -20,22 +21,19 @@ from tfdist.data.analysis.chain import (
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding, take_shards
 from tfdist.data.checks.facts import facts_of, lookups_of
-from tfdist.data.checks.fingerprint import Coverage, has_labels
+from tfdist.data.checks.fingerprint import Coverage
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.datasets.sharded_map import ShardedMap
 from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import (
     BATCHES,
-    explain_plan,
     Node,
     plan_sharding,
     ShardingPlan,
     with_global_caches,
 )
-from tfdist.errors import ArgumentTypeError
 
-_POLICY = tf.data.experimental.AutoShardPolicy
 READ_AHEAD_STEPS = 2
 
 
@@ -141,24 +139,13 @@ class GlobalInput(BatchSource):
     def coverage(self) -> Coverage:
         """The parts of a batch that ranks compare.
 
-        Stateful functions may augment differently on each rank. That is harmless, so only labels
-        are compared then.
+        TensorFlow's random operations may augment differently on each rank, if they run in
+        parallel. That is harmless, so only labels are compared then. Python code may do anything.
         """
         if self.check == "every":
             return "all"
-        if any(has_state(node.dataset) for node in self.plan.global_nodes()):
-            return "labels"
-        return "start"
-
-    @property
-    def may_differ(self) -> bool:
-        """Whether Python code may yield different samples on each rank without being detected."""
-        is_covered = (
-            self.check == "off"
-            or self.coverage != "labels"
-            or has_labels(self.common_dataset.element_spec)
-        )
-        return not is_covered and bool(facts_of(self.common_dataset)["Python"])
+        draws = any(has_state(node.dataset) for node in self.plan.global_nodes())
+        return "labels" if draws and not calls_stateful_python(self.common_dataset) else "start"
 
     @property
     def origin(self) -> int:
@@ -197,33 +184,6 @@ def specs_or_first_batch(spec: object, dataset: tf.data.Dataset, *, may_read: bo
     ):
         return tf.nest.map_structure(lambda part: part if hasattr(part, "shape") else None, spec)
     return first_unshuffled(without_read_ahead(dataset))
-
-
-def explain_dataset(
-    dataset: tf.data.Dataset, world: World, *, global_randomness: bool = False
-) -> str:
-    """Describes how a dataset is sharded under its `AutoShardPolicy`; see `explain_plan`."""
-    if not isinstance(dataset, tf.data.Dataset):
-        raise ArgumentTypeError(
-            "`explain_input` takes a tf.data.Dataset that is not distributed yet. With arrays, "
-            "each rank takes its shard of each batch; a PyDataset is read in part if it defines "
-            "`rows` and `num_rows`, or with `shard_input`.",
-            dataset=type(dataset).__name__,
-        )
-    policy = dataset.options().experimental_distribute.auto_shard_policy
-    if policy in (_POLICY.FILE, _POLICY.OFF):
-        return (
-            f"With the policy {policy.name}, each rank reads its own data and applies every "
-            "transformation to it."
-        )
-    source = GlobalInput(
-        dataset,
-        world,
-        shards_maps=policy != _POLICY.DATA,
-        is_whole=world.is_elastic,
-        global_randomness=global_randomness,
-    )
-    return explain_plan(source.plan, world.size)
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:

@@ -18,6 +18,7 @@ from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknow
 from tfdist.data.datasets.eager_reads import dense_reader
 from tfdist.data.datasets.iterator_cleanup import destroy_in_background, destroy_when_collected
 from tfdist.data.dummy_samples import can_copy
+from tfdist.data.tracker import inputs_of
 from tfdist.errors import UsageError
 from tfdist.graph.read_order import read_in_order
 
@@ -38,8 +39,11 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     ) -> None:
         self._reader = _Reader(iterator)
         self._strategy = strategy
+        self._inputs = inputs_of(strategy)
+        self._group = strategy.extended.group
         self._elements = elements
         self._padding = padding
+        self.check: Callable[[Sequence[object]], None] = lambda shards: None
         self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
 
     def __iter__(self) -> RankIterator:
@@ -84,6 +88,17 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         except tf.errors.OutOfRangeError:
             raise StopIteration from None
 
+    def expect(self, num_batches: int | None) -> None:
+        """Says how many batches the epoch will still read, if that is known."""
+
+    def settle(self) -> None:
+        """Waits until no other thread runs the script's input code."""
+
+    def skip(self, steps: int) -> None:
+        """Drops the next batches, which a resumed run or a joining worker has missed."""
+        for _ in range(steps):
+            next(self)
+
     def get_next(self) -> object:
         """Returns the shards of the next batch.
 
@@ -106,8 +121,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return reader.ahead() if reader.ahead else reader.get_next()
 
     def _next_optional(self) -> tf.experimental.Optional:
-        runner = self._strategy.extended.runner
-        if not runner.options.shard_input:
+        if not (self._inputs.options.shard_input or self._inputs.is_read_once):
             return self._iterator.get_next_as_optional()
         # Such a read may be a collective, and must not overlap with those of the previous step.
         optionals = []
@@ -116,14 +130,13 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             optionals.append(self._iterator.get_next_as_optional())
             return optionals[0].has_value()
 
-        runner.group.between_collectives(read)
+        self._group.between_collectives(read)
         return optionals[0]
 
     def _timed(self, read: Callable[[], _Element]) -> _Element:
-        runner = self._strategy.extended.runner
-        if runner.inputs.wait is not None and is_running():
-            read = functools.partial(runner.inputs.wait.reading, read)
-        return runner.group.timed_read(read)
+        if self._inputs.wait is not None and is_running():
+            read = functools.partial(self._inputs.wait.reading, read)
+        return self._group.timed_read(read)
 
     def get_next_as_optional(self) -> tf.experimental.Optional | _Optional:
         """Returns the shards of the next batch, or an empty optional at the end.
@@ -192,7 +205,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
         A batch is empty if this rank has run out. This is a collective: every rank must call it.
         """
-        group = self._strategy.extended.group
+        group = self._group
         replicas = self._strategy.extended.worker_devices
         optionals = group.timed_read(
             lambda: [self._iterator.get_next_as_optional() for _ in replicas]
@@ -204,17 +217,16 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         batches = [
             tf.cond(optional.has_value(), optional.get_value, empty) for optional in optionals
         ]
-        runner = self._strategy.extended.runner
         if (
             group.active_world.has_peers
             and current_call() is not None
-            and not runner.options.pipelined
+            and not self._inputs.options.pipelined
             and can_copy(batches[0])
         ):
             with tf.device("CPU:0"):
                 have_some_ended = (ranks_with_data > 0) & (ranks_with_data < group.size)
             if not tf.executing_eagerly() or have_some_ended:
-                runner.dummies.broadcast(batches[0], "CPU:0", to_ranks=have_some_ended)
+                self._inputs.dummies.broadcast(batches[0], "CPU:0", to_ranks=have_some_ended)
         return ranks_with_data > 0, batches
 
     def _distribute(self, element: Any) -> object:
@@ -224,7 +236,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         """
         if self._elements == "fingerprinted shards":
             fingerprint, element = element
-            self._strategy.extended.group.record_fingerprint(fingerprint)
+            self._group.record_fingerprint(fingerprint)
         if self._elements == "whole batches":
             return self.convert(element)
         has_one_replica = len(self._strategy.extended.worker_devices) == 1
@@ -232,10 +244,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             element = (element,)
         shards = tuple(element)
         if self._padding:
-            shards = pad_to_longest(
-                shards, self._padding, self._strategy.extended.group.all_reduce_max
-            )
-        self._strategy.extended.runner.batch_norm.observe(shards)
+            shards = pad_to_longest(shards, self._padding, self._group.all_reduce_max)
+        if tf.executing_eagerly():
+            self.check(shards)
+        self._inputs.observe(shards)
         return shards[0] if has_one_replica else distribute_utils.regroup(shards)
 
     @property

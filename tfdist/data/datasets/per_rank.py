@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import json
-import logging
 import zlib
 from collections.abc import Sequence
 from typing import Any
@@ -16,18 +15,24 @@ from tensorflow.python.data.experimental.ops import distribute
 from tfdist._compat.calls import Call
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.analysis.chain import operations, sources, static_batch_size
+from tfdist.data.analysis.chain import (
+    calls_stateful_python,
+    holds_datasets,
+    operations,
+    sources,
+    static_batch_size,
+)
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, take_shard
-from tfdist.data.checks.facts import facts_of
-from tfdist.data.checks.fingerprint import accumulate
+from tfdist.data.checks.facts import checksum_of_pipeline, facts_of
+from tfdist.data.checks.fingerprint import accumulate, fingerprint_of
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.datasets.rewrites import with_own_caches
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, SHARDS_KEY
 from tfdist.errors import UnsupportedError
 
-_log = logging.getLogger(__name__)
+_OFF = "AutoShardPolicy.OFF"
 _POLICY = tf.data.experimental.AutoShardPolicy
 _READERS = (
     "TFRecordDataset",
@@ -51,6 +56,7 @@ class PerRankInput(BatchSource):
         self._dataset = dataset
         self._group = group
         self._num_local = group.world.num_local
+        self._may_be_common = False
 
     @classmethod
     def by_policy(
@@ -59,6 +65,7 @@ class PerRankInput(BatchSource):
         group: ProcessGroup,
         *,
         shards_files: bool,
+        checks: bool,
         readers: Sequence[int] = (),
     ) -> PerRankInput:
         """Creates the source for the policy FILE or OFF.
@@ -66,7 +73,11 @@ class PerRankInput(BatchSource):
         Each of the rank's batches is split among its replicas. This is a collective: every rank
         must call it.
         """
-        check_per_rank_data(dataset, group, shards_files=shards_files)
+        may_be_common = False
+        if shards_files:
+            _check_same_files(dataset, group)
+        elif checks:
+            may_be_common = check_own_data(dataset, group, _OFF)
         rank_dataset = _shard_files(dataset, group.world, readers) if shards_files else dataset
         count = group.world.num_local
 
@@ -79,7 +90,15 @@ class PerRankInput(BatchSource):
 
         if count != 1:
             rank_dataset = rank_dataset.flat_map(on_element(split, rank_dataset))
-        return cls(rank_dataset, group)
+        source = cls(rank_dataset, group)
+        source._may_be_common = may_be_common
+        return source
+
+    def check_shards(self, shards: Sequence[object]) -> None:
+        if self._may_be_common:
+            self._may_be_common = False
+            if _is_common(int(fingerprint_of(shards, "all")), self._group):
+                raise _common_data_error(_OFF)
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -132,12 +151,6 @@ class PreshardedInput(BatchSource):
         return _unwrapped(self.common_dataset.element_spec)[SHARDS_KEY][0]
 
 
-def is_presharded(dataset: tf.data.Dataset) -> bool:
-    """Returns whether the elements are those of `ShardReader`."""
-    spec = _unwrapped(dataset.element_spec)
-    return isinstance(spec, dict) and FINGERPRINT_KEY in spec
-
-
 def _unwrapped(element: object) -> Any:
     """Removes the tuple that Keras 2 puts around an element."""
     return element[0] if isinstance(element, tuple) and len(element) == 1 else element
@@ -161,34 +174,43 @@ def is_per_rank(data: object) -> bool:
         return policy in (_POLICY.FILE, _POLICY.OFF)
 
 
-def check_per_rank_data(
-    dataset: tf.data.Dataset,
-    group: ProcessGroup,
-    *,
-    shards_files: bool = False,
-    reason: str = "the policy OFF",
-) -> None:
-    """Compares the facts of the ranks' datasets.
+def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) -> bool:
+    """Refuses a dataset that should be each rank's own, and is the same on all.
 
-    They must list the same files if `shards_files`, and should differ otherwise. This is a
-    collective: every rank must call it.
+    This is a collective: every rank must call it.
+
+    Returns:
+        Whether only its batches can tell, since it has parts that cannot be inspected.
     """
-    facts = facts_of(dataset)
-    compared = [facts.get("files")] if shards_files else list(facts.values())
-    checksum = zlib.crc32(json.dumps(compared).encode())
-    distinct = len(set(group.all_gather_stacked(np.array(checksum)).tolist()))
+    if not _is_common(checksum_of_pipeline(dataset), group):
+        return False
+    if calls_stateful_python(dataset) or any(map(holds_datasets, sources(dataset))):
+        return True
+    raise _common_data_error(cause)
 
-    if shards_files and distinct > 1:
+
+def _is_common(checksum: int, group: ProcessGroup) -> bool:
+    checksums = group.all_gather_stacked(np.array(checksum), "compare the ranks' data")
+    return len(checksums) > 1 and len(set(checksums.tolist())) == 1
+
+
+def _common_data_error(cause: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"With {cause}, each rank trains on its whole dataset, but all ranks have the same, so "
+        "each sample would count several times. Remove it, or give each rank its own samples, as "
+        'with `.shard(strategy.size, strategy.rank)`. If this is intended, pass check_input="off".'
+    )
+
+
+def _check_same_files(dataset: tf.data.Dataset, group: ProcessGroup) -> None:
+    """This is a collective: every rank must call it."""
+    checksum = zlib.crc32(json.dumps(facts_of(dataset).get("files")).encode())
+    distinct = len(set(group.all_gather_stacked(np.array(checksum)).tolist()))
+    if distinct > 1:
         raise UnsupportedError(
             "With the policy FILE, all ranks must list the same files in the same order, since "
             "each reads some of them: sorted(os.listdir(...)), list_files(..., shuffle=False).",
             different_file_lists=distinct,
-        )
-    if not shards_files and distinct == 1 and not facts["Python"] and group.rank == 0:
-        _log.warning(
-            "With %s, each rank trains on its whole dataset, but all ranks seem to have the same "
-            "samples. Shard the data, for example with `.shard(strategy.size, strategy.rank)`.",
-            reason,
         )
 
 

@@ -133,6 +133,26 @@ def _group_by_window(node: Node, target: Target) -> tf.data.Dataset:
     )
 
 
+def _sample(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    selector, *inputs = target.inputs
+    return type(original)(selector, inputs, original._stop_on_empty_dataset)
+
+
+def _scan(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    return target.first.scan(
+        original._initial_state,
+        no_autograph(lambda *pair: call_traced(original._scan_func, pair, target.stream)),
+    )
+
+
+def _window(node: Node, target: Target) -> tf.data.Dataset:
+    original = node.dataset
+    steps = original._shift, original._stride
+    return target.first.window(original._size, *steps, original._drop_remainder)
+
+
 def _zip(node: Node, target: Target) -> tf.data.Dataset:
     return tf.data.Dataset.zip(nest.pack_sequence_as(node.dataset._datasets, target.inputs))
 
@@ -179,6 +199,7 @@ _APPLY: dict[str, Callable[[Node, Target], tf.data.Dataset]] = {
     "batch": _batch,
     "cache": _cache,
     "concatenate": _concatenate,
+    "directed_interleave": _sample,
     "filter": _filter,
     "flat_map": _read,
     "group_by_window": _group_by_window,
@@ -192,10 +213,12 @@ _APPLY: dict[str, Callable[[Node, Target], tf.data.Dataset]] = {
     "ragged_batch": _batch,
     "repeat": _repeat,
     "restructured": _restructure,
+    "scan": _scan,
     "shard": _shard,
     "shuffle": _shuffle,
     "skip": _skip,
     "take": _take,
     "unbatch": _unbatch,
+    "window": _window,
     "zip": _zip,
 }

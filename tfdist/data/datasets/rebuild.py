@@ -30,11 +30,21 @@ def shuffle_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data
             "Keras's methods reshuffle it independently: its order in an epoch may differ from "
             "that of one process."
         )
+    return shuffle_with(original, dataset, seed_generator)
+
+
+def shuffle_with(
+    original: tf.data.Dataset,
+    dataset: tf.data.Dataset,
+    seed_generator: tf.Tensor,
+    offset: tf.Tensor | None = None,
+) -> tf.data.Dataset:
+    """Shuffles as the user's transformation does; `offset` is added to its seed."""
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
         buffer_size=original._buffer_size,
         seed=original._seed,
-        seed2=original._seed2,
+        seed2=original._seed2 if offset is None else original._seed2 + offset,
         seed_generator=seed_generator,
         reshuffle_each_iteration=original._reshuffle_each_iteration,
         **dataset._flat_structure,

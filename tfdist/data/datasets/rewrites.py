@@ -2,7 +2,7 @@
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import tensorflow as tf
 from tensorflow.python.data.ops import dataset_ops
@@ -26,10 +26,12 @@ from tfdist.data.caches.cache_files import (
 from tfdist.data.datasets.global_input import in_order
 from tfdist.data.datasets.reapply import can_reapply, reapply
 from tfdist.data.datasets.rebuild import no_autograph
+from tfdist.data.randomness.endless_shuffles import overread_repeats, with_seeds_by_pass
 from tfdist.data.randomness.iteration_count import count_iterators
 from tfdist.data.randomness.races import depends_on_timing, without_threads
 from tfdist.data.randomness.unseeded import begin_pass, shared_draws
 from tfdist.data.sharding_plan import Node
+from tfdist.data.table import name_of
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
@@ -53,6 +55,7 @@ def rewrite_for_ranks(
     ```
     deterministic=False     ignored; options need no rewrite, since later ones win
     order by timing         read without threads; see `races`
+    shuffle().repeat()      new seeds for each pass that ends; see `endless_shuffles`
     zip((views, views))     a copy of each unseeded function for each branch
     cache("file")           cache("file.rank1"), unless the file is complete
     ```
@@ -164,6 +167,8 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
             try:
                 dataset = _rewritten(dataset)
             except UnsupportedError as error:
+                if "cache" not in error.received:
+                    raise
                 _log.warning(_OTHER_CACHE, error.received["transformation"])
         if dataset.options().deterministic is False:
             dataset = in_order(dataset)
@@ -216,25 +221,27 @@ def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
     rebuilt = _rebuild(read_chain(dataset), is_cache, recache)
     if not isinstance(rebuilt, Node):
         return rebuilt
-    _log.warning(
-        "With the policy FILE, a `cache` before `%s` holds only this rank's files, and if it is "
-        "already filled, every rank trains on all of them. Do not iterate this dataset yourself, "
-        "or cache after that transformation.",
-        rebuilt.kind,
+    raise UnsupportedError(
+        "With the policy FILE, each rank needs a cache of its own files, which cannot be arranged "
+        "before this transformation. Cache after it.",
+        transformation=name_of(rebuilt.kind),
     )
-    return dataset
 
 
 def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
     shared = shared_draws(dataset)
-    if not shared and not any(map(_needs_rewrite, sources(dataset))):
+    repeats = overread_repeats(dataset)
+    if not shared and not repeats and not any(map(_needs_rewrite, sources(dataset))):
         return dataset
     caches = list(filter(is_redirected, sources(dataset)))
     files = tuple(map(current_file, caches))
     versions = DatasetInfo(dataset).rewritten
     if files not in versions:
         versions[files] = _rebuild(
-            read_chain(dataset), lambda part: part in shared or _needs_rewrite(part), _same_cache
+            read_chain(dataset),
+            lambda part: part in shared or part in repeats or _needs_rewrite(part),
+            _same_cache,
+            repeats,
         )
     rebuilt = versions[files]
     if isinstance(rebuilt, Node):
@@ -242,7 +249,18 @@ def _rewritten(dataset: tf.data.Dataset) -> tf.data.Dataset:
             "Each rank needs its own cache file, which cannot be arranged before this "
             "transformation: use `cache()` in memory, or cache after it.",
             cache=requested_file(caches[0]) if caches else "",
-            transformation=rebuilt.kind,
+            transformation=name_of(rebuilt.kind),
+        )
+    if shared and shared_draws(rebuilt):
+        kinds = {
+            node.kind
+            for node in read_chain(dataset).walk()
+            if node.inputs and not can_reapply(node)
+        }
+        raise UnsupportedError(
+            "Several branches of this pipeline use one dataset with an unseeded random function, "
+            "and would draw the same numbers. Call `map` separately for each branch.",
+            transformations=sorted(map(name_of, kinds)),
         )
     return rebuilt
 
@@ -280,7 +298,10 @@ class _SharedCacheDataset(dataset_ops.UnaryUnchangedStructureDataset):
 
 
 def _rebuild(
-    node: Node, must_change: Callable[[tf.data.Dataset], bool], recache: _Recache
+    node: Node,
+    must_change: Callable[[tf.data.Dataset], bool],
+    recache: _Recache,
+    repeats: Collection[tf.data.Dataset] = (),
 ) -> tf.data.Dataset | Node:
     """Rebuilds what must change, and all after it.
 
@@ -289,7 +310,7 @@ def _rebuild(
     changing = list(filter(must_change, sources(node.dataset)))
     if not changing or DatasetInfo(node.dataset).is_serialized:
         return node.dataset
-    inputs = [_rebuild(upstream, must_change, recache) for upstream in node.inputs]
+    inputs = [_rebuild(upstream, must_change, recache, repeats) for upstream in node.inputs]
     for upstream in inputs:
         if isinstance(upstream, Node):
             return upstream
@@ -305,6 +326,8 @@ def _rebuild(
         return node
     if rebuilt is None:  # its inputs stay as they were, so all of it runs without threads
         return _serialized(node.dataset) if any(map(_races, changing)) else node.dataset
+    if node.dataset in repeats:
+        return with_seeds_by_pass(rebuilt)
     return _serialized(rebuilt) if node.dataset in changing and _races(node.dataset) else rebuilt
 
 

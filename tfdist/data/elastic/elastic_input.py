@@ -38,6 +38,7 @@ from tfdist.data.elastic.local_shards import layout_of, PendingBatch
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
 from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import ShardingPlan
+from tfdist.data.tracker import inputs_of
 
 Reread = Callable[[int, World], object]
 """The signature of `ShardReader.reread`."""
@@ -74,14 +75,13 @@ def for_elastic_steps(
     if not source.is_whole:
         # The user has distributed the dataset, outside of a Keras method.
         source = dataclasses.replace(source, is_whole=True)
-    if not source.plan.is_sharded:
+    # The step would compare whole samples, which random augmentation may change.
+    if not source.plan.is_sharded and source.coverage != "labels":
         return RankDataset(source, strategy)
     # Local steps cannot ask other ranks for their longest sample.
-    maps_all = (
-        bool(source.padding_of_shards)
-        and strategy.extended.runner.sync.has_local_steps
-        and is_trained_on(current_call())
-    )
+    sync = inputs_of(strategy).sync
+    has_local_steps = sync is not None and sync.has_local_steps and is_trained_on(current_call())
+    maps_all = has_local_steps and bool(source.padding_of_shards)
     return _ElasticDataset(_MappedInput(source, group, maps_all=maps_all), strategy)
 
 
@@ -133,7 +133,6 @@ class _ElasticDataset(RankDataset):
         iterator = super().__iter__()
         shards = self._source.shards
         iterator.convert = lambda element: PendingBatch(functools.partial(shards, element))
-        self._strategy.extended.runner.inputs.dataset = self._source.common_dataset
         return iterator
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -22,6 +23,26 @@ class PendingBatch:
 
     def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
         self.shards = shards
+
+
+class SentBatch:
+    """A batch that rank 0 sends when `receive()` is called; that returns None after the last."""
+
+    def __init__(self, receive: Callable[[], Sequence[object] | None]) -> None:
+        self.receive = receive
+
+
+def received(batches: Sequence[object]) -> list[object]:
+    """Replaces each `SentBatch` by its shards, up to the end of the data. This is a collective."""
+    result = []
+    for batch in batches:
+        if isinstance(batch, SentBatch):
+            shards = batch.receive()
+            if shards is None:
+                break
+            batch = PendingBatch(functools.partial(list, shards))
+        result.append(batch)
+    return result
 
 
 class LocalShards(NamedTuple):

@@ -54,12 +54,20 @@ class TorchInput:
     tf.data that reads ahead. A loader cannot seek, so a pass resumes by loading its batches again
     from the generators' states at its start. Of other inputs only PyTorch's default generator is
     saved, which their transforms may use. If the job `has_clients`, as in federated averaging, its
-    training data is this rank's own and is left alone.
+    training data is this rank's own and is left alone. If it `is_read_once`, only rank 0 loads
+    batches, in any order.
     """
 
     def __init__(
-        self, x: object, call: Call | None, group: ProcessGroup, *, has_clients: bool = False
+        self,
+        x: object,
+        call: Call | None,
+        group: ProcessGroup,
+        *,
+        has_clients: bool = False,
+        is_read_once: bool = False,
     ) -> None:
+        self._is_read_once = is_read_once
         self._is_per_rank: bool = is_per_rank(x) or (has_clients and is_trained_on(call))
         self._loader: DataLoader | None = None
         if is_torch_loader(x) and not self._is_per_rank:
@@ -94,16 +102,19 @@ class TorchInput:
         is a collective: every rank must enter it.
         """
         if self._loader is not None and self._group.global_world.has_peers:
-            _check_same_on_all_ranks(self._loader, self._group)
+            _refuse_distributed_sampler(self._loader, self._group)
+            if not self._is_read_once:
+                _refuse_any_order(self._loader)
         if training is not None and training._is_per_rank:
             # With rank 0's generators, all ranks could go on to draw the same training samples.
             self._shares_generators = False
         self.share()
+        self._shares_generators &= not self._is_read_once
         with contextlib.ExitStack() as stack:
             if training is not None:
                 # An uninterrupted `fit` inspects its validation data only once.
                 if training._has_validated and self.is_loader:
-                    stack.callback(_load_states, self._loaders, _save_states(self._loaders))
+                    stack.callback(load_states, self._loaders, save_states(self._loaders))
                 training._has_validated = True
             yield
 
@@ -122,21 +133,21 @@ class TorchInput:
             self._group.run_setup(self._broadcast_states, default=None)
 
     def _broadcast_states(self) -> None:
-        local = _save_states(self._loaders)
+        local = save_states(self._loaders)
         shared = json.loads(self._group.broadcast_bytes(json.dumps(local).encode()))
         if self._group.rank == 0:
             return
         for name, state in local.items():
             if shared.get(name) != state:
                 self._replaced_states.setdefault(name, state)
-        _load_states(self._loaders, shared)
+        load_states(self._loaders, shared)
 
     def restore_local_generators(self) -> None:
         """Undoes `share` for generators that differed, which a script may have seeded by rank."""
         if not self._replaced_states:
             return
         self.end_pass()
-        _load_states(self._loaders, _save_states(self._loaders) | self._replaced_states)
+        load_states(self._loaders, save_states(self._loaders) | self._replaced_states)
         self._replaced_states = {}
 
     def __iter__(self) -> Iterator[object]:
@@ -164,7 +175,7 @@ class TorchInput:
             return None
         with self._lock:
             return {
-                "generators": _save_states(self._loaders),
+                "generators": save_states(self._loaders),
                 "has_validated": self._has_validated,
                 "open_pass": self._pass.copy() if self._pass else None,
             }
@@ -174,7 +185,7 @@ class TorchInput:
         if state is None or self._is_per_rank:
             return
         with self._lock:
-            _load_states(self._loaders, state["generators"])
+            load_states(self._loaders, state["generators"])
             self._has_validated = state["has_validated"]
             self._resumed_pass = state["open_pass"]
             self._num_skipped = num_read
@@ -184,8 +195,8 @@ class TorchInput:
         self._resumed_pass = None
         batches = self._load_batches()
         if resumed is not None:
-            current = _save_states(self._loaders)
-            _load_states(self._loaders, resumed["initial"])
+            current = save_states(self._loaders)
+            load_states(self._loaders, resumed["initial"])
             if resumed["sampler_epoch"] is not None and hasattr(self.sampler, "set_epoch"):
                 self.sampler.set_epoch(resumed["sampler_epoch"])
 
@@ -194,7 +205,7 @@ class TorchInput:
             num_streamed = max(0, min(self._num_skipped, resumed["loaded"]) - 1)
             yield from itertools.islice(batches, num_streamed)
             read_ahead = list(itertools.islice(batches, resumed["loaded"] - num_streamed))
-            _load_states(self._loaders, current)
+            load_states(self._loaders, current)
             yield from read_ahead
         yield from batches
 
@@ -202,7 +213,7 @@ class TorchInput:
         loader = self._loaders[0]
         epoch = getattr(loader.sampler, "epoch", None)
         state: PassState = {
-            "initial": _save_states(self._loaders),
+            "initial": save_states(self._loaders),
             "sampler_epoch": epoch if isinstance(epoch, int) else None,
             "loaded": 0,
         }
@@ -221,7 +232,7 @@ class TorchInput:
             yield from surplus
 
 
-def _check_same_on_all_ranks(loader: DataLoader, group: ProcessGroup) -> None:
+def _refuse_distributed_sampler(loader: DataLoader, group: ProcessGroup) -> None:
     """Refuses a loader that gives each rank other batches, whatever its generators are.
 
     This is a collective: every rank must call it.
@@ -240,10 +251,14 @@ def _check_same_on_all_ranks(loader: DataLoader, group: ProcessGroup) -> None:
     )
     if (shards != shard).any():
         raise UnsupportedError(
-            "Remove the DistributedSampler: every rank reads the global batch, and tfdist "
-            "shards it. Use DataLoader(shuffle=True) with the global batch size.",
+            "Remove the DistributedSampler, since tfdist shards each batch. Use "
+            "DataLoader(shuffle=True) with the global batch size, and shard_input=True to let "
+            "each rank load its share.",
             num_replicas=num_replicas,
         )
+
+
+def _refuse_any_order(loader: DataLoader) -> None:
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         raise UnsupportedError(
             "All ranks must read the same batches in the same order: remove `in_order=False` "
@@ -273,7 +288,8 @@ def _own_generators(loaders: Sequence[DataLoader]) -> list[Generator]:
     return list(generators.values())
 
 
-def _save_states(loaders: Sequence[DataLoader]) -> GeneratorStates:
+def save_states(loaders: Sequence[DataLoader]) -> GeneratorStates:
+    """Returns the states of all generators that these loaders may draw from."""
     states = {"torch": torch_state()}
     if loaders:
         states["global"] = random_state().tobytes()
@@ -282,7 +298,8 @@ def _save_states(loaders: Sequence[DataLoader]) -> GeneratorStates:
     return {name: base64.b64encode(state).decode() for name, state in states.items()}
 
 
-def _load_states(loaders: Sequence[DataLoader], encoded: GeneratorStates) -> None:
+def load_states(loaders: Sequence[DataLoader], encoded: GeneratorStates) -> None:
+    """Loads what `save_states` returned."""
     states = {name: base64.b64decode(state) for name, state in encoded.items()}
     set_torch_state(states["torch"])
     if "global" in states:

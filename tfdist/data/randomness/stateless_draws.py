@@ -17,7 +17,6 @@ import tensorflow as tf
 from tensorflow.core.framework.function_pb2 import FunctionDef
 from tensorflow.core.framework.node_def_pb2 import NodeDef
 from tensorflow.python.framework import op_def_registry
-from tensorflow.python.framework.random_seed import DEFAULT_GRAPH_SEED
 
 _TABLE = "tfdist_pass_keys"
 _PHILOX = 1
@@ -39,15 +38,12 @@ def write_key(slot: int | Sequence[int], key: int | Sequence[int] | tf.Tensor) -
 def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
     """Returns a function with the inputs and outputs of an unseeded operation; None for others.
 
-    An operation that has no stateless form, such as a candidate sampler, gets fixed seeds instead.
+    An operation that has no stateless form, such as a candidate sampler, stays unseeded.
     `number` tells the operations of a function apart.
     """
     if node.op == "While":  # parallel iterations would draw in any order
         node.attr["parallel_iterations"].i = 1
-    if not _is_unseeded(node):
-        return None
-    if lacks_stateless_form(node):
-        node.attr["seed"].i, node.attr["seed2"].i = DEFAULT_GRAPH_SEED, number
+    if not _is_unseeded(node) or lacks_stateless_form(node):
         return None
     signature = op_def_registry.get(node.op)
     for attribute in signature.attr:  # a function's definition may omit defaults
@@ -72,7 +68,7 @@ def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
 
 
 def lacks_stateless_form(node: NodeDef) -> bool:
-    """Returns whether an unseeded operation can agree between ranks only by repeating each pass."""
+    """Returns whether an unseeded operation draws other numbers on each rank."""
     return _is_unseeded(node) and node.op not in _STATELESS
 
 

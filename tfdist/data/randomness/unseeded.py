@@ -49,7 +49,7 @@ from tfdist.state.seeds import get_input_seed, set_input_seed
 _is_tracing = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)
 _is_distributed = contextvars.ContextVar("tfdist_iterates_on_all_ranks", default=False)
 _num_slots = [0]
-_repeating: dict[int, str] = {}  # by slot, an operation that has fixed seeds
+_unshared_slots: set[int] = set()  # of functions with an operation that has no stateless form
 _COPY_NAME = "tfdist_keys_of_slot_"
 
 
@@ -160,14 +160,14 @@ def shared_draws(dataset: tf.data.Dataset) -> set[tf.data.Dataset]:
     return {source for source, count in counts.items() if count > 1}
 
 
-def repeating_draw(dataset: tf.data.Dataset) -> str:
-    """Names an unseeded operation that draws the same numbers in each pass; "" if there is none."""
-    if not _repeating:
-        return ""
+def has_unshared_draws(dataset: tf.data.Dataset) -> bool:
+    """Returns whether an operation, such as a candidate sampler, draws by itself on each rank."""
+    if not _unshared_slots:
+        return False
     slots = [passes.slot for passes in _passes_of(dataset)]
     for holder in filter(holds_datasets, sources(dataset)):
         slots += _hidden_slots(holder)
-    return next(filter(None, map(_repeating.get, slots)), "")
+    return not _unshared_slots.isdisjoint(slots)
 
 
 def ignores_global_seed() -> bool:
@@ -223,7 +223,7 @@ def _use_stateless_copy(wrapper: StructuredFunctionWrapper) -> None:
 
     def edit(node: NodeDef) -> FunctionDef | None:
         if lacks_stateless_form(node):
-            _repeating[passes.slot] = node.op
+            _unshared_slots.add(passes.slot)
         return stateless_form(node, passes.slot, next(numbers))
 
     def with_pass_keys(*tensors: tf.Tensor) -> list[tf.Tensor]:

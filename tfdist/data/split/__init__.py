@@ -1,7 +1,7 @@
 """`shard_input=True`: each rank reads only its share of the data, as with the policy FILE.
 
 Unlike with that policy, steps still receive the shards of a global batch, so nothing after the
-iterator knows the difference. Start with `sources`, which decides whether an input is split.
+iterator knows the difference. Start with `sources`, which tries to split an input.
 
 ```
 pipeline, py_dataset, loader   split a source, and give a rank its own elements

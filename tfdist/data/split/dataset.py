@@ -6,7 +6,6 @@ import dataclasses
 import functools
 import itertools
 import json
-import weakref
 import zlib
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,16 +16,23 @@ import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of
-from tfdist.data.analysis.dataset_info import IteratorInfo
 from tfdist.data.batch_source import BatchSource, Elements
-from tfdist.data.batches import local_batch_size, Padding, with_unknown_batch_size
+from tfdist.data.batches import Padding
 from tfdist.data.checks.fingerprint import numbered_checksum
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.eager_source import (
+    CurrentIterator,
+    EagerIterator,
+    fingerprinted,
+    of_any_size,
+    shard_specs,
+)
 from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
 from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
 from tfdist.data.randomness.unseeded import number_in_order
 from tfdist.data.split.share import Share
 from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
+from tfdist.data.tracker import inputs_of
 from tfdist.errors import RankMismatchError
 
 
@@ -40,7 +46,7 @@ class _Step(NamedTuple):
 
 @dataclasses.dataclass(eq=False)
 class SplitInput(BatchSource):
-    """A rank's share, and the state of the iterator that was created last; Keras reads no other.
+    """A rank's share.
 
     Attributes:
         may_mix: Whether the samples of whole batches may be regrouped.
@@ -55,7 +61,8 @@ class SplitInput(BatchSource):
 
     def __post_init__(self) -> None:
         number_in_order(self.share.dataset)
-        self.current: list[Iterator[object]] = [iter(())]
+        self._shard_specs = shard_specs(self.common_dataset.element_spec, self.world)
+        self.current = CurrentIterator(fingerprinted(self._shard_specs))
 
     @property
     def elements(self) -> Elements:
@@ -83,46 +90,17 @@ class SplitInput(BatchSource):
         """This rank's elements, as `Passes` reads them."""
         dataset = tf.data.Dataset.zip((tf.data.Dataset.range(tf.int64.max), self.share.dataset))
         if self.share.layout.repeats:
-            dataset = dataset.repeat()
+            dataset = dataset.repeat(self.share.layout.num_passes)
         dataset = in_order(dataset.with_options(self.common_dataset.options()))
         return dataset.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else dataset
 
-    @functools.cached_property
+    @property
     def dataset(self) -> tf.data.Dataset:
-        """The current iterator, for steps that read inside their graph."""
-        specs = self._shard_specs
-        signature = (tf.TensorSpec([], tf.int64), specs if len(specs) > 1 else specs[0])
-        current = self.current  # TensorFlow keeps the generator, which must not keep the data
-        dataset = tf.data.Dataset.from_generator(lambda: current[0], output_signature=signature)
-        options = tf.data.Options()
-        # A read is a collective, so nothing may prefetch it.
-        options.autotune.enabled = False
-        options.experimental_optimization.apply_default_optimizations = False
-        options.experimental_optimization.inject_prefetch = False
-        # A read waits for the input pipeline, which may need the only inter-op thread, so reads get
-        # a thread of their own.
-        options.threading.private_threadpool_size = 1
-        return dataset.with_options(options)
+        return self.current.dataset
 
     @functools.cached_property
     def _spec(self) -> object:
-        return tf.nest.map_structure(_of_any_size, self.share.dataset.element_spec)
-
-    @functools.cached_property
-    def _shard_specs(self) -> tuple[object, ...]:
-        """The specs of the local replicas' shards, whose size is static if the batch's is."""
-
-        def of_shard(replica: int, spec: tf.TypeSpec) -> tf.TypeSpec:
-            if not isinstance(spec, tf.TensorSpec) or not spec.shape.rank or spec.shape[0] is None:
-                return _of_any_size(spec)
-            size = local_batch_size(spec.shape[0], [replica], self.world.num_replicas)
-            return tf.TensorSpec([size, *spec.shape[1:]], spec.dtype)
-
-        specs = self.common_dataset.element_spec
-        return tuple(
-            tf.nest.map_structure(functools.partial(of_shard, replica), specs)
-            for replica in self.world.parts
-        )
+        return tf.nest.map_structure(of_any_size, self.share.dataset.element_spec)
 
     def read(self, iterator: tf.data.Iterator, peers: Peers, name: int) -> Iterator[_Step]:
         """Yields what each step gets."""
@@ -152,13 +130,13 @@ class SplitDataset(RankDataset):
     def _create_iterator(self) -> RankIterator:
         source = self._source
         pipeline = iter(source.undecoded)
-        name = next(self._strategy.extended.runner.inputs.iterator_names)
+        name = next(inputs_of(self._strategy).iterator_names)
         steps = source.read(pipeline, self._strategy._coordinator, name)
         elements = _Elements(steps, source.share, self._strategy)
-        source.current[0] = weakref.proxy(elements)
-        in_graph = iter(source.dataset)
-        IteratorInfo(in_graph).counts_before = IteratorInfo.counts_before.get(pipeline, {})
-        return _SplitIterator(in_graph, pipeline, elements, self._strategy, source.padding)
+        in_graph = source.current.replace(elements, pipeline)
+        # Without the second source, the step that finds the pipeline's end would destroy it.
+        sources = (elements, pipeline)
+        return _SplitIterator(in_graph, sources, self._strategy, source.elements, source.padding)
 
 
 class _Elements:
@@ -207,52 +185,15 @@ class _Elements:
     def _update_checksum(self) -> None:
         with tf.device("CPU:0"):
             facts = self._facts()
-        self._strategy.extended.runner.inputs.split_facts = facts
+        inputs_of(self._strategy).split_facts = facts
         self._checksum = zlib.crc32(json.dumps(facts).encode())
 
     def _to_devices(self, shards: Shards) -> tuple[object, ...]:
         return tuple(map(copy_to, shards.values, self._strategy.extended.worker_devices))
 
 
-class _SplitIterator(RankIterator):
-    """Reads eagerly without the copies that a generator's dataset makes."""
-
-    def __init__(
-        self,
-        in_graph: tf.data.Iterator,
-        pipeline: tf.data.Iterator,
-        elements: _Elements,
-        strategy: tf.distribute.Strategy,
-        padding: Padding,
-    ) -> None:
-        super().__init__(in_graph, strategy, "fingerprinted shards", padding)
-        # Without the second entry, the step that finds the pipeline's end would destroy it.
-        self._reader.sources = (elements, pipeline)
-        self._source: _Elements = weakref.proxy(elements)
-
+class _SplitIterator(EagerIterator):
     def read_ahead(self) -> None:
         has_gpus = are_gpus(self._strategy.extended.worker_devices)
         if has_gpus and not self._padding and self._source.copier is None:
             self._source.copier = ThreadPoolExecutor(1, "tfdist-read-ahead")
-
-    def _next_element(self) -> object:
-        if not tf.executing_eagerly():
-            return super()._next_element()
-        try:
-            fingerprint, shards = next(self._source)
-        except StopIteration:
-            raise tf.errors.OutOfRangeError(None, None, "End of sequence") from None
-        with tf.device("CPU:0"):
-            return tf.constant(np.array(fingerprint)), shards
-
-    def position(self) -> tuple[tf.Tensor, None]:
-        raise tf.errors.UnimplementedError(None, None, "Input that is split cannot be rewound.")
-
-
-def _of_any_size(spec: tf.TypeSpec) -> tf.TypeSpec:
-    if isinstance(spec, tf.RaggedTensorSpec):
-        shape = [None, *spec.shape[1:]]
-        return tf.RaggedTensorSpec(shape, spec.dtype, spec.ragged_rank, spec.row_splits_dtype)
-    if isinstance(spec, tf.SparseTensorSpec) and spec.shape.rank:
-        return tf.SparseTensorSpec([None, *spec.shape[1:]], spec.dtype)
-    return with_unknown_batch_size(spec)

@@ -24,7 +24,7 @@ from tfdist.data.split import caches, nodes, safety
 from tfdist.data.split.part import Part, select
 from tfdist.data.split.selection import Selection, take_turns
 from tfdist.data.split.share import CannotSplitError
-from tfdist.data.table import Split
+from tfdist.data.table import name_of, Split
 from tfdist.plans.samples import file_groups
 
 _KEEP_VALUES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
@@ -58,7 +58,7 @@ class FileSplitter:
             if all(self._of_ranks(int(_has_distinct_names(node.inputs[0])))):
                 return self._read_group(node, selection, groups)
             if not is_fixed:
-                raise CannotSplitError(Unsplit.EQUAL_NAMES, node.kind.removeprefix("parallel_"))
+                raise CannotSplitError(Unsplit.EQUAL_NAMES, name_of(node.kind))
         return select(node, selection)._replace(readers_per_file=count)
 
     def _count_groups(self, node: Node, selection: Selection) -> int:

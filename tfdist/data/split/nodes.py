@@ -59,6 +59,21 @@ def is_endless(node: Node) -> bool:
     return node.kind == "repeat" and int(node.dataset._count) < 0
 
 
+def is_counted_repeat(node: Node) -> bool:
+    """Returns whether this is a `repeat` with a count above 1."""
+    return node.kind == "repeat" and int(node.dataset._count) > 1
+
+
+def final_repeat(node: Node) -> Node | None:
+    """Returns a pipeline's only `repeat`, if it has a count and may as well come last."""
+    if is_counted_repeat(node):
+        return None if any(other.kind == "repeat" for other in node.inputs[0].walk()) else node
+    keeps_passes = split_of(node) in (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BATCH)
+    if keeps_passes and node.kind not in ("cache", "repeat"):
+        return final_repeat(node.inputs[0])
+    return None
+
+
 def undoes_batch(node: Node) -> bool:
     """Returns whether this is an `unbatch` whose `batch` is left out by `read_chain`."""
     return node.kind == "unbatch" and not node.why_global()

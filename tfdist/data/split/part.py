@@ -14,6 +14,7 @@ from tfdist.data.sharding_plan import BATCHES, Node
 from tfdist.data.split import nodes, safety
 from tfdist.data.split.selection import gather, Selection, take_turns
 from tfdist.data.split.share import CannotSplitError
+from tfdist.data.table import name_of
 from tfdist.plans.samples import own_indices
 
 
@@ -60,8 +61,7 @@ def select(node: Node, selection: Selection) -> Part:
     if any(other.kind == "ignore_errors" for other in upstream):  # it may drop more on one host
         raise CannotSplitError(Unsplit.VARYING_ORDER, "ignore_errors")
     if not is_repeatable(dataset):
-        name = "sample_from_datasets" if node.kind == "directed_interleave" else node.kind
-        raise CannotSplitError(Unsplit.VARYING_ORDER, name)
+        raise CannotSplitError(Unsplit.VARYING_ORDER, name_of(node.kind))
     if selection.stop is not None:
         dataset = dataset.take(selection.stop)
     own = take_turns(dataset.skip(selection.start), selection)

@@ -92,8 +92,11 @@ class _Splitter:
         self._filters_batches = any(node.kind == "filter" for node in self._of_batches)
         self._is_regrouped = self._batching is not None or nodes.makes_buckets(self._batch)
         self._shuffles_samples = self._is_regrouped and nodes.is_shuffled(self._batch.inputs[0])
+        self._repeat = nodes.final_repeat(chain)
         # Otherwise each rank makes whole batches, and `BatchStream` divides them.
         self._makes_shards = self._can_make_shards()
+        if not (self._makes_shards or self._repeat in self._of_batches):
+            self._repeat = None  # a whole batch may span two passes
 
     def share(self) -> Share:
         chain = self._of_batches[0]
@@ -113,6 +116,8 @@ class _Splitter:
 
         layout = InputLayout(
             repeats=part.repeats,
+            num_passes=-1 if self._repeat is None else int(self._repeat.dataset._count),
+            mixes_passes=any(map(self._repeats_alone, chain.walk())),
             keeps_length=self._makes_shards or part.is_exact or not self._is_regrouped,
             keeps_order=not part.is_reordered,
             is_shuffled=self._shuffles_samples and part.is_reordered,
@@ -126,6 +131,13 @@ class _Splitter:
                 )
         return Share(part.dataset, layout, part.readers_per_file)
 
+    def _repeats_together(self, node: Node) -> bool:
+        """Returns whether this is a `repeat` whose passes all ranks begin at the same step."""
+        return nodes.is_endless(node) or node is self._repeat
+
+    def _repeats_alone(self, node: Node) -> bool:
+        return nodes.is_counted_repeat(node) and node is not self._repeat
+
     def _batch_size(self) -> int:
         if self._batch.kind == "rampable":
             return int(DatasetInfo(self._batch.dataset).ramp.size.numpy())
@@ -138,7 +150,7 @@ class _Splitter:
         is_sliced = False
         for node in self._of_batches:
             is_sliced = is_sliced or nodes.split_of(node) is Split.BY_POSITION
-            if node.kind == "filter" or (node.kind == "repeat" and int(node.dataset._count) > 1):
+            if node.kind == "filter" or self._repeats_alone(node):
                 return False
             if nodes.split_of(node) is Split.ANY_SHARE:
                 # Ranks would reorder or drop different shards, and so join parts of two batches.
@@ -154,7 +166,8 @@ class _Splitter:
         """Builds a share once, so that the next `fit` continues its caches and shuffles."""
         parts = DatasetInfo(node.dataset).shares
         # What one rank has built alone must not spare it a collective.
-        key = self._key(node, selection), self._gather is None
+        has_repeat = any(one is self._repeat for one in node.walk())
+        key = self._key(node, selection), self._gather is None, has_repeat
         if key not in parts:
             parts[key] = self._build(node, selection)
         return parts[key]
@@ -187,7 +200,7 @@ class _Splitter:
         # The others move or drop elements, so a later `take` or `skip` stops the selection here.
         if selection.is_positional:
             return select(node, selection)
-        if nodes.is_endless(node) and node in self._of_batches:
+        if self._repeats_together(node) and node in self._of_batches:
             # Each pass begins with a whole batch.
             return self._reapply(node, selection)
         if node is self._batch and nodes.makes_buckets(node):
@@ -224,7 +237,7 @@ class _Splitter:
             of_input = dataclasses.replace(selection, may_fail=True)
         upstream = self._split(node.inputs[0], of_input)
         is_batched = node in self._of_batches
-        if nodes.is_endless(node):
+        if self._repeats_together(node):
             # Ranks begin each pass together, or those with less data would repeat it more often.
             repeats = upstream.repeats or ("batches" if is_batched else "samples")
             return upstream._replace(repeats=repeats)

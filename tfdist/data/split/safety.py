@@ -15,7 +15,7 @@ from tfdist.data.analysis.map_analysis import Effect, impurities
 from tfdist.data.causes import Unsplit
 from tfdist.data.sharding_plan import Node
 from tfdist.data.split.share import CannotSplitError
-from tfdist.data.table import TRANSFORMATIONS
+from tfdist.data.table import name_of, TRANSFORMATIONS
 
 # TensorFlow marks these as stateful, but each call creates its own.
 _OWN_STATE = ("CSVDataset", "CSVDatasetV2", "DummyMemoryCache")
@@ -25,7 +25,7 @@ def check_known(chain: Node) -> None:
     """Refuses a transformation that the table lacks."""
     for node in chain.walk():
         if node.kind not in TRANSFORMATIONS:
-            raise CannotSplitError(Unsplit.UNKNOWN, node.kind)
+            raise CannotSplitError(Unsplit.UNKNOWN, name_of(node.kind))
 
 
 def check_functions(node: Node, *, is_batched: bool) -> None:
@@ -36,7 +36,7 @@ def check_functions(node: Node, *, is_batched: bool) -> None:
                 _check_python(node, is_batched=is_batched)
             elif impurity.effect is not Effect.DRAWS and impurity.operation not in _OWN_STATE:
                 if not reads_generator(node):  # which has Python's effects only
-                    raise CannotSplitError(Unsplit.STATE, f"`{node.kind}` {impurity}")
+                    raise CannotSplitError(Unsplit.STATE, f"`{name_of(node.kind)}` {impurity}")
 
 
 def check_filter(node: Node) -> None:

@@ -31,7 +31,10 @@ class InputLayout:
             None if they are whole batches.
         drops_remainder: Whether the short batch at the end of a pass is left out.
         padding: How shards are padded to one length.
-        repeats: What an endless pipeline repeats. With "samples", a batch may span two passes.
+        repeats: What the pipeline repeats, in passes that all ranks begin together. With "samples",
+            a batch may span two passes.
+        num_passes: How often it repeats; -1 for ever.
+        mixes_passes: Whether it has another `repeat`, whose passes each rank begins by itself.
         keeps_length: Whether there are as many batches as in one process.
         keeps_order: Whether they are one process's batches, in its order.
         is_shuffled: Whether samples are shuffled before they are batched, so that it cannot
@@ -44,6 +47,8 @@ class InputLayout:
     drops_remainder: bool = False
     padding: Padding = ()
     repeats: Literal["", "samples", "batches"] = ""
+    num_passes: int = -1
+    mixes_passes: bool = False
     keeps_length: bool = True
     keeps_order: bool = True
     is_shuffled: bool = False

@@ -170,7 +170,8 @@ class SampleStream(Stream):
         while True:
             available = self._collect(queue, size)
             total = min(sum(available), size)
-            is_kept = not layout.drops_remainder and layout.repeats != "samples"
+            is_last = layout.repeats != "samples" or total == total_before
+            is_kept = is_last and not layout.drops_remainder
             if total == size or (total and is_kept):
                 return self._split_locally(self._redistribute(queue, available, total), total)
 

@@ -15,7 +15,8 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.python.torch_loaders import TorchInput
-from tfdist.integration.fit.inputs import ComparedPyDataset, with_local_shards
+from tfdist.data.route import Route
+from tfdist.integration.fit.inputs import prepare_input
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.step_hooks import StepHooks
@@ -59,14 +60,15 @@ class Epochs(StepHooks, data_adapter.DataHandler):
     def __init__(self, *args: object, **kwargs: object) -> None:
         kwargs = with_rampable_input(kwargs)
         self.input = kwargs.get("x")
-        arguments = with_local_shards(kwargs, tf.distribute.get_strategy())
-        is_whole = arguments is kwargs or isinstance(arguments["x"], ComparedPyDataset)
-        if not is_whole and not arguments["model"].built:
+        prepared = prepare_input(kwargs, tf.distribute.get_strategy())
+        arguments = prepared.arguments
+        if arguments is not kwargs and not arguments["model"].built:
             # Builds the model from one of the user's batches.
             data_adapter.KerasSequenceAdapter(**kwargs)
-        super().__init__(
-            *args, **_without_generator_workers(arguments, tf.distribute.get_strategy())
-        )
+        if prepared.route is not Route.READ_ONCE:
+            arguments = _without_generator_workers(arguments, tf.distribute.get_strategy())
+        with prepared.distributing:
+            super().__init__(*args, **arguments)
         self.iterator: object = None  # of the dataset, from the first epoch on
         if getattr(self._dataset, "has_own_length", False) and not self._steps_per_epoch:
             # Keras has counted the steps of the user's dataset, which differ by rank.
@@ -96,6 +98,9 @@ class Epochs(StepHooks, data_adapter.DataHandler):
         if not steps:
             return last - first + 1, None
         return min(last + 1, steps) - first, last + 1 >= steps
+
+    def steps_left(self) -> int | None:
+        return self.inferred_steps - self._current_step if self.inferred_steps else None
 
     def set_steps(self, steps: int | None) -> None:
         self._inferred_steps = steps

@@ -22,7 +22,9 @@ from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.elastic.elastic_input import for_elastic_steps
 from tfdist.data.python.batch_order import BatchOrder
 from tfdist.data.python.torch_loaders import TorchInput
-from tfdist.integration.fit.inputs import split_loader, SplitPyDataset, with_local_shards
+from tfdist.data.read_once.source import ReadOnceDataset
+from tfdist.data.route import Route
+from tfdist.integration.fit.inputs import prepare_input, SplitPyDataset
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import with_rampable_input
 from tfdist.integration.fit.start_progress import start_phase
@@ -49,19 +51,24 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     ) -> None:
         kwargs = with_rampable_input(kwargs)
         self.input = kwargs.get("x")
-        arguments = with_local_shards(kwargs, distribute_strategy)
+        prepared = prepare_input(kwargs, distribute_strategy)
+        arguments = prepared.arguments
         call = current_call()
         has_clients = False
         if call is not None:
             has_clients = runner_of(call.model.distribute_strategy).sync.has_client_data
         self.torch_input = TorchInput(
-            arguments.get("x"), call, group_of(distribute_strategy), has_clients=has_clients
+            arguments.get("x"),
+            call,
+            group_of(distribute_strategy),
+            has_clients=has_clients,
+            is_read_once=prepared.route is Route.READ_ONCE,
         )
-        split_loader(self.torch_input, arguments.get("x"), distribute_strategy)
+        self.torch_input.own_batches = prepared.own_batches
         training_input = None
         if call is not None and isinstance(call.epochs, Epochs):  # this is the validation data
             training_input = call.epochs.torch_input
-        with self.torch_input.inspecting(training_input):
+        with self.torch_input.inspecting(training_input), prepared.distributing:
             super().__init__(distribute_strategy, **arguments)
         self.torch_input.attach(self.data_adapter)
 
@@ -75,6 +82,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self._start: TrainingPosition | None = None
         self._order = BatchOrder(is_split=isinstance(arguments.get("x"), SplitPyDataset))
         self._is_reading = False
+        self._enqueuer = getattr(self.data_adapter, "enqueuer", None)
         if getattr(self._distributed_dataset, "has_own_length", False):
             # Keras has counted the steps of the user's dataset, which differ by rank.
             self.data_adapter._dataset = self._distributed_dataset
@@ -91,6 +99,10 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         if not steps:
             return self._last - self._first + 1, None
         return min(self._last + 1, steps) - self._first, self._last + 1 >= steps
+
+    def steps_left(self) -> int | None:
+        steps = self.steps_per_epoch or self.data_adapter.num_batches
+        return steps - self._first if steps else None
 
     def set_steps(self, steps: int | None) -> None:
         """Sets the number of steps of the epoch that begins; None if unknown."""
@@ -184,6 +196,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()
         self.torch_input.share()
+        self._start_workers_on_reader()
         may_read_ahead = self.steps_per_execution == 1 and not forbids_reading_ahead(call)
         for step in self.with_hooks(self._from_position(super()._enumerate_iterator())):
             if call and wrap_steps:  # a callback may have replaced a step function
@@ -191,6 +204,13 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             if may_read_ahead and hasattr(self.iterator, "read_ahead"):
                 self.iterator.read_ahead()
             yield step
+
+    def _start_workers_on_reader(self) -> None:
+        """Keeps Keras from starting a `PyDataset`'s workers on ranks that receive their batches."""
+        dataset = self._distributed_dataset
+        if self._enqueuer is not None and isinstance(dataset, ReadOnceDataset):
+            group = group_of(self._distribute_strategy)
+            self.data_adapter.enqueuer = None if group.global_world.rank else self._enqueuer
 
     def _from_position(self, steps: Iterator[_Execution]) -> Iterator[_Execution]:
         """Skips the steps before the position to resume at."""

@@ -74,7 +74,7 @@ def explaining_errors(strategy: tf.distribute.Strategy) -> Iterator[None]:
         # An error of validation passes through `evaluate`, and then through `fit`.
         if _ErrorInfo(error).is_explained or not reads_data(error.message):
             raise
-        message = runner.inputs.explain_failure(error.message, is_split=runner.options.shard_input)
+        message = runner.inputs.explain_failure(error.message)
         explained = type(error)(error.node_def, error.op, message)
         _ErrorInfo(explained).is_explained = True
         raise explained from error

@@ -3,113 +3,105 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import threading
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import tensorflow as tf
 
 from tfdist._compat.behavior import keras_behavior
-from tfdist._compat.calls import current_call, is_trained_on
+from tfdist._compat.calls import Call, current_call, is_trained_on
 from tfdist._compat.inputs import count_batches, py_dataset_class, worker_arguments
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import check_input
 from tfdist.cluster.world import World
-from tfdist.comm.process_group import is_ours, ProcessGroup
+from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.causes import Unsplit
 from tfdist.data.python.grain_batches import GrainBatches, read_grain
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
-from tfdist.data.python.torch_loaders import TorchInput
-from tfdist.data.read_once.first_batch import compare_first_batch
+from tfdist.data.route import choose_route, Kind, Route
+from tfdist.data.routing import facts_of_call, kind_of_input
 from tfdist.data.split.loader import OwnLoader
 from tfdist.data.split.py_dataset import OwnBatches
-from tfdist.data.split.sources import check_order, check_reads_all, splitting_call, splitting_python
-from tfdist.step.runner import runner_of
+from tfdist.data.split.share import CannotSplitError, InputLayout
+from tfdist.data.split.sources import check_order, check_reads_all
+from tfdist.data.tracker import Argument, inputs_of
 
 _NUM_INSPECTED = 2  # batches, as Keras does
 _PyDataset: Any = py_dataset_class()
 
 
-def with_local_shards(
-    arguments: dict[str, Any], strategy: tf.distribute.Strategy
-) -> dict[str, Any]:
-    """Replaces `x` in an epoch iterator's arguments by one that reads only this rank's samples.
+@dataclasses.dataclass
+class PreparedInput:
+    """The arguments of an epoch iterator, with an `x` that reads no more than its route needs.
+
+    Attributes:
+        route: None if the input is distributed already, or the strategy is not ours.
+        own_batches: What replaces a `DataLoader` under `shard_input`.
+    """
+
+    arguments: dict[str, Any]
+    route: Route | None = None
+    own_batches: OwnLoader | None = None
+    distributing: contextlib.AbstractContextManager[None] = dataclasses.field(
+        default_factory=contextlib.nullcontext
+    )
+
+
+def prepare_input(arguments: dict[str, Any], strategy: tf.distribute.Strategy) -> PreparedInput:
+    """Adapts the `x` in an epoch iterator's arguments to its route.
 
     ```
-    PyDataset with `rows` and `num_rows`   a PyDataset with the same workers
-    other PyDataset, with `shard_input`    the same, which reads some of the batches
-    grain.MapDataset, grain.DataLoader     a dataset from a generator, as in Keras
-    anything else                          unchanged: ranks read all samples, and keep their shard
+    by index, a PyDataset        a PyDataset with the same workers, which reads this rank's rows
+    by index, Grain              a dataset from a generator, as in Keras
+    split, a PyDataset           a PyDataset with the same workers, which reads some of the batches
+    anything else                unchanged
     ```
     """
-    if not is_ours(strategy):
-        return arguments
-    runner = runner_of(strategy)
     x = arguments.get("x")
+    if not is_ours(strategy) or isinstance(x, tf.distribute.DistributedDataset):
+        return PreparedInput(arguments)
     check_input(x)
-    runner.inputs.python_layout = None  # Keras may have refused the previous input
-    if runner.inputs.is_undivided(current_call()):
-        return arguments
-    reads_global_batches = runner.group.size == 1 or runner.inputs.reads_global_batches(
-        current_call()
-    )
-    if reads_global_batches and not runner.inputs.shards_may_change:
-        return arguments
-    has_rows = callable(getattr(x, "rows", None)) and callable(getattr(x, "num_rows", None))
-    if isinstance(x, _PyDataset) and (arguments.get("class_weight") or not has_rows):
-        split = _with_own_batches(arguments, strategy)
-        return _with_comparison(arguments, strategy) if split is arguments else split
-    if arguments.get("class_weight"):
-        return arguments
-    if runner.sync.has_client_data and is_trained_on(current_call()):
-        return arguments
-    if isinstance(x, _PyDataset):
-        return arguments | {"x": ShardedPyDataset(x, runner.group.world)}
-    batches = read_grain(x) if keras_behavior().reads_grain else None
-    if batches is None:
-        return arguments
-    return arguments | {"x": _dataset(batches, runner.group.world), "shuffle": False}
+    kind = kind_of_input(x, has_class_weight=bool(arguments.get("class_weight")))
+    facts = dataclasses.replace(facts_of_call(kind, current_call(), strategy), is_argument=True)
+    prepared = PreparedInput(arguments, choose_route(facts).route)
+    world = group_of(strategy).world
+    layout = None
+    if prepared.route is Route.BY_INDEX and isinstance(x, _PyDataset):
+        prepared.arguments = arguments | {"x": ShardedPyDataset(x, world)}
+    elif prepared.route is Route.BY_INDEX:
+        batches = cast(GrainBatches, read_grain(x))
+        prepared.arguments = arguments | {"x": _dataset(batches, world), "shuffle": False}
+    elif prepared.route is Route.SPLIT and kind is not Kind.DATASET:
+        try:
+            layout = _split(prepared, kind, group_of(strategy))
+        except CannotSplitError as error:
+            facts = dataclasses.replace(facts, why_unsplit=error.reason)
+            prepared.route = choose_route(facts).route
+    prepared.distributing = inputs_of(strategy).preparing(Argument(x, facts, layout))
+    return prepared
 
 
-def _with_own_batches(
-    arguments: dict[str, Any], strategy: tf.distribute.Strategy
-) -> dict[str, Any]:
-    call = splitting_call(strategy)
-    if call is None:
-        return arguments
-    runner = runner_of(strategy)
-    dataset = arguments["x"]
-    with splitting_python(strategy):
-        # Ranks would be at different indices when an epoch's hooks reshuffle the samples.
-        if count_batches(dataset) is not None or not is_trained_on(call):
-            check_reads_all(call, count_batches(dataset))
-        is_shuffled = is_trained_on(call) and bool(call.arguments.get("shuffle"))
-        check_order(call, keeps_order=not is_shuffled)
-        batches = OwnBatches(dataset, runner.group)
-        runner.inputs.python_layout = batches.layout
-        return arguments | {"x": SplitPyDataset(dataset, batches, runner.group.size)}
-    return arguments
-
-
-def _with_comparison(arguments: dict[str, Any], strategy: tf.distribute.Strategy) -> dict[str, Any]:
-    runner = runner_of(strategy)
-    # A worker that joins an elastic job prepares its input alone.
-    if not runner.compares_values or runner.inputs.shards_may_change or runner.sync.has_client_data:
-        return arguments
-    return arguments | {"x": ComparedPyDataset(arguments["x"], runner.group)}
-
-
-def split_loader(torch_input: TorchInput, x: object, strategy: tf.distribute.Strategy) -> None:
-    """Makes a `DataLoader` load only this rank's share, under `shard_input`."""
-    call = splitting_call(strategy)
-    if call is None or not torch_input.is_loader:
-        return
-    runner = runner_of(strategy)
-    with splitting_python(strategy):
-        loader = OwnLoader(x, runner.group.world)
-        runner.inputs.python_layout = loader.layout
-        torch_input.own_batches = loader
+def _split(prepared: PreparedInput, kind: Kind, group: ProcessGroup) -> InputLayout:
+    """Makes a Python source read only this rank's share, or raises `CannotSplitError`."""
+    x = prepared.arguments["x"]
+    if kind is Kind.LOADER:
+        prepared.own_batches = OwnLoader(x, group.world)
+        return prepared.own_batches.layout
+    if kind is not Kind.PY_DATASET:
+        raise CannotSplitError(Unsplit.GENERATOR)
+    call = cast(Call, current_call())
+    # Ranks would be at different indices when an epoch's hooks reshuffle the samples.
+    if count_batches(x) is not None or not is_trained_on(call):
+        check_reads_all(call, count_batches(x))
+    is_shuffled = is_trained_on(call) and bool(call.arguments.get("shuffle"))
+    check_order(call, keeps_order=not is_shuffled)
+    batches = OwnBatches(x, group)
+    prepared.arguments = prepared.arguments | {"x": SplitPyDataset(x, batches, group.size)}
+    return batches.layout
 
 
 class _WrappedPyDataset(_PyDataset):
@@ -132,21 +124,6 @@ class _WrappedPyDataset(_PyDataset):
 
     def on_epoch_end(self) -> None:
         self._original.on_epoch_end()
-
-
-class ComparedPyDataset(_WrappedPyDataset):
-    """Has ranks compare the batch that Keras reads first, to infer shapes, before any step."""
-
-    def __init__(self, dataset: keras.utils.PyDataset, group: ProcessGroup) -> None:
-        super().__init__(dataset)
-        self._group: ProcessGroup | None = group
-
-    def __getitem__(self, index: int) -> object:
-        batch = self._original[index]
-        if self._group is not None:
-            group, self._group = self._group, None
-            compare_first_batch(batch, lambda: self._original[index], group)
-        return batch
 
 
 class SplitPyDataset(_WrappedPyDataset):

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call, current_call
 from tfdist._compat.keras_version import keras
+from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.python.grain_batches import read_grain
 from tfdist.errors import UsageError
 from tfdist.integration.fit.ramped_input import array_batch_size
@@ -117,6 +118,9 @@ def rewind(position: tuple[Any, object] | None) -> bool:
 def skip_to(position: TrainingPosition) -> None:
     """Skips the batches read before a position; call it before a resumed `fit` takes a step."""
     iterator = running_fit().epochs.iterator
+    if isinstance(iterator, RankIterator):
+        iterator.skip(position.read)
+        return
     for _ in range(position.read):
         next(iterator)
 

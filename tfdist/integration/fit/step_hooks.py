@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TypeVar
+from typing import cast, TypeVar
 
 from tfdist._compat.calls import Call, current_call
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.python.torch_loaders import TorchInput
+from tfdist.data.read_once.source import ReadOnceDataset
 from tfdist.data.split.sources import input_seeds
 from tfdist.integration.fit.lifecycle import Fit
 from tfdist.integration.optimizers.scaled_rate import release_rate
@@ -35,7 +37,16 @@ class StepHooks:
     input: object  # what the user has passed, or the rampable dataset of their arrays
     _steps: Iterator[object]
     _is_in_step = False
+    iterator: object
     _has_stepped = False
+    _is_receiving = False
+
+    def steps_left(self) -> int | None:
+        """Returns the steps of the epoch, from the current execution on; None if unknown."""
+        raise NotImplementedError
+
+    def execution(self) -> tuple[int, bool | None]:
+        raise NotImplementedError
 
     @property
     def distributed_dataset(self) -> object:
@@ -44,6 +55,8 @@ class StepHooks:
     def with_hooks(self, steps: Iterator[_Step]) -> Iterator[_Step]:
         """Yields the steps of an epoch, with hooks before the first and around each."""
         call = self._training_call()
+        if isinstance(self.distributed_dataset, ReadOnceDataset):
+            steps = self._receiving(steps)
         if call is None:
             yield from _interruptible(steps)
             return
@@ -67,6 +80,22 @@ class StepHooks:
             runner.batch_norm.judge()  # a first batch that was read within the step's graph
             fit.after_step()
 
+    def _receiving(self, steps: Iterator[_Step]) -> Iterator[_Step]:
+        """Tells input that rank 0 reads where the epoch ends."""
+        for step in steps:
+            self._is_receiving = True
+            cast(RankIterator, self.iterator).expect(self.steps_left())
+            yield step
+            if self.execution()[1]:  # Keras 3 runs the input's `on_epoch_end` next
+                self._end_receiving()
+
+    def _end_receiving(self) -> None:
+        """Waits until the input is idle. This is a collective: every rank must call it."""
+        if self._is_receiving:
+            self._is_receiving = False
+            cast(RankIterator, self.iterator).settle()
+            cast(ReadOnceDataset, self.distributed_dataset).share_generators()
+
     @contextlib.contextmanager
     def catch_stop_iteration(self) -> Iterator[None]:
         """Extends Keras's context around all steps of an epoch; metrics are read after it."""
@@ -77,6 +106,7 @@ class StepHooks:
             # time, this is the same on all ranks.
             has_stopped = self._is_in_step
         self._is_in_step = False
+        self._end_receiving()
         if call := self._training_call():
             Fit.of_call(call).end_steps(has_stopped=has_stopped, end_input=self._end_input)
 

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import itertools
 import json
-import logging
 import os
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist.comm.comparison import GatherTexts, NORM_RANGE, Request
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.analysis.chain import has_random_ops, operations, source_arrays, sources
-from tfdist.data.tracker import InputTracker
+from tfdist.data.analysis.chain import operations, source_arrays, sources
+from tfdist.data.checks.diagnosis import LIKELY_CAUSES
+from tfdist.data.checks.fingerprint import fingerprint_of
 from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import assigned_value, Assignments, handle_id, portable_name
 from tfdist.state.initial_values import variables_and_rate
@@ -30,11 +31,10 @@ from tfdist.step.agreement.constants import (
     MAX_LINES,
     origin_of,
     summarize,
-    summarize_tensor,
+    summarize_in_full,
     Summary,
 )
 
-_log = logging.getLogger(__name__)
 _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
 _INTERVAL_GROWTH = 16
 _ADVICE = (
@@ -46,11 +46,9 @@ _UNEQUAL_SHARDS = (
     "The ranks have unequal shares of this batch: if the value depends on the batch size, compute "
     "it from tf.shape(x)[0]."
 )
-_OTHER_SAMPLES = (
-    "Rank 0 and rank %d have read different values in the same batch. That is "
-    "harmless if your code augments samples at random. Otherwise some samples are skipped and "
-    "others repeated: give every rank all files, sorted, and seed your generators identically on "
-    "all ranks. To split the data yourself, use tfdist.horovod."
+_OTHER_INPUT = (
+    "All ranks must read the same samples in the same order, since each takes its shard of each "
+    f"batch, but {{}}. Most likely {LIKELY_CAUSES}."
 )
 
 
@@ -72,18 +70,15 @@ class _Details(NamedTuple):
 
 
 class AgreementChecker:
-    """The comparison of a strategy's input, and the warnings that it has logged.
+    """Compares the numbers of a strategy's input that the checksum of each batch leaves out."""
 
-    Ranks may augment their input differently, so a difference there is never an error.
-    """
-
-    def __init__(self, group: ProcessGroup, inputs: InputTracker) -> None:
+    def __init__(self, group: ProcessGroup) -> None:
         self._group = group
-        self._inputs = inputs
         self._constants: list[Constant] = []
+        self._arrays: list[tf.Tensor] = []
+        self._checksum = 0
         self._num_batches = 0
         self._next_batch = 1
-        self._reported: set[str] = set()
         self._metric_numbers = itertools.count()
         self._eager_metrics: dict[str, SummedMetrics] = {}
 
@@ -100,9 +95,15 @@ class AgreementChecker:
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
         """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
-        arrays = [array for array in source_arrays(dataset) if array.dtype.is_floating]
-        for number, array in enumerate(arrays, 1):
-            self._constants.append(Constant(summarize_tensor(array), name=f"float array {number}"))
+        arrays = [
+            array
+            for array in source_arrays(dataset)
+            if array.dtype.is_floating or array.dtype.is_integer or array.dtype.is_bool
+        ]
+        self._arrays += arrays
+        with tf.device("CPU:0"):
+            exact = [int(fingerprint_of(array, "all")) for array in arrays]
+        self._checksum = zlib.crc32(repr(exact).encode(), self._checksum)
         for source in sources(dataset):
             for constant in constants_of(operations(source), with_integers=False):
                 # An unread stack would keep the dataset's functions alive, with their captures.
@@ -117,48 +118,39 @@ class AgreementChecker:
         if self._num_batches == self._next_batch:
             self._next_batch *= _INTERVAL_GROWTH
             return True
-        return bool(self._constants)
+        return bool(self._constants or self._arrays)
 
     def checksum(self) -> int:
-        return _checksum(self._constants)
+        return _checksum(self._constants) ^ self._checksum
 
     def compare(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
-        """Warns if the input differs. This is a collective: every rank must call it."""
-        constants = self._constants
-        self._constants = []
+        """Raises if the input differs. This is a collective: every rank must call it."""
         checksums = [status.input_checksum for status in statuses]
-        if len(set(checksums)) > 1:
+        is_first = self.checksum() not in checksums[: self.rank]
+        constants, arrays = self._constants, self._arrays
+        self._constants, self._arrays, self._checksum = [], [], 0
+        if len(set(checksums)) > 1:  # perhaps only by rounding
+            for number, array in enumerate(arrays if is_first else (), 1):
+                summary = summarize_in_full(np.asarray(array._numpy()))
+                constants.append(Constant(summary, name=f"array {number}"))
             located = _locate(constants, with_layers=True)
-            is_first = _checksum(constants) not in checksums[: self.rank]
             details = _gather_details(_Details(located), gather, is_first=is_first)
-            differing = _differences_from_rank_0(details)
+            differing = _significant(_differences_from_rank_0(details))
             if differing:
-                self._warn(differing)
-                return
-        self._compare_norms([status.norm for status in statuses])
+                raise RankMismatchError(
+                    _OTHER_INPUT.format("the input has values that differ between ranks"),
+                    differences=_describe(differing),
+                )
+        _compare_norms([status.norm for status in statuses])
 
-    def _compare_norms(self, norms: Sequence[int]) -> None:
-        if self.rank != 0 or _OTHER_SAMPLES in self._reported or not norms[0]:
-            return
-        for rank, norm in enumerate(norms):
-            # Only the low bits of the exponent are sent, so norms wrap around.
-            distance = (norm - norms[0]) % NORM_RANGE
-            if not norm or min(distance, NORM_RANGE - distance) <= _NORM_TOLERANCE:
-                continue
-            dataset = self._inputs.dataset
-            # A generator's samples may be split by rank, whatever augments them afterwards.
-            if dataset is None or _has_generator(dataset) or not has_random_ops(dataset):
-                self._reported.add(_OTHER_SAMPLES)
-                _log.warning(_OTHER_SAMPLES, rank)
-            return
 
-    def _warn(self, differing: Sequence[tuple[int, Difference]]) -> None:
-        """Logs differences on rank 0, once for each location."""
-        locations = {difference.location for _, difference in differing}
-        if self.rank == 0 and not locations <= self._reported:
-            self._reported |= locations
-            lines = "; ".join(_describe(differing))
-            _log.warning("The input has values that differ between ranks: %s. %s", lines, _ADVICE)
+def _compare_norms(norms: Sequence[int]) -> None:
+    for rank, norm in enumerate(norms):
+        # Only the low bits of the exponent are sent, so norms wrap around.
+        distance = (norm - norms[0]) % NORM_RANGE
+        if norm and norms[0] and min(distance, NORM_RANGE - distance) > _NORM_TOLERANCE:
+            message = _OTHER_INPUT.format("they have read different values in the same batch")
+            raise RankMismatchError(message, ranks=[0, rank])
 
 
 class StepComparison:
@@ -250,11 +242,7 @@ class StepComparison:
         located = _locate(self._constants, with_layers=not self._batch_sizes)
         is_first = self._checksum not in checksums[: self._checker.rank]
         details = _gather_details(_Details(located, self._batch_sizes), gather, is_first=is_first)
-        differing = [
-            (rank, difference)
-            for rank, difference in _differences_from_rank_0(details)
-            if difference.is_significant
-        ]
+        differing = _significant(_differences_from_rank_0(details))
         if differing:
             sizes = {tuple(details[rank].batch_sizes) for rank in (0, *dict(differing))}
             advice = _ADVICE if len(sizes) == 1 else f"{_ADVICE} {_UNEQUAL_SHARDS}"
@@ -264,9 +252,8 @@ class StepComparison:
             )
 
 
-def _has_generator(dataset: tf.data.Dataset) -> bool:
-    ops = (op for source in sources(dataset) for op in operations(source))
-    return any(op.type == "GeneratorDataset" for op in ops)
+def _significant(differing: Sequence[tuple[int, Difference]]) -> list[tuple[int, Difference]]:
+    return [(rank, difference) for rank, difference in differing if difference.is_significant]
 
 
 def _checksum(constants: Sequence[Constant]) -> int:

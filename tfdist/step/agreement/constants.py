@@ -21,6 +21,7 @@ from tfdist.graph.user_code import Owner, owner_of_file
 MAX_LINES = 5
 """How many differences a message lists."""
 _MAX_ELEMENTS = 2**14
+_PART_ELEMENTS = 2**22
 _NUM_PROJECTIONS = 3
 # The relative differences that rounding explains. Of integers, only the projections are rounded.
 _ROUNDING = 1e-4
@@ -84,6 +85,20 @@ def summarize(array: np.ndarray) -> Summary:
     numbers[~np.isfinite(numbers)] = 0
     if numbers.size > _NUM_PROJECTIONS:
         numbers = (weights[:, : numbers.size] * numbers).sum(axis=1)
+    return Summary(array.dtype.name, list(array.shape), numbers.tolist())
+
+
+def summarize_in_full(array: np.ndarray) -> Summary:
+    """Summarizes an array from all of its elements, a part at a time."""
+    flat = array.reshape(-1)
+    _, weights = _sampling()
+    generator = np.random.RandomState(1)
+    numbers = np.zeros(_NUM_PROJECTIONS)
+    for start in range(0, flat.size, _PART_ELEMENTS):
+        part = flat[start : start + _PART_ELEMENTS].astype(np.float64)
+        part = np.pad(np.nan_to_num(part, posinf=0, neginf=0), (0, -part.size % _MAX_ELEMENTS))
+        projections = part.reshape(-1, _MAX_ELEMENTS) @ weights.T
+        numbers += generator.standard_normal(len(projections)) @ projections
     return Summary(array.dtype.name, list(array.shape), numbers.tolist())
 
 

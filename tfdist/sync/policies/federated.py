@@ -16,7 +16,7 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature
-from tfdist.data.datasets.per_rank import check_per_rank_data
+from tfdist.data.datasets.per_rank import check_own_data
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
@@ -84,7 +84,8 @@ class FederatedRounds(WeightAveraging):
 
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
-            check_per_rank_data(dataset, self._group, reason="FederatedAveraging")
+            if self._runner.options.checks_input and not self._group.is_joining:
+                check_own_data(dataset, self._group, "FederatedAveraging")
             if self._group.is_joining:
                 _log.warning(
                     "This worker joins as a new client. It has no rank yet: do not choose its "

@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Callable
 from types import ModuleType
+from typing import cast
 
 import numpy as np
 import psutil
@@ -90,6 +91,13 @@ class HorovodControlPlane(ControlPlane):
 
     def open_mailbox(self) -> Mailbox | None:
         return self._tcp.open_mailbox() if self._tcp is not None else None
+
+    @property
+    def has_transport(self) -> bool:
+        return self._tcp is not None
+
+    def open_transport(self, interrupt: Interrupt) -> TcpTransport:
+        return cast(TcpControlPlane, self._tcp).open_transport(interrupt)
 
     def late_ranks(self) -> list[int]:
         return self._tcp.late_ranks() if self._tcp is not None else []

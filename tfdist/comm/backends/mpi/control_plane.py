@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,7 +11,7 @@ from tfdist.comm.backends import limits
 from tfdist.comm.backends.control_plane import AWAKE_S, Buffers, ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.mpi.mailbox import MpiMailbox
-from tfdist.comm.backends.mpi.transport import wait_until
+from tfdist.comm.backends.mpi.transport import MpiTransport, wait_until
 from tfdist.comm.backends.p2p.transport import as_bytes
 
 if TYPE_CHECKING:
@@ -82,6 +83,13 @@ class MpiControlPlane(ControlPlane):
 
     def open_mailbox(self) -> MpiMailbox:
         return MpiMailbox(self._comm)
+
+    @property
+    def has_transport(self) -> bool:
+        return True
+
+    def open_transport(self, interrupt: Interrupt) -> MpiTransport:
+        return MpiTransport(importlib.import_module("mpi4py.MPI"), self._comm.Dup(), interrupt)
 
     def abort(self) -> None:
         self._comm.Abort(1)

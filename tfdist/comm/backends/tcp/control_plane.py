@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist.comm.backends.control_plane import AWAKE_S, Buffers, ControlPlane
+from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.p2p.transport import as_bytes, DEFAULT_CHUNK_BYTES
 from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 from tfdist.comm.backends.tcp.transport import Request, TcpTransport
@@ -123,6 +124,13 @@ class TcpControlPlane(ControlPlane):
 
     def open_mailbox(self) -> TcpMailbox:
         return TcpMailbox(self._transport._mesh)
+
+    @property
+    def has_transport(self) -> bool:
+        return True
+
+    def open_transport(self, interrupt: Interrupt) -> TcpTransport:
+        return TcpTransport(self._transport._mesh, interrupt=interrupt)
 
     def late_ranks(self) -> list[int]:
         return [rank for rank, request in self._awaited.items() if request.left]
