@@ -1,4 +1,4 @@
-"""`make soak KIND=input`: 5,000 steps on sorted and unequal files leak nothing, in both modes.
+"""`make soak KIND=input`: 5,000 steps on files and on Python input leak nothing.
 
 The file's name keeps it out of the other test runs.
 """
@@ -7,12 +7,16 @@ import os
 import tempfile
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 import tfdist
 from tests.data.shards import tiny_model, with_targets
-from tests.support.data.counting import parse, text_files
+from tests.support.data import python_inputs
+from tests.support.data.counting import counting_model, IDS, parse, text_files
+from tests.support.elastic.fit import Death
 from tests.support.harness import Layout, on_ranks
+from tests.support.rank import this_rank
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting
 
@@ -55,3 +59,49 @@ def test_by_default():
 @on_two
 def test_with_shard_input():
     check_level(shard_input=True)
+
+
+def check_python_input(data, *callbacks):
+    """Rank 0 alone draws after each epoch, as for a preview."""
+    strategy = tfdist.distribute()
+    model = counting_model()
+    may_draw = not callbacks  # a new rank 0 could not repeat such draws
+    epochs = EPOCHS * STEPS // python_inputs.STEPS
+    samples = []
+
+    def check(epoch, logs):
+        np.testing.assert_array_equal(model.get_weights()[0][:IDS, 0], epoch + 1)
+        if strategy.is_chief and may_draw:
+            np.random.rand(16)
+        if epoch % 5 == 0:
+            samples.append(count_resources([]))
+
+    callbacks = [*callbacks, keras.callbacks.LambdaCallback(on_epoch_end=check)]
+    with counting():
+        model.fit(
+            data,
+            epochs=epochs,
+            steps_per_epoch=python_inputs.STEPS,
+            callbacks=callbacks,
+            shuffle=False,
+            verbose=0,
+        )
+    assert int(model.optimizer.iterations.numpy()) == EPOCHS * STEPS
+    growths = measure_growth(samples, 5 * python_inputs.STEPS)
+    assert [str(growth) for growth in growths if not growth.is_level] == []
+
+
+@on_two
+def test_an_unseeded_generator():
+    check_python_input(python_inputs.shuffled_batches())
+
+
+@on_two
+def test_a_pydataset_with_threads():
+    check_python_input(python_inputs.Shuffled(workers=4))
+
+
+@on_ranks(Layout(3, 1, "tensorflow", lost=(0,)), timeout_s=600)
+def test_an_elastic_job_that_loses_rank_0():
+    death = Death(403, "callback" if this_rank() == 0 else "never")
+    check_python_input(python_inputs.shuffled_batches(np.random), death)

@@ -1,9 +1,7 @@
 """Ranks never write the same cache file, whoever reads the dataset."""
 
-import concurrent.futures
 import glob
 import pathlib
-import types
 
 import keras
 import numpy as np
@@ -14,7 +12,6 @@ import tfdist
 from tests.data.random_chains import identity_model
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
-from tests.support.steps import logged
 from tfdist.data.caches import cache_claims
 
 Dataset = tf.data.Dataset
@@ -30,7 +27,7 @@ def cached(file, values=VALUES):
 def test_ranks_fill_file_caches_at_the_same_time():
     older = cached("older").batch(4)
     list(cached(f"plain{this_rank()}"))
-    list(cached(f"earlier.rank{this_rank()}"))
+    list(cached(f"earlier.rank{this_rank()}of2"))
     strategy = tfdist.distribute()
     rank = strategy.rank
     model = identity_model()
@@ -52,9 +49,9 @@ def test_ranks_fill_file_caches_at_the_same_time():
         strategy.extended.group.barrier(lambda: "complete the files")
 
     for name in ("older", "newer", "named", "adapted"):
-        assert sorted(glob.glob(f"{name}*.index")) == [f"{name}.index", f"{name}.rank1.index"]
+        assert sorted(glob.glob(f"{name}*.index")) == [f"{name}.index", f"{name}.rank1of2.index"]
 
-    # Complete files of a plain run, and of an earlier release's `fit`, are not computed again.
+    # Complete files of a plain run, and of an earlier job of this size, are not computed again.
     for name in (f"plain{rank}", "earlier"):
         dataset = cached(name, -VALUES).batch(4)
         np.testing.assert_array_equal(np.concatenate(list(dataset)), VALUES)
@@ -67,7 +64,7 @@ def test_ranks_fill_file_caches_at_the_same_time():
         strategy.extended.group.barrier(lambda: "take turns")
 
     list(Dataset.range(4).shard(2, rank).cache("part"))
-    assert glob.glob(f"part.rank{rank}.index")
+    assert glob.glob(f"part.rank{rank}of2.index")
     assert not glob.glob("part.index")
 
     # What rank 0 has prepared is not computed again.
@@ -88,69 +85,30 @@ def test_ranks_fill_file_caches_at_the_same_time():
 
 @pytest.mark.slow(except_for=["tensorflow-2x1"])
 @on_ranks(Layout(1, 1, "tensorflow"), Layout(2, 1, "tensorflow"))
-def test_the_cache_of_a_job_of_another_size_is_reported():
+def test_the_caches_of_a_job_of_another_size_are_not_read():
     if this_rank() == 0:
         list(cached("third", VALUES[::3]))
         pathlib.Path("third.writer").write_text("0 3\n")
+        for name in ("third.rank1", "third.rank1of3"):
+            list(cached(name, VALUES[1::3]))
     strategy = tfdist.distribute()
-    with logged() as messages:
-        for name in ("own", "own", "third"):
-            list(cached(name, VALUES[strategy.rank :: strategy.size]))
-
-    warnings = [message for message in messages if "wrong shard" in message]
-    assert len(warnings) == (1 if strategy.rank == 0 else 0)
-    assert all("third was written by rank 0 of 3" in warning for warning in warnings)
+    strategy.barrier()
+    own = VALUES[strategy.rank :: strategy.size]
+    np.testing.assert_array_equal(list(cached("third", own)), own)
+    np.testing.assert_array_equal(list(cached("third", -own)), own)
 
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow"))
-def test_a_file_that_only_one_rank_names_keeps_its_name():
-    cache_claims._WAIT_S = 0.1
-    rank = this_rank()
-    own = VALUES[rank::2]
-    list(cached(f"stored{rank}", own))  # as 1.1.0 wrote it
-    older = cached(f"older{rank}", own).padded_batch(2)
+def test_digits_in_a_path_do_not_decide_who_owns_it():
     strategy = tfdist.distribute()
-
-    def from_function(name, values):
-        def create(context):
-            return cached(f"{name}{rank}", values).batch(2)
-
-        return np.concatenate(list(strategy.distribute_datasets_from_function(create)))
-
-    list(older)
-    list(cached(f"sliced{rank}", own))
-    list(Dataset.from_tensor_slices(VALUES).shard(2, rank).cache(f"sharded{rank}"))
-    from_function("function", own)
-    for name in ("stored", "older", "sliced", "sharded", "function"):
-        np.testing.assert_array_equal(list(cached(f"{name}{rank}", -own)), own)
-        np.testing.assert_array_equal(from_function(name, -own), own)
-        assert glob.glob(f"{name}{rank}*.index") == [f"{name}{rank}.index"]
-
-    # Rank 0 names the file after all, while rank 1 is writing it.
-    for turn in (1, 0):
-        if rank == turn:
-            iterator = iter(cached("v1", own))
-            first = next(iterator)
-        strategy.barrier()
-    np.testing.assert_array_equal([first, *iterator], own)
-    strategy.barrier()
-    np.testing.assert_array_equal(list(cached("v1", -own)), own)
-    assert sorted(glob.glob("v1*.index")) == ["v1.index", "v1.rank0.index"]
-
-    # However far a rank is ahead, its shard does not get a name without its number.
-    for turn in (1, 0):
-        if rank == turn:
-            list(Dataset.range(4).shard(2, rank).cache("v10"))
-        strategy.barrier()
-    assert sorted(glob.glob("v10*.index")) == ["v10.rank0.index", "v10.rank1.index"]
-
-    # Nor does it get a name with its number, if the other rank arrives in time.
-    cache_claims._WAIT_S = 60
-    cache_claims._unshared_files.clear()
-    for name in ("fold0", "fold1"):
-        list(Dataset.range(4).shard(2, rank).cache(name))
-        assert glob.glob(f"{name}.rank{rank}.index")
+    own = VALUES[strategy.rank :: 2]
+    for name in ("fold0", "v1", f"own{strategy.rank}"):
+        for turn in (1, 0):
+            if strategy.rank == turn:
+                np.testing.assert_array_equal(list(cached(name, own)), own)
+            strategy.barrier()
+        np.testing.assert_array_equal(list(cached(name, -own)), own)
 
 
 @pytest.mark.slow
@@ -164,32 +122,13 @@ def test_an_earlier_claim_does_not_give_a_shard_the_common_name():
             strategy.barrier()
         list(Dataset.range(4).shard(2, strategy.rank).cache(name))
         strategy.barrier()
-        assert sorted(glob.glob(f"{name}*.index")) == [f"{name}.rank0.index", f"{name}.rank1.index"]
-
-
-def test_a_rank_does_not_wait_for_each_of_many_files(tmp_path, monkeypatch):
-    sleeps_s = []
-    clock = types.SimpleNamespace(sleep=sleeps_s.append, monotonic=lambda: sum(sleeps_s))
-    monkeypatch.setattr(cache_claims, "time", clock)
-    monkeypatch.setattr(cache_claims, "_unshared_files", set())
-    for number in range(20):
-        assert cache_claims.is_only_user(str(tmp_path / f"rank1-{number}"), 1)
-    assert sum(sleeps_s) == pytest.approx(8, abs=0.1)
-
-
-def test_a_file_stays_shared_while_another_rank_marks_it_again(tmp_path):
-    file = str(tmp_path / "fold0")
-    cache_claims.mark_as_shared(file)
-    with concurrent.futures.ThreadPoolExecutor(2) as other_ranks:
-        marks = [other_ranks.submit(cache_claims.mark_as_shared, file) for _ in range(1000)]
-        while not marks[-1].done():
-            assert cache_claims.is_shared(file)
-    assert cache_claims.is_shared(file)
-    assert [path.name for path in tmp_path.iterdir()] == ["fold0.wanted"]
+        assert sorted(glob.glob(f"{name}*.index")) == [
+            f"{name}.rank{rank}of2.index" for rank in (0, 1)
+        ]
 
 
 def test_the_first_claim_holds(tmp_path):
     file = str(tmp_path / "cache")
     for rank in (10, 1, 0):
-        cache_claims.claim(file, rank, 16)
-        assert cache_claims.is_claimed_by(file, rank) == (rank == 10)
+        cache_claims.claim(file, cache_claims.Writer(rank, 16))
+        assert cache_claims.writer_of(file) == (10, 16)

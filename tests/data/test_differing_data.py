@@ -19,8 +19,6 @@ from tests.support.rank import this_rank
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist.errors import RankMismatchError
 
-KERAS_3 = not keras.__version__.startswith("2.")
-PyDataset = keras.utils.PyDataset if KERAS_3 else keras.utils.Sequence
 Dataset = tf.data.Dataset
 SAMPLES = 16
 BATCH = 8
@@ -51,24 +49,6 @@ def times_seen(model):
 
 def seeded_by_rank():
     return np.random.default_rng(this_rank()).permutation(SAMPLES)
-
-
-class ShufflesItself(PyDataset):
-    def __len__(self):
-        return 2
-
-    def __getitem__(self, index):
-        order = seeded_by_rank()[BATCH * index : BATCH * (index + 1)]
-        return EYE[order], order[:, None]
-
-
-def generator():
-    while True:
-        order = seeded_by_rank()[:BATCH]
-        yield EYE[order], order[:, None]
-
-
-LIKE_BATCHES = (tf.TensorSpec([None, SAMPLES]), tf.TensorSpec([None, 1], tf.int64))
 
 
 def files():
@@ -124,12 +104,6 @@ WAYS = {
         lambda: tf.data.TFRecordDataset(files()[this_rank() :]).map(decode).batch(BATCH),
         "copied to every host",
     ),
-    "a generator": (
-        lambda: Dataset.from_generator(generator, output_signature=LIKE_BATCHES).take(2),
-        "Python code",
-    ),
-    "a Python generator": (generator, "Python code"),
-    "a PyDataset": (ShufflesItself, "Python code"),
     "classes in another order": (
         lambda: Dataset.from_tensor_slices(classes()).map(of_class).batch(BATCH),
         "Sort the list",
@@ -285,7 +259,7 @@ def check_each_rank_has_its_own_cache_file(strategy, model):
         model.set_weights([ZEROS])
         model.fit(make(str(file)), epochs=2, shuffle=False, verbose=0)
         assert times_seen(model) == [2] * SAMPLES
-        suffix = f".rank{strategy.rank}" if strategy.rank else ""
+        suffix = f".rank{strategy.rank}of2" if strategy.rank else ""
         assert list(file.parent.glob(f"{file.name}{suffix}.index"))
 
 

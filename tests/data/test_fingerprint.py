@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist.data.checks.fingerprint import fingerprint_of, has_labels, numbered
+from tfdist.data.checks.fingerprint import fingerprint_of, numbered
 
 NUMBERS = np.arange(12).reshape(4, 3)
 LONG = np.zeros((2, 3000), "float32")
@@ -102,21 +102,6 @@ def test_labels_alone():
     assert int(fingerprint_of(prices, "labels")) != int(
         fingerprint_of((first[0], prices[1][::-1]), "labels")
     )
-
-
-@pytest.mark.parametrize(
-    ("spec", "has_some"),
-    [
-        ((tf.TensorSpec([None, 3]), tf.TensorSpec([None], tf.int64)), True),
-        ((tf.TensorSpec([None, 3]), tf.TensorSpec([None, 1])), True),
-        ((tf.TensorSpec([None, 3]), tf.TensorSpec([None, 5])), False),
-        ({"x": tf.TensorSpec([None, 3]), "y": tf.TensorSpec([None], tf.string)}, True),
-        (tf.TensorSpec(None, tf.int64), False),  # of a generator that says no shapes
-        ((tf.RaggedTensorSpec([None, None]), tf.TensorSpec([None, 5])), False),
-    ],
-)
-def test_whether_batches_have_labels(spec, has_some):
-    assert has_labels(spec) is has_some
 
 
 def test_empty_batches_and_batch_numbers():

@@ -139,12 +139,8 @@ def test_torch_loaders_that_differ():
         model = build()
     data = Rows(seed=strategy.rank)
     rows = torch.utils.data.TensorDataset(torch.from_numpy(data.x), torch.from_numpy(data.y))
-    fails_on_all_ranks(
-        model,
-        torch.utils.data.DataLoader(rows, batch_size=BATCH),
-        "it comes from Python code",
-        shuffle=False,
-    )
+    with refused(UnsupportedError, ranks=[1]):
+        model.fit(torch.utils.data.DataLoader(rows, batch_size=BATCH), shuffle=False, verbose=0)
 
 
 def pairs(count=ROWS):

@@ -9,14 +9,11 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.shards import tiny_model
-from tests.support.data.counting import logged_lines
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting
-from tfdist.comm.process_group import group_of
-from tfdist.data.read_once.first_batch import compare_first_batch
-from tfdist.errors import ArgumentTypeError, RankMismatchError, UsageError
+from tfdist.errors import ArgumentTypeError, RankMismatchError, UnsupportedError, UsageError
 
 TWO = Layout(2, 1, "tensorflow")
 
@@ -173,33 +170,14 @@ def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augme
     strategy = tfdist.distribute()
     model = tiny_model()
     model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
-    lines = logged_lines()
-    smoothed = Masks(np.arange(8))
-    smoothed.masks += 0.1 * (1 + strategy.rank)
-    model.evaluate(smoothed, verbose=0)
-    assert sum("this PyDataset" in line for line in lines) == strategy.is_chief
     for method in (model.evaluate, model.fit):
-        with refused(RankMismatchError, ranks=[1]):
+        with refused(UnsupportedError, ranks=[1]):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
-
-
-@on_ranks(TWO)
-def test_a_random_array_does_not_hide_one_that_is_split_by_rank():
-    strategy = tfdist.distribute()
-    lines = logged_lines()
-
-    def read():
-        masks = np.eye(8, dtype="uint8")[strategy.rank :: 2]
-        return {"images": np.random.default_rng().random((4, 8)), "masks": masks}
-
-    compare_first_batch(read(), read, group_of(strategy))
-    assert sum("this PyDataset" in line for line in lines) == strategy.is_chief
 
 
 @pytest.mark.slow
 @on_ranks(TWO)
-def test_python_data_that_is_split_by_rank_is_reported():
-    lines = logged_lines()
+def test_python_data_that_is_split_by_rank_is_refused():
     signature = (tf.TensorSpec([None, 1], tf.uint8), tf.TensorSpec([None, 8]))
 
     def generator():
@@ -215,19 +193,16 @@ def test_python_data_that_is_split_by_rank_is_reported():
     def masks():
         return ((x, y.astype("uint8")) for x, y in generator())
 
+    strategy = tfdist.distribute()
+    model = tiny_model()
     cases = [("fit", generator), ("evaluate", from_generator), ("fit", augmented)]
-    counts = []
-    for is_split in (False, True):
-        for method, make in [*cases, ("evaluate", masks)]:
-            strategy = tfdist.HierarchicalStrategy()  # each warns once
-            own = [strategy.rank * is_split, 7]
-            with strategy.scope():
-                model = tiny_model()
-            lines.clear()
-            options = {"steps_per_epoch": 2, "shuffle": False} if method == "fit" else {"steps": 2}
+    for method, make in [*cases, ("evaluate", masks)]:
+        options = {"steps_per_epoch": 2, "shuffle": False} if method == "fit" else {"steps": 2}
+        own = [0, 7]
+        getattr(model, method)(make(), verbose=0, **options)
+        own = [strategy.rank, 7]
+        with refused(UnsupportedError, ranks=[1]):
             getattr(model, method)(make(), verbose=0, **options)
-            counts.append(sum("have read different" in line for line in lines))
-    assert counts == [0] * 4 + [strategy.is_chief] * 4
 
 
 @pytest.mark.slow

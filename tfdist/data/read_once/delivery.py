@@ -50,9 +50,9 @@ def messages_of(read: Callable[[], object], world: World, *, is_whole: bool) -> 
     except UnsupportedError as error:
         header = {"refusal": str(error)}
     except tf.errors.OpError as error:
-        header = {"error": error.message, "code": error.error_code}
+        header = {"error": error.message, "kind": type(error).__name__}
     except Exception as error:  # the other ranks must not wait for ever
-        header = {"error": repr(error), "code": tf.errors.UNKNOWN}
+        header = {"error": repr(error), "kind": "UnknownError"}
     return [Message(header)] * world.size
 
 
@@ -62,7 +62,7 @@ def delivery_of(message: Message, spec: object, num_shards: int) -> Delivery | N
     if "refusal" in header:
         raise UnsupportedError(str(header["refusal"]))
     if "error" in header:
-        kind = tf.errors.exception_type_from_error_code(header["code"])
+        kind = getattr(tf.errors, str(header["kind"]), tf.errors.UnknownError)
         raise kind(None, None, header["error"])
     if "is_even" not in header:
         return None
