@@ -97,6 +97,15 @@ class Batches(keras.utils.PyDataset):
         return np.stack(list(map(open_image, PATHS[chosen]))), LABELS[chosen]
 
 
+def from_generator():
+    batches = Batches()
+    signature = tf.TensorSpec([None, *SHAPE]), tf.TensorSpec([None], tf.int64)
+    data = Dataset.from_generator(
+        lambda: map(batches.__getitem__, range(len(batches))), output_signature=signature
+    )
+    return data.apply(tf.data.experimental.assert_cardinality(len(batches)))
+
+
 class Samples:
     """The same for PyTorch, sample by sample."""
 
@@ -147,6 +156,7 @@ PIPELINES = {
     "numpy_function": lambda: paths().map(load_in_python, AUTOTUNE).batch(BATCH),
     "ignore_errors": lambda: paths().map(load, AUTOTUNE).ignore_errors().batch(BATCH),
     "py_dataset": Batches,
+    "generator": from_generator,
     "text": text,
     "cached_records": cached_records,
     "cached_map": cached_map,

@@ -1,5 +1,8 @@
 """Pipelines whose ranks could drift apart give what they give in one process, or an error."""
 
+import os
+import tempfile
+
 import keras
 import numpy as np
 import pytest
@@ -7,7 +10,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.random_chains import identity_model
-from tests.support.data.counting import counting_model, features, fit, IDS
+from tests.support.data.counting import counting_model, features, fit, IDS, parse
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tfdist.errors import RankMismatchError, UnsupportedError
@@ -71,6 +74,24 @@ def test_a_leftover_sharding_policy_is_refused():
             counting_model().evaluate(dataset, verbose=0)
 
 
+@on_two
+def test_hosts_may_have_their_own_data_under_the_same_path():
+    os.chdir(tempfile.mkdtemp())
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    for sync in (None, tfdist.sync.FederatedAveraging()):
+        with tfdist.HierarchicalStrategy(sync=sync).scope():
+            model = counting_model()
+        data = tf.data.TextLineDataset("ids.txt").map(parse).map(features).batch(4)
+        data = data.apply(tf.data.experimental.assert_cardinality(2)).with_options(options)
+        np.savetxt("ids.txt", range(this_rank(), 16, 2), "%d")
+        model.fit(data, shuffle=False, verbose=0)
+        assert np.flatnonzero(model.get_weights()[0]).tolist() == list(range(16))
+        np.savetxt("ids.txt", range(8), "%d")
+        with pytest.raises(UnsupportedError, match="all ranks have the same"):
+            model.fit(data, shuffle=False, verbose=0)
+
+
 def small_model():
     with tfdist.HierarchicalStrategy().scope():
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
@@ -86,9 +107,10 @@ def test_arrays_are_compared_in_full_and_may_differ_only_by_rounding():
     one_value[41_237, 2] += this_rank()
     for differing in (one_value, np.roll(x, this_rank(), 1)):  # columns in the order of a set
         model = small_model()
+        before = model.get_weights()[0]
         with pytest.raises(RankMismatchError, match="come from a set"):
             model.fit(differing, y, batch_size=10_000, verbose=0)
-        assert int(model.optimizer.iterations.numpy()) == 0
+        np.testing.assert_array_equal(model.get_weights()[0], before)
 
     model = small_model()
     model.fit(np.nextafter(x, 9) if this_rank() else x, y, batch_size=10_000, verbose=0)

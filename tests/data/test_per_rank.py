@@ -2,7 +2,6 @@
 read twice.
 """
 
-import logging
 import os
 import pathlib
 
@@ -125,7 +124,7 @@ def test_wrong_use_of_a_policy_is_reported():
                 shuffle=False,
                 verbose=0,
             )
-    check_the_same_data_on_all_ranks_warns(strategy)
+    check_the_same_data_on_all_ranks_is_refused(strategy)
 
 
 @pytest.mark.essential
@@ -139,15 +138,9 @@ def test_ranks_may_have_more_samples_than_others():
     np.testing.assert_allclose(times_seen(model), 2.0)
 
 
-def check_the_same_data_on_all_ranks_warns(strategy):
-    warnings = []
-    handler = logging.Handler()
-    handler.emit = lambda record: warnings.append(record.getMessage())
-    logging.getLogger("tfdist").addHandler(handler)
-    model = counting_model(strategy)
+def check_the_same_data_on_all_ranks_is_refused(strategy):
+    with pytest.raises(UnsupportedError, match="all ranks have the same"):
+        counting_model(strategy).fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
+    model = counting_model(tfdist.HierarchicalStrategy(check_input="off"))
     model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
-    assert (
-        any("all ranks seem to have the same samples" in warning for warning in warnings)
-        == strategy.is_chief
-    )

@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+import time
 
 import keras
 import numpy as np
@@ -9,7 +10,14 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.support.data.counting import counting_model, fit, IDS, numpy_features
+from tests.support.data.counting import (
+    counting_model,
+    fit,
+    IDS,
+    Interrupt,
+    Interrupted,
+    numpy_features,
+)
 from tests.support.data.python_inputs import (
     ALL_IDS,
     as_dataset,
@@ -129,8 +137,8 @@ def test_other_ranks_do_not_read_and_all_draw_alike_afterwards():
     strategy = tfdist.distribute()
     data = Shuffled()
     counting_model().fit(data, epochs=5, verbose=0)
-    # Keras looks at the first batches on every rank, to learn their shapes.
-    assert data.num_reads >= 5 * STEPS if this_rank() == 0 else data.num_reads <= 4
+    # Every rank reads its first batches, to learn their shapes and to compare them.
+    assert data.num_reads >= 5 * STEPS if this_rank() == 0 else data.num_reads < 3 * STEPS
     assert_equal_on_all_ranks(strategy, [np.random.rand(3).astype("float32")])
 
 
@@ -189,7 +197,7 @@ def test_stopping_within_an_epoch_leaves_no_thread_and_no_stale_batch():
     threads = []
     for _ in range(4):
         fit(model, Shuffled(), [keras.callbacks.LambdaCallback(on_train_batch_end=stop)])
-        assert fit(model, Shuffled()).of_epoch(0) == np.reshape(ALL_IDS, (-1, BATCH)).tolist()
+        assert fit(model, Shuffled()).samples(0) == ALL_IDS
         threads.append(threading.active_count())
     assert threads[-1] <= threads[0]
 
@@ -220,6 +228,63 @@ def test_input_that_the_script_splits_by_rank_is_refused_or_stated():
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
     stated = as_dataset(lambda: batches_of(own)).with_options(options)
     assert fit(model, stated, steps_per_epoch=STEPS // 2).samples(0) == ALL_IDS
+
+
+@on_ranks(TWO)
+def test_a_generator_that_is_split_by_an_environment_variable_is_refused():
+    tfdist.distribute()
+    own = ALL_IDS[this_rank() :: 2]
+    endless = (batch for _ in itertools.count() for batch in batches_of(own))
+    for data, steps in ((endless, STEPS // 2), (as_dataset(lambda: batches_of(own)).repeat(), 4)):
+        with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+            fit(counting_model(), data, epochs=10, steps_per_epoch=steps)
+    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+        counting_model().predict(batches_of(own), verbose=0)
+
+
+@on_ranks(TWO)
+def test_a_generator_may_refill_one_buffer_and_outlive_an_error():
+    tfdist.distribute()
+    model = counting_model()
+    memory = np.empty(4 * BATCH * 2 * IDS + 64, "uint8")
+    aligned = memory[-memory.ctypes.data % 64 :][: memory.size - 64]  # TensorFlow does not copy it
+    buffer = aligned.view("float32").reshape(BATCH, -1)
+
+    def refilled():
+        for ids in itertools.cycle(np.reshape(ALL_IDS, (-1, BATCH))):
+            time.sleep(0.02)
+            buffer[:], y = numpy_features(ids)
+            yield buffer, y
+
+    data = refilled()
+    assert fit(model, data, epochs=2, steps_per_epoch=STEPS).samples(1) == ALL_IDS
+    with pytest.raises(Interrupted):
+        fit(model, data, [Interrupt(2)], steps_per_epoch=STEPS)
+    assert fit(model, data, epochs=2, steps_per_epoch=STEPS).samples(1) == ALL_IDS
+
+
+@on_ranks(TWO)
+def test_unseeded_augmentation_is_not_taken_for_a_split():
+    tfdist.distribute()
+    rng = np.random.default_rng()
+    batches = (
+        numpy_features(ids, rng.integers(2**20, size=BATCH))
+        for ids in itertools.cycle(np.reshape(ALL_IDS, (-1, BATCH)))
+    )
+    seen = fit(counting_model(), batches, epochs=10, steps_per_epoch=STEPS)
+    assert seen.samples(9) == ALL_IDS
+
+
+@on_ranks(TWO)
+def test_a_script_that_knows_its_rank_may_continue_a_seeded_generator():
+    assert tfdist.distribute().rank == this_rank()
+    model = counting_model()
+    rng = np.random.default_rng(0)
+    data = shuffled_batches(rng)
+    validation = {"validation_data": shuffled_batches(rng), "validation_steps": STEPS}
+    for _ in range(2):
+        seen = fit(model, data, epochs=3, steps_per_epoch=STEPS, **validation)
+        assert sum(seen.sizes(2)) == IDS
 
 
 @on_ranks(TWO)

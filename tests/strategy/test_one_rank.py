@@ -171,7 +171,7 @@ def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augme
     model = tiny_model()
     model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
     for method in (model.evaluate, model.fit):
-        with refused(UnsupportedError, ranks=[1]):
+        with refused(UnsupportedError, rank=1):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
 
 
@@ -193,16 +193,20 @@ def test_python_data_that_is_split_by_rank_is_refused():
     def masks():
         return ((x, y.astype("uint8")) for x, y in generator())
 
-    strategy = tfdist.distribute()
-    model = tiny_model()
+    def call(method, make, *, is_split):
+        strategy = tfdist.HierarchicalStrategy()
+        own[0] = strategy.rank * is_split
+        with strategy.scope():
+            model = tiny_model()
+        options = {"steps_per_epoch": 2, "shuffle": False} if method == "fit" else {"steps": 2}
+        getattr(model, method)(make(), verbose=0, **options)
+
+    own = [0, 7]
     cases = [("fit", generator), ("evaluate", from_generator), ("fit", augmented)]
     for method, make in [*cases, ("evaluate", masks)]:
-        options = {"steps_per_epoch": 2, "shuffle": False} if method == "fit" else {"steps": 2}
-        own = [0, 7]
-        getattr(model, method)(make(), verbose=0, **options)
-        own = [strategy.rank, 7]
+        call(method, make, is_split=False)
         with refused(UnsupportedError, ranks=[1]):
-            getattr(model, method)(make(), verbose=0, **options)
+            call(method, make, is_split=True)
 
 
 @pytest.mark.slow

@@ -121,6 +121,8 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strateg
     if facts.why_unsplit:
         _report_fallback(facts.why_unsplit, strategy)
 
+    if facts.needs_global_batches and is_per_rank(dataset) and route is not Route.CLIENTS:
+        check_compatible({Feature.ELASTIC: facts.is_elastic, Feature.PER_RANK_DATA: facts.policy})
     if route is Route.READ_ONCE:
         is_whole = facts.needs_global_batches
         source = ReadOnceInput.of(dataset, argument and argument.x, strategy, is_whole=is_whole)
@@ -136,8 +138,6 @@ def _source_of(
         return cast(Sync, inputs.sync).client_data(dataset)
     if route is Route.BY_INDEX:
         return PreshardedInput(dataset, strategy.check_input)
-    if facts.needs_global_batches and is_per_rank(dataset):
-        check_compatible({Feature.ELASTIC: facts.is_elastic, Feature.PER_RANK_DATA: facts.policy})
     if route is Route.PER_RANK:
         return PerRankInput.by_policy(
             dataset,

@@ -69,6 +69,7 @@ class InputTracker:
         sync: The sync policy; None without one.
         scatter: Sends the shards of input that rank 0 reads; None outside of a strategy.
         knows_rank: Whether the script has asked for its rank, by which it may have split its data.
+        has_read_once: Whether rank 0 has read any input for all.
         argument: The input that a Keras method is preparing.
         dataset: The user's dataset that was iterated last; None if none was.
         is_read_once: Whether rank 0 reads that one for all.
@@ -94,6 +95,7 @@ class InputTracker:
         self.sync: Sync | None = None
         self.scatter: BackgroundScatter | None = None
         self.knows_rank = False
+        self.has_read_once = False
         self.argument: Argument | None = None
         self.dataset: tf.data.Dataset | None = None
         self.is_read_once = False

@@ -29,7 +29,7 @@ def refresh(text: str) -> str:
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
     }
-    single = (gpu_cost.gpu_cost, asynchronous.asynchronous_throughput)
+    single = (gpu_cost.gpu_cost, asynchronous.asynchronous_throughput, input_work.python_input)
     for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, *single):
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):

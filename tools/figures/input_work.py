@@ -1,4 +1,4 @@
-"""The tables of input_work.json and input_accuracy.json."""
+"""The tables of input_work.json, python_input.json and input_accuracy.json."""
 
 from statistics import mean, median, stdev
 from typing import Any
@@ -38,6 +38,18 @@ def _cells(epochs: list[dict[str, float]], plain: list[dict[str, float]]) -> lis
         "" if is_cached else f"{median(ratios('read_bytes')):.2f}",
         f"{median(ratios('peak_bytes')):.2f}",
     ]
+
+
+def python_input(results: dict[str, Any]) -> Rows:
+    yield ["Input", "One host, ms", "Over 1.4.0", "Two hosts, ms", "Over 1.4.0"]
+    layouts = list(results["hosts"].values())
+    for case in layouts[0]["current"][0]:
+        row = [case]
+        for sides in layouts:
+            ours, theirs = ([run[case] for run in sides[side]] for side in ("current", "baseline"))
+            ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
+            row += [f"{median(ours):.1f}", with_range(ratios)]
+        yield row
 
 
 def input_accuracy(results: dict[str, Any]) -> Rows:

@@ -96,7 +96,8 @@ LIKELY_CAUSES = (
     "a split, shuffle or augmentation has no seed, or columns or words come from a set, whose "
     "order differs between processes. Create the strategy before the data, so that all ranks draw "
     "the same random numbers; seed your own generators, as in np.random.default_rng(0); and sort "
-    "sets. Pass all of the data on all ranks, since each takes its own shard. If only the "
+    "sets. A generator that `fit` has read is ahead on rank 0, so create a new one. "
+    "Pass all of the data on all ranks, since each takes its own shard. If only the "
     'augmentation differs, pass check_input="off"'
 )
 _ELSE = f"its source arrays differ, since {LIKELY_CAUSES}"

@@ -91,7 +91,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
     def expect(self, num_batches: int | None) -> None:
         """Says how many batches the epoch will still read, if that is known."""
 
-    def settle(self) -> None:
+    def settle(self, timeout_s: float | None = None) -> None:
         """Waits until no other thread runs the script's input code."""
 
     def skip(self, steps: int) -> None:

@@ -97,8 +97,7 @@ class PerRankInput(BatchSource):
     def check_shards(self, shards: Sequence[object]) -> None:
         if self._may_be_common:
             self._may_be_common = False
-            if _is_common(int(fingerprint_of(shards, "all")), self._group):
-                raise _common_data_error(_OFF)
+            check_own_batch(shards, self._group, _OFF)
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -180,13 +179,26 @@ def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) ->
     This is a collective: every rank must call it.
 
     Returns:
-        Whether only its batches can tell, since it has parts that cannot be inspected.
+        Whether only its batches can tell, since it has parts that cannot be inspected, or may
+        read files of which each host has its own.
     """
     if not _is_common(checksum_of_pipeline(dataset), group):
         return False
-    if calls_stateful_python(dataset) or any(map(holds_datasets, sources(dataset))):
+    if calls_stateful_python(dataset) or any(map(_may_load, sources(dataset))):
         return True
     raise _common_data_error(cause)
+
+
+def check_own_batch(batch: object, group: ProcessGroup, cause: str) -> None:
+    """Refuses a first batch that is the same on all ranks. This is a collective."""
+    if _is_common(int(fingerprint_of(batch, "all")), group):
+        raise _common_data_error(cause)
+
+
+def _may_load(source: tf.data.Dataset) -> bool:
+    outputs = [output for op in operations(source) for output in op.outputs]
+    parts = (*tf.nest.flatten(source.element_spec), *outputs)
+    return holds_datasets(source) or any(getattr(one, "dtype", None) == tf.string for one in parts)
 
 
 def _is_common(checksum: int, group: ProcessGroup) -> bool:

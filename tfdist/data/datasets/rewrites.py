@@ -57,11 +57,11 @@ def rewrite_for_ranks(
     order by timing         read without threads; see `races`
     shuffle().repeat()      new seeds for each pass that ends; see `endless_shuffles`
     zip((views, views))     a copy of each unseeded function for each branch
-    cache("file")           cache("file.rank1"), unless the file is complete
+    cache("file")           cache("file.rank1of4"), unless the file is complete
     ```
 
-    The dataset is returned as it is if it needs no rewrite, or if a later transformation cannot be
-    reapplied; then the comparison of fingerprints shows whether it mattered.
+    If a later transformation cannot be reapplied, the last two are refused. The others are left
+    out, and the comparison of fingerprints shows whether that mattered.
 
     Args:
         dataset: The user's dataset.

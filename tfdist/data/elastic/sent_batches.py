@@ -250,4 +250,5 @@ class _Stream:
 
 
 def _extend(history: list[History], batch: object) -> None:
-    history[0] = history[0].with_batch(batch)
+    if batch is not None:
+        history[0] = history[0].with_batch(batch)

@@ -5,8 +5,10 @@ harmless when rank 0 reads for all. So a difference is judged by what else is kn
 
 ```
 the script knows its rank    refused at once, since it may have split the data
-a PyDataset                  refused after the first pass, unless rank 0 has found in it a sample
-                             of another rank, or that rank's samples change with each read
+any input                    refused once rank 0's first samples have recurred, without any sample
+                             of another rank's first batch
+evaluate and predict         also at the end of the input
+a PyDataset                  also after one pass, unless its samples change with each read
 ```
 """
 
@@ -15,18 +17,23 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.inputs import count_batches, py_dataset_class
 from tfdist.comm.coordinator import Coordinator
+from tfdist.data.read_once.reading import Pass
 from tfdist.errors import UnsupportedError
 
 _PURPOSE = "compare the first batch"
 # A coin that is tossed for a whole batch rarely falls alike this often.
 _NUM_REREADS = 8
-_MAX_VALUES = 4096  # of each sample
+# If all ranks have the same data, a sample that is found is as likely to be another rank's.
+_MIN_RECURRENCES = 20
+_NUM_SAMPLES = 64
+_MAX_VALUES = 1024  # of each sample
 _NUM_PROJECTIONS = 3
 _TOLERANCE = 1e-4  # hosts may round differently
 _REMEDIES = (
@@ -57,65 +64,90 @@ def may_be_split_error(ranks: Sequence[int]) -> UnsupportedError:
 
 
 class Search:
-    """Looks in a pass of rank 0 for any of another rank's samples, and refuses it without one."""
+    """Looks in rank 0's batches for another rank's first samples, and refuses input without any.
 
-    def __init__(self, samples: np.ndarray, rank: int, num_batches: int) -> None:
-        self._samples = samples
+    Args:
+        own: The projections of this rank's first samples.
+        others: Those of rank `rank`.
+        rank: The first rank whose batch differs.
+        num_batches: Within how many batches one must be found; 0 if that is unknown.
+        is_one_pass: Whether one must be found before the input ends, since none can recur.
+    """
+
+    def __init__(
+        self, own: np.ndarray, others: np.ndarray, rank: int, num_batches: int, *, is_one_pass: bool
+    ) -> None:
+        self._is_one_pass = is_one_pass
+        self._own = own
+        self._others = others
         self._rank = rank
-        self._num_left = num_batches
-
-    @classmethod
-    def among_ranks(
-        cls,
-        dataset: keras.utils.PyDataset,
-        num_batches: int,
-        other: int,
-        rank: int,
-        coordinator: Coordinator,
-    ) -> Search | None:
-        """Takes the samples from rank `other`; None if they cannot be recognized.
-
-        This is a collective: every rank must call it.
-        """
-        samples = _fixed_samples(dataset) if rank == other else None
-        text = coordinator.first_text(
-            _PURPOSE, "" if samples is None else json.dumps(samples.tolist())
-        )
-        return cls(np.array(json.loads(text)), other, num_batches) if text else None
+        self._num_batches = num_batches
+        self._num_read = 0
+        self._recurrences = np.full(len(own), -1)  # the first batch is shown too
+        self._is_over = not len(own) or not len(others)
 
     def __call__(self, batch: object) -> None:
-        if not self._num_left:
+        if self._is_over or (batch is None and not self._is_one_pass):
             return
-        self._num_left -= 1
         rows = _project(_first_input(batch))
-        if any(_are_close(rows, sample).any() for sample in self._samples):
-            self._num_left = 0
-        elif not self._num_left:
+        if _are_close(rows, self._others[:, None]).any():
+            self._is_over = True
+            return
+        self._num_read += 1
+        self._recurrences += _are_close(rows, self._own[:, None]).any(axis=1)
+        has_cycled = self._recurrences.min() > 0 and self._recurrences.sum() >= _MIN_RECURRENCES
+        if batch is None or has_cycled or self._num_read == self._num_batches:
+            self._is_over = True
             raise UnsupportedError(
-                "Another rank's PyDataset has samples that rank 0's lacks, so this pass has missed "
-                f"them. {_REMEDIES}",
+                "Another rank's input has samples that rank 0's lacks, so they have been missed. "
+                f"{_REMEDIES}",
                 rank=self._rank,
             )
 
 
-def _fixed_samples(dataset: keras.utils.PyDataset) -> np.ndarray | None:
-    """Projects the samples of the first batch; None if they are augmented at random."""
-    first = _project(_first_input(dataset[0]))
-    for _ in range(_NUM_REREADS):
-        if not np.array_equal(first, _project(_first_input(dataset[0]))):
-            return None
-    return first
+def samples_of(batch: object) -> np.ndarray:
+    """Returns the projections by which the first samples of a batch are recognized."""
+    return _project(_first_input(batch))[:_NUM_SAMPLES]
+
+
+def read_samples(batches: Pass) -> np.ndarray:
+    """Reads enough samples that an unseeded split shares some with that of another rank."""
+    samples = samples_of(None)
+    while (
+        len(samples) < _NUM_SAMPLES
+        and batches.position < _NUM_SAMPLES
+        and batches.peek() is not None
+    ):
+        samples = np.concatenate([samples, samples_of(batches.read())])
+    return samples
+
+
+def length_if_fixed(x: object, spec: object) -> int:
+    """Returns the length of a `PyDataset` whose samples are the same in each read; else 0."""
+    # Padding would change a sample with its batch.
+    first = tf.nest.flatten(spec)[0]
+    has_shape = isinstance(first, tf.TensorSpec) and first.shape[1:].is_fully_defined()
+    if not (has_shape and isinstance(x, py_dataset_class()) and (length := count_batches(x))):
+        return 0
+    dataset = cast(Sequence[object], x)
+    samples = samples_of(dataset[0])
+    rereads = (samples_of(dataset[0]) for _ in range(_NUM_REREADS))
+    return length if all(np.array_equal(samples, again) for again in rereads) else 0
 
 
 def _first_input(batch: object) -> object:
-    return tf.nest.flatten(batch)[0]
+    parts = tf.nest.flatten(batch, expand_composites=True)
+    return next((part for part in parts if _has_values(part)), ())
+
+
+def _has_values(part: object) -> bool:
+    return part is not None and not (isinstance(part, tf.Tensor) and part.dtype == tf.variant)
 
 
 def _summarize(batch: object) -> list[list[float]]:
     """Returns a few numbers for each tensor, which depend on its samples and their order."""
     parts = tf.nest.flatten(batch, expand_composites=True)
-    tensors = [part for part in parts if isinstance(part, tf.Tensor) and part.dtype != tf.variant]
-    projections = map(_project, tensors)
+    projections = map(_project, filter(_has_values, parts))
     return [(np.cos(np.arange(len(rows))) @ rows).tolist() for rows in projections]
 
 

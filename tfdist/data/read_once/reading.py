@@ -12,7 +12,7 @@ class Pass:
 
     Attributes:
         position: The number of batches that `read` has returned.
-        watchers: Are shown each batch that `read` returns, and may refuse it.
+        watchers: Are shown all that `read` returns, and may refuse it.
     """
 
     def __init__(self, iterator: tf.data.Iterator) -> None:
@@ -40,8 +40,8 @@ class Pass:
             raise batch
         if batch is not None:
             self.position += 1
-            for watch in self.watchers:
-                watch(batch)
+        for watch in self.watchers:
+            watch(batch)
         return batch
 
     def skip_to(self, position: int) -> None:

@@ -175,6 +175,9 @@ class ReadOnceDataset(RankDataset):
         self._checks = strategy.check_input != "off"
         self.checksum = zlib.crc32(json.dumps(source.facts).encode()) if self._checks else 0
         self._has_compared = False
+        call = current_call()
+        self._is_one_pass = call is not None and call.method != "fit"
+        self._search: first_batch.Search | None = None
         self._follows_rank_0 = self._group.run_setup(self._connect, default=True)
 
     def _connect(self) -> bool:
@@ -206,28 +209,33 @@ class ReadOnceDataset(RankDataset):
         coordinator = self._strategy._coordinator
         is_first = is_at_start and self._checks and not self._has_compared
         self._has_compared = True
+        inputs = inputs_of(self._strategy)
+        # Once rank 0 has read more than the others, even a seeded generator is ahead of theirs.
+        suspects_split = inputs.knows_rank and not inputs.has_read_once
         # A worker that has joined may be the only one that has not compared yet.
-        states = coordinator.gather(
-            "read input", is_first and 1 + inputs_of(self._strategy).knows_rank
+        states = coordinator.gather("read input", is_first and 1 + suspects_split)
+        if all(states) and (ranks := first_batch.differing_ranks(batches.peek(), coordinator)):
+            if max(states) == 2:
+                raise first_batch.may_be_split_error(ranks)
+            self._search = self._begin_search(batches, ranks[0])
+        inputs.has_read_once = True
+        if self._search is not None and self._search not in batches.watchers:
+            batches.watchers.append(self._search)
+
+    def _begin_search(self, batches: Pass, other: int) -> first_batch.Search:
+        """Takes samples from rank `other`. This is a collective: every rank must call it."""
+        own = first_batch.samples_of(batches.peek())
+        text = ""
+        if self._source.world.rank == other:
+            samples, num_batches = own, 0
+            if not self._source.world.is_elastic:  # whose ranks may take over with their copy
+                samples = first_batch.read_samples(batches)
+                num_batches = first_batch.length_if_fixed(self._source.x, self._source.spec)
+            text = json.dumps([samples.tolist(), num_batches])
+        others, num_batches = json.loads(self._strategy._coordinator.first_text("read input", text))
+        return first_batch.Search(
+            own, np.array(others), other, num_batches, is_one_pass=self._is_one_pass
         )
-        x = self._source.x
-        # The search would read the copy with which an elastic rank may have to take over.
-        can_search = isinstance(x, py_dataset_class()) and not self._source.world.is_elastic
-        length = count_batches(x) if can_search else None
-        knows_rank = max(states) == 2
-        if not all(states) or not (knows_rank or length):
-            return
-        ranks = first_batch.differing_ranks(batches.peek(), coordinator)
-        if ranks and knows_rank:
-            raise first_batch.may_be_split_error(ranks)
-        # Padding would change a sample with its batch.
-        inputs = tf.nest.flatten(self._source.spec)[0]
-        is_fixed = isinstance(inputs, tf.TensorSpec) and inputs.shape[1:].is_fully_defined()
-        if ranks and length and is_fixed:
-            rank = self._source.world.rank
-            search = first_batch.Search.among_ranks(x, length, ranks[0], rank, coordinator)
-            if search is not None:
-                batches.watchers.append(search)
 
     def share_generators(self) -> None:
         """Brings the random generators that were in step to where the input has left rank 0's.
@@ -297,9 +305,9 @@ class _Stream:
         if self._source.world.rank == 0:
             self._batches.skip_to(self._position)
 
-    def settle(self) -> None:
+    def settle(self, timeout_s: float | None = None) -> None:
         """Waits until the thread has stopped reading."""
-        concurrent.futures.wait(self._pending)
+        concurrent.futures.wait(self._pending, timeout_s)
 
     def _meet(self) -> None:
         """Makes sure that all ranks queue the next transfer, which would otherwise never end."""
@@ -343,5 +351,5 @@ class _StreamIterator(EagerIterator):
     def expect(self, num_batches: int | None) -> None:
         self._source.num_left = math.inf if num_batches is None else num_batches
 
-    def settle(self) -> None:
-        self._source.settle()
+    def settle(self, timeout_s: float | None = None) -> None:
+        self._source.settle(timeout_s)

@@ -17,6 +17,8 @@ from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.preemption.stopping import stopper_of
 from tfdist.step.runner import runner_of
 
+# After an error, another rank may never take its shard.
+_SETTLE_TIMEOUT_S = 5.0
 _Step = TypeVar("_Step")
 
 
@@ -120,6 +122,8 @@ class StepHooks:
             with input_seeds(self.distributed_dataset, current_call()):
                 yield
         except BaseException:
+            if self._is_receiving:  # the script may go on to use its generator
+                cast(RankIterator, self.iterator).settle(_SETTLE_TIMEOUT_S)
             if call := self._training_call():
                 release_rate(call.model)
             if self.torch_input.own_batches is not None:

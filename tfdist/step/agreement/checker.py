@@ -39,7 +39,8 @@ _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
 _INTERVAL_GROWTH = 16
 _ADVICE = (
     "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
-    "np.random.default_rng(0), or broadcast those of rank 0. If they differ on purpose, pass "
+    "np.random.default_rng(0), or broadcast those of rank 0. Do not draw them from a generator "
+    "that Python input also uses, since only rank 0 reads that. If they differ on purpose, pass "
     'check_input="off".'
 )
 _UNEQUAL_SHARDS = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -16,7 +17,9 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature
-from tfdist.data.datasets.per_rank import check_own_data
+from tfdist.data.analysis.chain import without_read_ahead
+from tfdist.data.datasets.per_rank import check_own_batch, check_own_data
+from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UnsupportedStepError
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
@@ -85,7 +88,7 @@ class FederatedRounds(WeightAveraging):
     def client_data(self, dataset: tf.data.Dataset) -> ClientInput:
         if self._has_own_data:
             if self._runner.options.checks_input and not self._group.is_joining:
-                check_own_data(dataset, self._group, "FederatedAveraging")
+                self._check_own_data(dataset)
             if self._group.is_joining:
                 _log.warning(
                     "This worker joins as a new client. It has no rank yet: do not choose its "
@@ -96,6 +99,13 @@ class FederatedRounds(WeightAveraging):
             self._input = ClientInput(self._sync, dataset, lambda: self._round)
         self._share_clients()
         return self._input
+
+    def _check_own_data(self, dataset: tf.data.Dataset) -> None:
+        if check_own_data(dataset, self._group, "FederatedAveraging"):
+            first = None
+            with contextlib.suppress(StopIteration):  # a client may have no data
+                first = first_unshuffled(without_read_ahead(dataset))
+            check_own_batch(first, self._group, "FederatedAveraging")
 
     def _share_clients(self) -> None:
         """Notes the ranks of the next round while all agree on them.
