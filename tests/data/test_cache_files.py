@@ -68,7 +68,7 @@ def test_ranks_fill_file_caches_at_the_same_time():
     assert not glob.glob("part.index")
 
     # What rank 0 has prepared is not computed again.
-    prepared = cached("prepared", VALUES + 100 * rank).batch(4)
+    prepared = cached("prepared").batch(4)
     if rank == 0:
         list(prepared)
     np.testing.assert_array_equal(model.predict(prepared, verbose=0), VALUES)

@@ -30,7 +30,7 @@ FACTS = {
         ({"Python": True}, "Python code"),
         ({"reread": True}, "anew for each `fit`"),
         ({"reread": True, "first rows": 1}, "source arrays differ"),
-        ({}, "Create the strategy before them"),
+        ({}, "Create the strategy before the data"),
     ],
 )
 def test_the_likely_cause(on_rank_1, pattern):

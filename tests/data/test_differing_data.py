@@ -94,7 +94,7 @@ WAYS = {
     ),
     "arrays shuffled by each rank": (
         lambda: samples(seeded_by_rank()).batch(BATCH),
-        "Create the strategy before them",
+        "Create the strategy before the data",
     ),
     "files in another order": (
         lambda: tf.data.TFRecordDataset(random_names(files())).map(decode).batch(BATCH),
@@ -146,10 +146,16 @@ def test_nothing_is_compared_where_it_is_turned_off():
     model.fit(samples(seeded_by_rank()).batch(BATCH), shuffle=False, verbose=0)
     model = counting_model(tfdist.HierarchicalStrategy(check_input="first"))
     same_at_first = np.where(np.arange(SAMPLES) < BATCH, np.arange(SAMPLES), seeded_by_rank())
-    model.fit(samples(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+    os.chdir(tempfile.mkdtemp())  # each host has its own file
+    np.savetxt("ids.txt", same_at_first, "%d")
+    lines = tf.data.TextLineDataset("ids.txt").batch(BATCH)
+    data = lines.map(
+        lambda text: (tf.one_hot(tf.strings.to_number(text, tf.int32), SAMPLES), ZEROS[:BATCH])
+    )
+    model.fit(data, steps_per_epoch=2, shuffle=False, verbose=0)
     model = counting_model(tfdist.HierarchicalStrategy(check_input="every"))
     with pytest.raises(RankMismatchError, match="seen at batch 2"):
-        model.fit(samples(same_at_first).batch(BATCH), shuffle=False, verbose=0)
+        model.fit(data, steps_per_epoch=2, shuffle=False, verbose=0)
 
 
 def cached_samples(file):

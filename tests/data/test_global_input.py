@@ -13,7 +13,7 @@ from tfdist import HierarchicalStrategy
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.data.datasets.global_input import GlobalInput
-from tfdist.errors import ArgumentTypeError, UsageError
+from tfdist.errors import UsageError
 
 
 def global_input(dataset, rank=0, size=1, num_local=1):
@@ -132,11 +132,6 @@ def test_a_tf_function_can_iterate_a_distributed_dataset_but_not_skip():
     ]
     with refused(UsageError, steps=1):
         tf.function(lambda dataset: dataset.skip(1))(batches)
-
-
-def test_only_datasets_are_explained():
-    with refused(ArgumentTypeError, dataset="ndarray"):
-        HierarchicalStrategy(["CPU:0"]).explain_input(np.ones(4))
 
 
 def test_strings_are_padded_to_the_longest_sample():

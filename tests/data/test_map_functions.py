@@ -136,4 +136,4 @@ def test_a_map_whose_state_is_no_generator_is_not_advised_to_run_in_parallel():
     cached = NOT_PURE["modifies state (LookupTableInsertV2)"]
     dataset = tf.data.Dataset.from_tensors(x).map(cached, num_parallel_calls=2)
     advice = _why_impure(dataset, may_draw=True).with_remedy()
-    assert advice == "its function modifies state (LookupTableInsertV2)"
+    assert advice == "The function of `map` modifies state (LookupTableInsertV2)."

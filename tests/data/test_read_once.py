@@ -69,7 +69,7 @@ def results_of(make, **compile_arguments):
     steps = len(SIZES)
     history = model.fit(
         make(),
-        validation_data=make(),
+        validation_data=Nested(),  # where Keras continues a generator depends on its prefetching
         epochs=3,
         steps_per_epoch=steps,
         validation_steps=steps,

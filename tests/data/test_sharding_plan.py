@@ -57,16 +57,20 @@ def test_the_scope_of_each_transformation(kinds, expected):
 @pytest.mark.parametrize(
     ("source", "mapped", "reason"),
     [
-        (Node("source", element_bytes=None), Node("map"), "its input samples differ in shape"),
+        (
+            Node("source", element_bytes=None),
+            Node("map"),
+            "The samples that `map` receives differ in shape.",
+        ),
         (
             Node("source", element_bytes=10_000),
             Node("map", element_bytes=100),
-            "its input is larger than what it returns",
+            "The samples that `map` receives are larger than its results.",
         ),
         (
             Node("source"),
             Node("map", why_global=lambda: Reason(Unsharded.DRAWS, "draws")),
-            "its function draws",
+            "The function of `map` draws.",
         ),
     ],
 )
@@ -123,7 +127,7 @@ def test_explain_plan():
         "batch    its own, 1 of 4",
         "shuffle  all, before they are mapped",
         "map      its own, 1 of 4",
-        "filter   all, since filter needs all samples. Instead: filter before `map`",
+        "filter   all. `filter` needs all samples. Filter before `map`.",
         "map      all",
         "range    all",
     ]

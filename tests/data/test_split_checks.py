@@ -184,7 +184,7 @@ def test_a_stateful_model_gets_the_order_of_one_process():
     model.fit(samples.batch(4, drop_remainder=True), shuffle=False, verbose=0)
     assert not [line for line in lines if "Despite" in line]
     model.fit(samples.batch(4, drop_remainder=True).shuffle(4), shuffle=False, verbose=0)
-    assert sum("the model is stateful" in line for line in lines) == strategy.is_chief
+    assert sum("The model is stateful" in line for line in lines) == strategy.is_chief
 
 
 @pytest.mark.slow
@@ -192,18 +192,13 @@ def test_a_stateful_model_gets_the_order_of_one_process():
 def test_the_owner_of_a_cache_file_can_be_stated():
     strategy = tfdist.distribute()
     os.chdir(strategy.broadcast_object(tempfile.mkdtemp()))
-    lines = logged_lines()
     numbers = Dataset.range(4)
-    if strategy.rank == 1:  # no other rank names it, so a guess would take it for this rank's
+    if strategy.rank == 1:
         list(numbers.apply(tfdist.data.cache("data-v1", per_rank=False)))
-        assert glob.glob("data-v1*.index") == ["data-v1.rank1.index"]
+        assert glob.glob("data-v1*.index") == ["data-v1.rank1of2.index"]
     own = "ab"[strategy.rank]
     list(numbers.apply(tfdist.data.cache(own, per_rank=True)))
     assert os.path.exists(f"{own}.index")
-    assert not [line for line in lines if "tfdist.data.cache" in line]
-
-    list(numbers.cache(f"guessed-{strategy.rank}"))
-    assert sum("tfdist.data.cache" in line for line in lines) == strategy.rank
     strategy.barrier()
     with pytest.raises(ValueError, match="Another rank has claimed"):
         numbers.apply(tfdist.data.cache("ba"[strategy.rank], per_rank=True))
@@ -276,7 +271,7 @@ def test_an_endless_dataset_with_hooks_is_not_split():
     strategy = start()
     lines = logged_lines()
     assert fit(counting_model(), Endless(), steps_per_epoch=4).samples(0) == list(range(24))
-    assert sum("it is endless" in line for line in lines) == strategy.is_chief
+    assert sum("`PyDataset` is endless" in line for line in lines) == strategy.is_chief
 
 
 @pytest.mark.slow

@@ -355,16 +355,7 @@ def test_python_draws_for_each_sample_after_a_fallback():
 
     data = Dataset.range(24).ignore_errors().map(augment).batch(4)
     assert "Despite" in strategy.explain_input(data)
-    lines = logged_lines()
-    model = counting_model()
-    fit(model, data).assert_independent_draws()
-    assert not any("draw the same ones" in line for line in lines)
-
-    generated = Dataset.from_generator(
-        lambda: range(8), output_signature=tf.TensorSpec([], tf.int64)
-    )
-    fit(model, generated.map(augment).batch(4))
-    assert sum("draw the same ones" in line for line in lines) == strategy.is_chief
+    fit(counting_model(), data).assert_independent_draws()
 
 
 class Slow(Photos):

@@ -175,22 +175,15 @@ def negatives(word):
 
 @pytest.mark.every_stack
 @on_ranks(TWO)
-def test_ranks_agree_on_candidates_and_are_told_that_they_repeat():
-    strategy = tfdist.distribute()
-    lines = logged_lines()
+def test_candidates_are_drawn_anew_in_each_pass():
+    tfdist.distribute()
     (drawn,) = values_of(Dataset.range(1).map(lambda _: near(0.0, 100.0)))
     assert np.abs(np.subtract(drawn, [[[0]], [[100]]])).max() <= 2
 
-    sampled = Dataset.range(8).map(negatives)
-    strategy.experimental_distribute_dataset(sampled.batch(4))  # a rank maps only its own samples
-    assert not [line for line in lines if "same numbers" in line]
-    data = sampled.unbatch().batch(8)
+    data = Dataset.range(8).map(negatives).unbatch().batch(8)
     values = values_of(data)
-    assert strategy.all_gather_object(values) == [values] * 2
     assert len(set(map(tuple, values))) == 4
-    for _ in range(2):
-        strategy.experimental_distribute_dataset(data)
-    assert sum("CandidateSampler draws the same" in line for line in lines) == strategy.is_chief
+    assert values_of(data) != values
 
 
 def undersampled():

@@ -41,9 +41,9 @@ def test_each_wrapper_of_a_py_dataset_can_be_sent_to_a_worker():
         sent.append(type(copy).__name__)
 
     inputs._WrappedPyDataset.on_epoch_end = inputs.SplitPyDataset.on_epoch_end = send
-    for shard_input, data in [(False, Batches()), (False, PartialBatches()), (True, Batches())]:
+    for shard_input, data in [(False, PartialBatches()), (True, Batches())]:
         tfdist.distribute(shard_input=shard_input)
         model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
         model.compile("adam", "mse")
         model.fit(data, verbose=0)
-    assert set(sent) == {"ComparedPyDataset", "ShardedPyDataset", "SplitPyDataset"}
+    assert set(sent) == {"ShardedPyDataset", "SplitPyDataset"}

@@ -17,7 +17,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Sequence
-from typing import cast
+from typing import cast, NamedTuple
 
 import numpy as np
 import tensorflow as tf
@@ -63,81 +63,92 @@ def may_be_split_error(ranks: Sequence[int]) -> UnsupportedError:
     )
 
 
+class Wanted(NamedTuple):
+    """The first samples of a rank whose batch differs from rank 0's.
+
+    Attributes:
+        samples: Their projections.
+        part: Which tensor of a batch they are from.
+        num_batches: Within how many batches rank 0 must read one; 0 if that is unknown.
+    """
+
+    rank: int
+    samples: list[list[float]]
+    part: int = 0
+    num_batches: int = 0
+
+
 class Search:
-    """Looks in rank 0's batches for another rank's first samples, and refuses input without any.
+    """Looks in rank 0's batches for another rank's samples, and refuses input without any.
 
     Args:
-        own: The projections of this rank's first samples.
-        others: Those of rank `rank`.
-        rank: The first rank whose batch differs.
-        num_batches: Within how many batches one must be found; 0 if that is unknown.
+        first: This rank's first batch.
+        wanted: The samples to find.
         is_one_pass: Whether one must be found before the input ends, since none can recur.
     """
 
-    def __init__(
-        self, own: np.ndarray, others: np.ndarray, rank: int, num_batches: int, *, is_one_pass: bool
-    ) -> None:
+    def __init__(self, first: object, wanted: Wanted, *, is_one_pass: bool) -> None:
+        self._wanted = wanted
         self._is_one_pass = is_one_pass
-        self._own = own
-        self._others = others
-        self._rank = rank
-        self._num_batches = num_batches
+        self._own = samples_of(first, wanted.part)[:_NUM_SAMPLES]
+        self._others = np.array(wanted.samples[:_NUM_SAMPLES])
         self._num_read = 0
-        self._recurrences = np.full(len(own), -1)  # the first batch is shown too
-        self._is_over = not len(own) or not len(others)
+        self._recurrences = np.full(len(self._own), -1)  # the first batch is shown too
+        self._is_over = not len(self._own) or not len(self._others)
 
     def __call__(self, batch: object) -> None:
         if self._is_over or (batch is None and not self._is_one_pass):
             return
-        rows = _project(_first_input(batch))
+        rows = samples_of(batch, self._wanted.part)
         if _are_close(rows, self._others[:, None]).any():
             self._is_over = True
             return
         self._num_read += 1
         self._recurrences += _are_close(rows, self._own[:, None]).any(axis=1)
         has_cycled = self._recurrences.min() > 0 and self._recurrences.sum() >= _MIN_RECURRENCES
-        if batch is None or has_cycled or self._num_read == self._num_batches:
+        if batch is None or has_cycled or self._num_read == self._wanted.num_batches:
             self._is_over = True
             raise UnsupportedError(
                 "Another rank's input has samples that rank 0's lacks, so they have been missed. "
                 f"{_REMEDIES}",
-                rank=self._rank,
+                rank=self._wanted.rank,
             )
 
 
-def samples_of(batch: object) -> np.ndarray:
-    """Returns the projections by which the first samples of a batch are recognized."""
-    return _project(_first_input(batch))[:_NUM_SAMPLES]
+def samples_of(batch: object, part: int = 0) -> np.ndarray:
+    """Returns the projections by which the samples of one tensor of a batch are recognized."""
+    parts = _parts(batch)
+    return _project(parts[part] if part < len(parts) else ())
 
 
-def read_samples(batches: Pass) -> np.ndarray:
+def read_samples(batches: Pass, x: object, spec: object, rank: int) -> Wanted:
     """Reads enough samples that an unseeded split shares some with that of another rank."""
-    samples = samples_of(None)
-    while (
-        len(samples) < _NUM_SAMPLES
-        and batches.position < _NUM_SAMPLES
-        and batches.peek() is not None
-    ):
-        samples = np.concatenate([samples, samples_of(batches.read())])
-    return samples
+    length = count_batches(x) if isinstance(x, py_dataset_class()) else None
+    part = _fixed_part(cast(Sequence[object], x), spec) if length else None
+    samples: list[list[float]] = []
+    while max(len(samples), batches.position) < _NUM_SAMPLES and batches.peek() is not None:
+        samples += samples_of(batches.read(), part or 0).tolist()
+    if part is None or length is None:
+        return Wanted(rank, samples)
+    return Wanted(rank, samples, part, length)
 
 
-def length_if_fixed(x: object, spec: object) -> int:
-    """Returns the length of a `PyDataset` whose samples are the same in each read; else 0."""
-    # Padding would change a sample with its batch.
-    first = tf.nest.flatten(spec)[0]
-    has_shape = isinstance(first, tf.TensorSpec) and first.shape[1:].is_fully_defined()
-    if not (has_shape and isinstance(x, py_dataset_class()) and (length := count_batches(x))):
-        return 0
-    dataset = cast(Sequence[object], x)
-    samples = samples_of(dataset[0])
-    rereads = (samples_of(dataset[0]) for _ in range(_NUM_REREADS))
-    return length if all(np.array_equal(samples, again) for again in rereads) else 0
+def _fixed_part(dataset: Sequence[object], spec: object) -> int | None:
+    """Returns the first tensor of a batch that is neither augmented at random nor padded."""
+    specs = [one for one in tf.nest.flatten(spec) if not isinstance(one, tf.OptionalSpec)]
+    if not all(isinstance(one, tf.TensorSpec) for one in specs):
+        return None
+    reads = [list(map(_project, _parts(dataset[0]))) for _ in range(1 + _NUM_REREADS)]
+    for part, (one, first, *others) in enumerate(zip(specs, *reads, strict=False)):
+        if one.shape[1:].is_fully_defined() and all(
+            np.array_equal(first, again) for again in others
+        ):
+            return part
+    return None
 
 
-def _first_input(batch: object) -> object:
-    parts = tf.nest.flatten(batch, expand_composites=True)
-    return next((part for part in parts if _has_values(part)), ())
+def _parts(batch: object) -> list[object]:
+    return list(filter(_has_values, tf.nest.flatten(batch, expand_composites=True)))
 
 
 def _has_values(part: object) -> bool:
@@ -146,8 +157,7 @@ def _has_values(part: object) -> bool:
 
 def _summarize(batch: object) -> list[list[float]]:
     """Returns a few numbers for each tensor, which depend on its samples and their order."""
-    parts = tf.nest.flatten(batch, expand_composites=True)
-    projections = map(_project, filter(_has_values, parts))
+    projections = map(_project, _parts(batch))
     return [(np.cos(np.arange(len(rows))) @ rows).tolist() for rows in projections]
 
 

@@ -224,18 +224,17 @@ class ReadOnceDataset(RankDataset):
 
     def _begin_search(self, batches: Pass, other: int) -> first_batch.Search:
         """Takes samples from rank `other`. This is a collective: every rank must call it."""
-        own = first_batch.samples_of(batches.peek())
+        first = batches.peek()
         text = ""
         if self._source.world.rank == other:
-            samples, num_batches = own, 0
-            if not self._source.world.is_elastic:  # whose ranks may take over with their copy
-                samples = first_batch.read_samples(batches)
-                num_batches = first_batch.length_if_fixed(self._source.x, self._source.spec)
-            text = json.dumps([samples.tolist(), num_batches])
-        others, num_batches = json.loads(self._strategy._coordinator.first_text("read input", text))
-        return first_batch.Search(
-            own, np.array(others), other, num_batches, is_one_pass=self._is_one_pass
-        )
+            if self._source.world.is_elastic:  # its ranks may take over with their copy
+                wanted = first_batch.Wanted(other, first_batch.samples_of(first).tolist())
+            else:
+                wanted = first_batch.read_samples(batches, self._source.x, self._source.spec, other)
+            text = json.dumps(wanted)
+        text = self._strategy._coordinator.first_text("read input", text)
+        wanted = first_batch.Wanted(*json.loads(text))
+        return first_batch.Search(first, wanted, is_one_pass=self._is_one_pass)
 
     def share_generators(self) -> None:
         """Brings the random generators that were in step to where the input has left rank 0's.

@@ -124,6 +124,8 @@ class StepHooks:
         except BaseException:
             if self._is_receiving:  # the script may go on to use its generator
                 cast(RankIterator, self.iterator).settle(_SETTLE_TIMEOUT_S)
+            if isinstance(self.distributed_dataset, RankDataset):
+                runner_of(self.distributed_dataset._strategy).agreement.forget_input()
             if call := self._training_call():
                 release_rate(call.model)
             if self.torch_input.own_batches is not None:

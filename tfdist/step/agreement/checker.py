@@ -112,6 +112,10 @@ class AgreementChecker:
         self._num_batches = 0
         self._next_batch = 1
 
+    def forget_input(self) -> None:
+        """Drops what is still to be compared, so that a failed call does not fail the next."""
+        self._constants, self._arrays, self._checksum = [], [], 0
+
     def is_due(self, norm: int) -> bool:
         """Counts a batch, and returns whether the input should be compared now."""
         if norm:
@@ -129,7 +133,7 @@ class AgreementChecker:
         checksums = [status.input_checksum for status in statuses]
         is_first = self.checksum() not in checksums[: self.rank]
         constants, arrays = self._constants, self._arrays
-        self._constants, self._arrays, self._checksum = [], [], 0
+        self.forget_input()
         if len(set(checksums)) > 1:  # perhaps only by rounding
             for number, array in enumerate(arrays if is_first else (), 1):
                 summary = summarize_in_full(np.asarray(array._numpy()))
