@@ -1,16 +1,20 @@
 """The step time on Python input against version 1.4.0, in which every rank read all of it.
 
-    sudo python benchmarks/python_input.py      about 10 minutes
+    sudo python benchmarks/python_input.py      about 5 minutes
 
-Two ranks train a trivial model, on one host and on two at 10 Gbit/s. The input only gathers its
-samples from memory, so reading it once saves little, and sending it costs in full.
+Two ranks train a trivial model, on one host and on two at 10 Gbit/s. The versions take turns, an
+epoch each, and the first epoch is left out.
 """
 
 import argparse
+import concurrent.futures
+import contextlib
+import io
 import pathlib
 import sys
 import tempfile
 import time
+from multiprocessing.connection import Client, Connection, Listener
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
@@ -20,63 +24,90 @@ import quick
 
 BASELINE = "9366ee7e"
 BATCH = 32
-# The values of a sample, and the steps of an epoch.
-SIZES = {"1 kB": (256, 400), "600 kB": (150_528, 20)}
-INPUTS = ("generator", "PyDataset", "PyDataset, `shard_input`")
+# The side of an image of float32, and the steps of an epoch.
+SIZES = {"1 kB": (9, 100), "600 kB": (224, 16)}
+# The last has no work that reading once could save, so it shows the full cost of sending.
+INPUTS = ("Generator", "`PyDataset`", "`PyDataset`, `shard_input`", "Generator, no decoding")
+CASES = {f"{kind}, {size}": (kind, *SIZES[size]) for size in SIZES for kind in INPUTS}
 
 
-def time_step_ms(kind: str, num_values: int, steps: int) -> float:
+def train(driver: Connection, epochs: int, kind: str, side: int, steps: int) -> None:
     import keras
     import numpy as np
+    from PIL import Image
 
     import tfdist
 
-    x = np.random.default_rng(0).random((4 * BATCH, num_values), "float32")
-    y = np.arange(len(x)) % 2
+    noise = np.random.default_rng(0).integers(0, 255, (side // 3, side // 3, 3), np.uint8)
+    jpeg = io.BytesIO()
+    Image.fromarray(noise).resize((side, side)).save(jpeg, "JPEG")
+    decoded = np.array(Image.open(jpeg), "float32")
+
+    def load() -> np.ndarray:
+        if "no decoding" in kind:
+            return decoded
+        return np.array(Image.open(io.BytesIO(jpeg.getvalue())), "float32")
 
     class Batches(keras.utils.PyDataset):
         def __len__(self):
             return steps
 
         def __getitem__(self, index):
-            rows = np.random.default_rng(index).permutation(len(x))[:BATCH]
-            return x[rows], y[rows]
+            return np.stack([load() for _ in range(BATCH)]), np.arange(BATCH) % 2
+
+    class Turns(keras.callbacks.Callback):
+        def on_epoch_begin(self, epoch, logs=None):
+            driver.send("ready")
+            driver.recv()
+            self._begun_s = time.perf_counter()
+
+        def on_epoch_end(self, epoch, logs=None):
+            driver.send(1000 * (time.perf_counter() - self._begun_s) / steps)
 
     with tfdist.HierarchicalStrategy(shard_input="shard_input" in kind).scope():
-        first = keras.layers.Lambda(lambda batch: batch[:, :256])
-        model = keras.Sequential([keras.Input((num_values,)), first, keras.layers.Dense(2)])
+        corner = keras.layers.Lambda(lambda images: images[:, 0, 0] / 255)
+        model = keras.Sequential([keras.Input((side, side, 3)), corner, keras.layers.Dense(2)])
         model.compile("sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     data = Batches()
-    ends_s = []
-    timer = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: ends_s.append(time.monotonic()))
-    options = {"epochs": 4, "callbacks": [timer], "verbose": 0}
-    if kind == "generator":
+    options = {"epochs": epochs, "callbacks": [Turns()], "verbose": 0}
+    if "Generator" in kind:
         batches = (data[index] for index in range(sys.maxsize))
         model.fit(batches, steps_per_epoch=steps, shuffle=False, **options)
     else:
         model.fit(data, **options)
-    return 1000 * float(np.median(np.diff(ends_s))) / steps
 
 
-def work() -> None:
-    import tfdist
+def measure(trees: dict[str, pathlib.Path], num_hosts: int, rounds: int) -> dict[str, dict]:
+    """Returns the step times of each case and version, in ms."""
+    times_ms = {case: {side: [] for side in trees} for case in CASES}
+    with contextlib.ExitStack() as stack:
+        lab = stack.enter_context(hosts.make_lab(num_hosts, 10_000 if num_hosts > 1 else None))
+        pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor())
+        ranks = {}
+        for side, tree in trees.items():
+            listener = stack.enter_context(Listener(str(tree / "socket"), backlog=2))
+            worker = [
+                sys.executable,
+                str(tree / "benchmarks/python_input.py"),
+                f"--rounds={rounds}",
+            ]
+            options = lab.mpirun_options(2 // num_hosts)
+            command = ["mpirun", *options, *worker, "--worker", listener.address]
+            pool.submit(lab.run, command, 1200, hosts.environ(lab))
+            ranks[side] = [stack.enter_context(listener.accept()) for _ in range(2)]
 
-    times_ms = {
-        f"{kind}, {size}": time_step_ms(kind, *SIZES[size]) for size in SIZES for kind in INPUTS
-    }
-    if tfdist.HierarchicalStrategy().is_chief:
-        common.print_result(times_ms)
-
-
-def measure(trees: dict[str, pathlib.Path], num_hosts: int, rounds: int) -> dict[str, list[dict]]:
-    times_ms: dict[str, list[dict]] = {side: [] for side in trees}
-    with hosts.make_lab(num_hosts, 10_000 if num_hosts > 1 else None) as lab:
-        for number in range(rounds):
-            for side in sorted(trees, reverse=number % 2):
-                worker = [sys.executable, str(trees[side] / "benchmarks/python_input.py")]
-                command = ["mpirun", *lab.mpirun_options(2 // num_hosts), *worker, "--worker"]
-                output = lab.run(command, 600, hosts.environ(lab))
-                times_ms[side].append(common.parse_result(output))
+        for case in CASES:
+            for number in range(rounds + 1):
+                for rank in (rank for side in ranks for rank in ranks[side]):
+                    rank.recv()
+                for side in sorted(ranks, reverse=number % 2):
+                    for rank in ranks[side]:
+                        rank.send("go")
+                    step_ms = max(rank.recv() for rank in ranks[side])
+                    if number:
+                        times_ms[case][side].append(step_ms)
+        for rank in (rank for side in ranks for rank in ranks[side]):
+            rank.send("end")
     return times_ms
 
 
@@ -85,10 +116,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
-        work()
+        driver = Client(options.worker)
+        for case in CASES.values():
+            train(driver, options.rounds + 1, *case)
+        driver.recv()  # the first job that ends takes the other with it
         return
 
     from tools.figures.input_work import python_input

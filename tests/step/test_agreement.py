@@ -162,7 +162,7 @@ def compare_with_peer(*, is_new_there=True, loses_peer=False):
     """Runs the comparison of a new trace as rank 1, with another loss weight than rank 0."""
     group = mock.Mock()
     group.global_world.rank = 1
-    agreement = checker.AgreementChecker(group, mock.Mock())
+    agreement = checker.AgreementChecker(group)
     weight = Constant(summarize(np.array(4.0)), name="weight")
     with tf.Graph().as_default(), mock.patch.object(checker, "constants_of", return_value=[weight]):
         comparison = checker.StepComparison(agreement, "step")

@@ -171,7 +171,7 @@ def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augme
     model = tiny_model()
     model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
     for method in (model.evaluate, model.fit):
-        with refused(UnsupportedError, rank=1):
+        with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
 
 

@@ -27,7 +27,7 @@ from tfdist.comm.worker_thread import WorkerThread
 
 _Result = TypeVar("_Result")
 # Rank 0 may take long to make a message, and MPI cannot wake a thread when it arrives.
-_MAX_SLEEP_S = 2e-3
+_MAX_SLEEP_S = 1e-3
 _EXIT_TIMEOUT_S = 5.0
 
 
@@ -56,8 +56,15 @@ class Scatter:
         requests = []
         for rank, message in enumerate(others, 1):
             requests += [self.transport.send(part, rank) for part in _parts_of(message)]
+        # The maker may refill its arrays before this rank has used them.
+        copies = [self._take(array.dtype, array.shape) for array in own.arrays]
+        for copy, array in zip(copies, own.arrays, strict=True):
+            np.copyto(copy, array)
         self.transport.wait_all(requests)
-        return own
+        return Message(own.header, copies)
+
+    def _take(self, dtype: np.dtype[np.generic], shape: Sequence[int]) -> np.ndarray:
+        return self._pool.take_rounded(math.prod(shape), dtype).reshape(shape)
 
     def _receive(self) -> Message:
         length = np.empty(1, np.int64)
@@ -65,10 +72,7 @@ class Scatter:
         text = np.empty(length[0], np.uint8)
         self._fill([text])
         header, layouts = json.loads(text.tobytes())
-        arrays = [
-            self._pool.take_rounded(math.prod(shape), np.dtype(dtype)).reshape(shape)
-            for dtype, shape in layouts
-        ]
+        arrays = [self._take(np.dtype(dtype), shape) for dtype, shape in layouts]
         self._fill([as_bytes(array) for array in arrays if array.size])
         return Message(header, arrays)
 
@@ -110,7 +114,8 @@ class BackgroundScatter:
         counts = self._coordinator.gather("prepare to send input", self._num_submitted)
         if not hasattr(self, "_scatter"):
             self._scatter = Scatter(self._control.open_transport(self._interrupt))
-            self._scatter.transport.max_sleep_s = _MAX_SLEEP_S
+            if self._control.rank:
+                self._scatter.transport.max_sleep_s = _MAX_SLEEP_S
             atexit.register(self._stop)
         for _ in range(max(counts) - self._num_submitted):
             self.submit(lambda scatter: scatter(lambda: [Message({})] * len(counts)))

@@ -43,10 +43,10 @@ def _cells(epochs: list[dict[str, float]], plain: list[dict[str, float]]) -> lis
 def python_input(results: dict[str, Any]) -> Rows:
     yield ["Input", "One host, ms", "Over 1.4.0", "Two hosts, ms", "Over 1.4.0"]
     layouts = list(results["hosts"].values())
-    for case in layouts[0]["current"][0]:
+    for case in layouts[0]:
         row = [case]
-        for sides in layouts:
-            ours, theirs = ([run[case] for run in sides[side]] for side in ("current", "baseline"))
+        for cases in layouts:
+            ours, theirs = cases[case]["current"], cases[case]["baseline"]
             ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
             row += [f"{median(ours):.1f}", with_range(ratios)]
         yield row

@@ -80,19 +80,10 @@ def _sharded(batch: object, world: World) -> list[Message]:
     sizes = [part.shape[0] for part in tf.nest.flatten(batch) if is_batched(part)]
     header = {"is_even": all(size % count == 0 for size in sizes)}
     shards = (_arrays_of(batch, replica, count) for replica in range(count))
-    own, *others = (
-        list(itertools.chain(*itertools.islice(shards, devices)))
+    return [
+        Message(header, list(itertools.chain(*itertools.islice(shards, devices))))
         for devices in world.topology.devices
-    )
-    # The input may refill its buffer before the step uses rank 0's shard.
-    return [Message(header, arrays) for arrays in (list(map(_read_only, own)), *others)]
-
-
-def _read_only(array: np.ndarray) -> np.ndarray:
-    """Returns a view that `_tensor_of` copies."""
-    view = array.view()
-    view.flags.writeable = False
-    return view
+    ]
 
 
 def _arrays_of(batch: object, replica: int, num_replicas: int) -> list[np.ndarray]:
