@@ -27,7 +27,7 @@ from tfdist.comm.worker_thread import WorkerThread
 
 _Result = TypeVar("_Result")
 # Rank 0 may take long to make a message, and MPI cannot wake a thread when it arrives.
-_MAX_SLEEP_S = 1e-3
+_MAX_SLEEP_S = 2e-3
 _EXIT_TIMEOUT_S = 5.0
 
 
