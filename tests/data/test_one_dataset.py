@@ -102,7 +102,7 @@ def small_model():
 @on_two
 def test_arrays_are_compared_in_full_and_may_differ_only_by_rounding():
     x = np.random.default_rng(0).normal(size=(50_000, 4)).astype("float32")
-    y = x[:, :1]
+    y = (x[:, :1] > 0).astype("int32")
     one_value = x.copy()
     one_value[41_237, 2] += this_rank()
     for differing in (one_value, np.roll(x, this_rank(), 1)):  # columns in the order of a set

@@ -194,12 +194,10 @@ def test_stopping_within_an_epoch_leaves_no_thread_and_no_stale_batch():
     def stop(batch, logs):
         model.stop_training = batch == 2
 
-    threads = []
     for _ in range(4):
         fit(model, Shuffled(), [keras.callbacks.LambdaCallback(on_train_batch_end=stop)])
         assert fit(model, Shuffled()).samples(0) == ALL_IDS
-        threads.append(threading.active_count())
-    assert threads[-1] <= threads[0]
+    assert [one.name for one in threading.enumerate()].count("tfdist-scatter") == 1
 
 
 @on_ranks(TWO)

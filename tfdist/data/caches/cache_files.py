@@ -134,7 +134,8 @@ def avoid_shared_write(cache: tf.data.Dataset) -> None:
     if not _groups or not file or current_file(cache) != file:
         return
     has_chosen_file = DatasetInfo.requested_file.is_set(cache)
-    if has_chosen_file and _is_complete(file):
+    world = _groups[0].global_world
+    if has_chosen_file and (_is_complete(file) or writer_of(file) == (world.rank, world.size)):
         return
 
     DatasetInfo(cache).requested_file = file
