@@ -283,6 +283,8 @@ def test_a_script_that_knows_its_rank_may_continue_a_seeded_generator():
     for _ in range(2):
         seen = fit(model, data, epochs=3, steps_per_epoch=STEPS, **validation)
         assert sum(seen.sizes(2)) == IDS
+    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+        fit(model, batches_of(ALL_IDS[this_rank() :: 2]), steps_per_epoch=STEPS // 2)
 
 
 @on_ranks(TWO)

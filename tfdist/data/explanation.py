@@ -17,7 +17,10 @@ from tfdist.data.table import name_of
 from tfdist.data.tracker import inputs_of
 from tfdist.errors import ArgumentTypeError
 
-_MAY_FALL_BACK = "If `fit` finds that unsafe, it logs why, and rank 0 reads all of it."
+_MAY_FALL_BACK = (
+    "Every rank then runs it, so seed it alike on all. If `fit` cannot split it, it logs why, and "
+    "rank 0 reads all of it."
+)
 
 
 def explain_input(x: object, strategy: tf.distribute.Strategy) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
@@ -70,6 +71,7 @@ class InputTracker:
         scatter: Sends the shards of input that rank 0 reads; None outside of a strategy.
         knows_rank: Whether the script has asked for its rank, by which it may have split its data.
         has_read_once: Whether rank 0 has read any input for all.
+        read_once: Those inputs, by their id.
         argument: The input that a Keras method is preparing.
         dataset: The user's dataset that was iterated last; None if none was.
         is_read_once: Whether rank 0 reads that one for all.
@@ -96,6 +98,7 @@ class InputTracker:
         self.scatter: BackgroundScatter | None = None
         self.knows_rank = False
         self.has_read_once = False
+        self.read_once = weakref.WeakValueDictionary[int, object]()
         self.argument: Argument | None = None
         self.dataset: tf.data.Dataset | None = None
         self.is_read_once = False

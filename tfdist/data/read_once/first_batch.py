@@ -4,7 +4,7 @@ Ranks also have different first batches if the input shuffles or augments withou
 harmless when rank 0 reads for all. So a difference is judged by what else is known:
 
 ```
-the script knows its rank    refused at once, since it may have split the data
+the script knows its rank    refused at once; a later training input after its first epoch
 any input                    refused once rank 0's first samples have recurred, without any sample
                              of another rank's first batch
 evaluate and predict         also at the end of the input
@@ -38,9 +38,10 @@ _NUM_PROJECTIONS = 3
 _TOLERANCE = 1e-4  # hosts may round differently
 _REMEDIES = (
     "Rank 0 reads Python input for all ranks, so it needs all of the data. If the script splits it "
-    "by rank, remove that, and pass shard_input=True to spread the work; or wrap it in a "
-    "tf.data.Dataset with AutoShardPolicy.OFF, which states that each rank has its own. If it only "
-    'shuffles or augments at random, seed it alike on all ranks, or pass check_input="off".'
+    "by rank, remove that (a PyDataset with shard_input=True spreads the work); or wrap it in a "
+    "tf.data.Dataset with AutoShardPolicy.OFF, which states that each rank has its own samples, in "
+    "batches of its share. If it only shuffles or augments at random, give it a new generator that "
+    'is seeded alike on all ranks, or pass check_input="off".'
 )
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import collections
 import concurrent.futures
+import contextlib
 import dataclasses
 import functools
 import json
@@ -27,7 +28,7 @@ from typing import cast
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call, forbids_reading_ahead, is_torch_loader
+from tfdist._compat.calls import current_call, forbids_reading_ahead, is_torch_loader, is_trained_on
 from tfdist._compat.inputs import count_batches, py_dataset_class
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of
@@ -177,6 +178,8 @@ class ReadOnceDataset(RankDataset):
         self._has_compared = False
         call = current_call()
         self._is_one_pass = call is not None and call.method != "fit"
+        self._is_trained_on = is_trained_on(call)
+        self._steps_per_epoch = call.arguments.get("steps_per_epoch") if call else None
         self._search: first_batch.Search | None = None
         self._follows_rank_0 = self._group.run_setup(self._connect, default=True)
 
@@ -210,31 +213,37 @@ class ReadOnceDataset(RankDataset):
         is_first = is_at_start and self._checks and not self._has_compared
         self._has_compared = True
         inputs = inputs_of(self._strategy)
+        x = self._source.x
         # Once rank 0 has read more than the others, even a seeded generator is ahead of theirs.
-        suspects_split = inputs.knows_rank and not inputs.has_read_once
+        suspects_split = inputs.knows_rank and inputs.read_once.get(id(x)) is not x
         # A worker that has joined may be the only one that has not compared yet.
         states = coordinator.gather("read input", is_first and 1 + suspects_split)
         if all(states) and (ranks := first_batch.differing_ranks(batches.peek(), coordinator)):
-            if max(states) == 2:
+            if max(states) == 2 and not inputs.has_read_once:
                 raise first_batch.may_be_split_error(ranks)
-            self._search = self._begin_search(batches, ranks[0])
+            wanted = self._samples_of_rank(ranks[0], batches)
+            is_one_pass = self._is_one_pass
+            if max(states) == 2 and self._is_trained_on:  # one must be found in the first epoch
+                wanted = wanted._replace(num_batches=self._steps_per_epoch or wanted.num_batches)
+                is_one_pass = True
+            self._search = first_batch.Search(batches.peek(), wanted, is_one_pass=is_one_pass)
         inputs.has_read_once = True
+        with contextlib.suppress(TypeError):  # Keras 2 takes iterators without weak references
+            inputs.read_once[id(x)] = x
         if self._search is not None and self._search not in batches.watchers:
             batches.watchers.append(self._search)
 
-    def _begin_search(self, batches: Pass, other: int) -> first_batch.Search:
-        """Takes samples from rank `other`. This is a collective: every rank must call it."""
-        first = batches.peek()
+    def _samples_of_rank(self, other: int, batches: Pass) -> first_batch.Wanted:
+        """Returns the first samples of a rank. This is a collective: every rank must call it."""
         text = ""
         if self._source.world.rank == other:
             if self._source.world.is_elastic:  # its ranks may take over with their copy
-                wanted = first_batch.Wanted(other, first_batch.samples_of(first).tolist())
+                wanted = first_batch.Wanted(other, first_batch.samples_of(batches.peek()).tolist())
             else:
                 wanted = first_batch.read_samples(batches, self._source.x, self._source.spec, other)
             text = json.dumps(wanted)
         text = self._strategy._coordinator.first_text("read input", text)
-        wanted = first_batch.Wanted(*json.loads(text))
-        return first_batch.Search(first, wanted, is_one_pass=self._is_one_pass)
+        return first_batch.Wanted(*json.loads(text))
 
     def share_generators(self) -> None:
         """Brings the random generators that were in step to where the input has left rank 0's.
