@@ -319,7 +319,12 @@ def test_a_switch_to_or_from_a_schedule_shifts_no_variable(tmp_path, monkeypatch
         start("alone", 0.1, 3, has_second=False)
 
     start("current", 0.1, 1)
-    monkeypatch.setattr("tfdist.callbacks.checkpoint_and_resume.rate_indices", lambda model: None)
+    describe = ours.CheckpointAndResume._describe
+
+    def without_indices(*arguments):
+        return {key: value for key, value in describe(*arguments).items() if key != "rates"}
+
+    monkeypatch.setattr(ours.CheckpointAndResume, "_describe", without_indices)
     start("without indices", 0.1, 1)
     # Keras 2's SGD has slots even without momentum, so their shapes reveal the shift first.
     facts = {"has_schedule": True} if keras.__version__ >= "3" else {"saved_shape": ()}

@@ -1,8 +1,6 @@
 """Ranks that compute with different numbers are refused, or for their input warned."""
 
-import contextlib
 import json
-import logging.handlers
 from unittest import mock
 
 import numpy as np
@@ -14,28 +12,13 @@ from tests.step import drawn_values
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.errors import RankMismatchError
+from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.step.agreement import checker
 from tfdist.step.agreement.constants import Constant, differences, summarize
 
 Dataset = tf.data.Dataset
 LABELS = np.arange(16)[:, None]
 FEATURES = np.linspace(1, 2, 16, dtype="float32")[:, None]
-
-
-@contextlib.contextmanager
-def warns(*texts):
-    """Expects one warning for each text on rank 0, and none elsewhere."""
-    handler = logging.handlers.BufferingHandler(100)
-    logger = logging.getLogger(checker.__name__)
-    logger.addHandler(handler)
-    yield
-    logger.removeHandler(handler)
-    messages = [record.getMessage() for record in handler.buffer]
-    expected = texts if this_rank() == 0 else ()
-    assert len(messages) == len(expected), messages
-    for text, message in zip(expected, messages, strict=True):
-        assert text in message, message
 
 
 def is_refused(text="same constants"):
@@ -46,12 +29,11 @@ def is_refused(text="same constants"):
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_constant_that_differs_is_refused_unless_it_is_rounding():
     rank = tfdist.distribute().rank
-    with warns():
-        drawn_values.in_loss(3 + 1e-6 * rank)
-        with is_refused(r"drawn_values.py:\d+: 3 on rank 0, 3.01 on"):
-            drawn_values.in_loss(3.0 + 0.01 * rank)
-        with is_refused(r"an array of shape \(16,\)"):
-            drawn_values.in_permutation(rank)
+    drawn_values.in_loss(3 + 1e-6 * rank)
+    with is_refused(r"drawn_values.py:\d+: 3 on rank 0, 3.01 on"):
+        drawn_values.in_loss(3.0 + 0.01 * rank)
+    with is_refused(r"an array of shape \(16,\)"):
+        drawn_values.in_permutation(rank)
 
 
 @pytest.mark.slow
@@ -59,12 +41,11 @@ def test_a_constant_that_differs_is_refused_unless_it_is_rounding():
 def test_constants_are_found_wherever_a_step_captures_them():
     strategy = tfdist.distribute()
     value = 3.0 + strategy.rank
-    with warns():
-        drawn_values.in_log(value)
-        drawn_values.in_loss(3.0, samples=7)
-        # This function trains nothing.
-        doubled = tf.function(lambda: strategy.run(lambda: tf.ones([]) * value))()
-        assert strategy.reduce("SUM", doubled) == 14
+    drawn_values.in_log(value)
+    drawn_values.in_loss(3.0, samples=7)
+    # This function trains nothing.
+    doubled = tf.function(lambda: strategy.run(lambda: tf.ones([]) * value))()
+    assert strategy.reduce("SUM", doubled) == 14
     for program in (
         drawn_values.in_seed,
         drawn_values.in_compiled_loss,
@@ -84,10 +65,10 @@ def test_constants_are_found_wherever_a_step_captures_them():
 @on_ranks(Layout(2, 1, "mpi"))
 def test_constants_are_compared_with_other_features_unless_turned_off():
     value = 3.0 + this_rank()
-    with tfdist.HierarchicalStrategy(check_input="off").scope(), warns():
+    with tfdist.HierarchicalStrategy(check_input="off").scope():
         drawn_values.in_loss(value)
     for options in ({"sync": tfdist.sync.LocalSGD(2)}, {"shard_optimizer": True}):
-        with tfdist.HierarchicalStrategy(**options).scope(), warns():
+        with tfdist.HierarchicalStrategy(**options).scope():
             drawn_values.in_loss(3.0)
             with is_refused():
                 drawn_values.in_loss(value)
@@ -113,18 +94,16 @@ def test_floats_beside_integer_labels_are_compared_up_to_rounding():
     def evaluate(samples):
         model.evaluate(samples.batch(4), verbose=0)
 
-    with warns():
-        rounded = FEATURES * np.float32(1 - 1e-6 * rank)
-        evaluate(sliced(rounded))
-        evaluate(generated(rounded))
-        evaluate(sliced(FEATURES).map(lambda x, y: (x + tf.random.uniform([1], seed=rank), y)))
-    with warns("float array 1: an array of shape (16, 1)"):
+    rounded = FEATURES * np.float32(1 - 1e-6 * rank)
+    evaluate(sliced(rounded))
+    evaluate(generated(rounded))
+    evaluate(sliced(FEATURES).map(lambda x, y: (x + tf.random.uniform([1], seed=rank), y)))
+    with is_refused(r"array 1: an array of shape \(16, 1\)"):
         evaluate(sliced(np.where(LABELS == 13, FEATURES + rank, FEATURES)))
-    with warns("2 on rank 0, 3 on rank 1"):
+    with is_refused("2 on rank 0, 3 on rank 1"):
         evaluate(sliced(FEATURES).map(lambda x, y: (x * (2 + rank), y)))
-    with warns("different values"):
-        evaluate(generated(FEATURES + rank))
-        evaluate(generated(FEATURES + rank))
+    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+        evaluate(generated(FEATURES + 2 * rank))
 
     run = checker.StepComparison.run
     with mock.patch.object(checker.StepComparison, "run", autospec=True, side_effect=run) as spy:
@@ -152,10 +131,9 @@ def test_integers_are_compared_exactly():
 @on_ranks(Layout(2, 1, "tensorflow"))
 def test_an_elastic_job_compares_constants():
     rank = tfdist.distribute(elastic=True).rank
-    with warns():
-        drawn_values.in_loss(3.0)
-        with is_refused():
-            drawn_values.in_loss(3.0 + rank)
+    drawn_values.in_loss(3.0)
+    with is_refused():
+        drawn_values.in_loss(3.0 + rank)
 
 
 def compare_with_peer(*, is_new_there=True, loses_peer=False):
