@@ -125,7 +125,7 @@ def samples_of(batch: object, part: int = 0) -> np.ndarray:
 def read_samples(batches: Pass, x: object, spec: object, rank: int) -> Wanted:
     """Reads enough samples that an unseeded split shares some with that of another rank."""
     length = count_batches(x) if isinstance(x, py_dataset_class()) else None
-    part = _fixed_part(cast(Sequence[object], x), spec) if length else None
+    part = _fixed_part(cast(Sequence[object], x), length, spec) if length else None
     samples: list[list[float]] = []
     while max(len(samples), batches.position) < _NUM_SAMPLES and batches.peek() is not None:
         samples += samples_of(batches.read(), part or 0).tolist()
@@ -134,16 +134,17 @@ def read_samples(batches: Pass, x: object, spec: object, rank: int) -> Wanted:
     return Wanted(rank, samples, part, length)
 
 
-def _fixed_part(dataset: Sequence[object], spec: object) -> int | None:
+def _fixed_part(dataset: Sequence[object], length: int, spec: object) -> int | None:
     """Returns the first tensor of a batch that is neither augmented at random nor padded."""
     specs = [one for one in tf.nest.flatten(spec) if not isinstance(one, tf.OptionalSpec)]
     if not all(isinstance(one, tf.TensorSpec) for one in specs):
         return None
+    indices = {0, length // 2, length - 1}
+    shapes = [[np.asarray(one).shape[1:] for one in _parts(dataset[index])] for index in indices]
     reads = [list(map(_project, _parts(dataset[0]))) for _ in range(1 + _NUM_REREADS)]
-    for part, (one, first, *others) in enumerate(zip(specs, *reads, strict=False)):
-        if one.shape[1:].is_fully_defined() and all(
-            np.array_equal(first, again) for again in others
-        ):
+    for part, (first, *others) in enumerate(zip(*reads, strict=False)):
+        is_padded = len({tuple(of_batch[part : part + 1]) for of_batch in shapes}) > 1
+        if not is_padded and all(np.array_equal(first, again) for again in others):
             return part
     return None
 
