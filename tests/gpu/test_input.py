@@ -13,7 +13,16 @@ import tensorflow as tf
 import tfdist
 from tests.gpu.emulator import control
 from tests.gpu.launch import needs_emulator, on_gpus
-from tests.support.data.counting import counting_model, features, fit, MAX_DRAW, parse, text_files
+from tests.support.data.counting import (
+    counting_model,
+    features,
+    fit,
+    MAX_DRAW,
+    numpy_features,
+    parse,
+    text_files,
+)
+from tests.support.data.python_inputs import ALL_IDS, Shuffled, shuffled_batches, STEPS
 from tests.support.harness import Layout, ROOT
 from tfdist.data.split import dataset as split_dataset
 from tfdist.step.runner import StepRunner
@@ -46,6 +55,21 @@ def train_on_uneven_files(shard_input):
 def test_each_sample_is_augmented_once(devices, shard_input):
     has_prefetched = on_gpus(Layout(2, devices, "tensorflow"), train_on_uneven_files, shard_input)
     assert has_prefetched == [shard_input] * 2
+
+
+def train_on_python_input():
+    tfdist.distribute()
+    model = counting_model()
+    for data in (shuffled_batches(), Shuffled()):
+        batches = fit(model, data, epochs=2, steps_per_epoch=STEPS)
+        assert [batches.samples(epoch) for epoch in range(2)] == [ALL_IDS] * 2
+    finite = (numpy_features(ids) for ids in ([0, 1, 2], [3]))
+    return len(model.predict(finite, verbose=0))
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_rank_0_reads_python_input_for_all_gpus(devices):
+    assert on_gpus(Layout(2, devices, "tensorflow"), train_on_python_input) == [4, 4]
 
 
 def run_imagenet(out):
