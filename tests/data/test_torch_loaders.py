@@ -18,14 +18,13 @@ from tests.support.callbacks.interruptions import (
     X,
     Y,
 )
-from tests.support.data.python_inputs import fails_on_all_ranks
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
 from tests.support.training import assert_equal_on_all_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import UnsupportedError
-from tfdist.sync import FederatedAveraging
+from tfdist.sync import FederatedAveraging, LocalSGD
 
 pytestmark = [
     pytest.mark.slow,
@@ -136,8 +135,10 @@ def test_torch_imported_late_and_used_by_one_rank():
     sampler = DistributedSampler(Augmented(), 2, strategy.rank)
     with refused(UnsupportedError, num_replicas=2):
         script.model.fit(DataLoader(Augmented(), 4, sampler=sampler))
+    with tfdist.HierarchicalStrategy(sync=LocalSGD(2)).scope():  # with which every rank reads
+        model = Script(keras.optimizers.SGD(0.05)).model
     with refused(UnsupportedError, in_order=False):
-        script.model.fit(DataLoader(Augmented(), 4, num_workers=2, in_order=False))
+        model.fit(DataLoader(Augmented(), 4, num_workers=2, in_order=False))
 
 
 def loader_of_half(half):
@@ -173,11 +174,12 @@ def test_torch_samplers_that_lose_no_samples():
 
 
 @on_ranks(Layout(2, 1, "tensorflow", most=2))
-def test_an_elastic_job_reports_torch_generators_that_differ():
+def test_an_elastic_job_refuses_torch_generators_that_differ():
     strategy = tfdist.distribute()
     model = Script(keras.optimizers.SGD(0.05)).model
     loader = loaders("own generator", strategy.rank)["x"]
-    fails_on_all_ranks(model, loader, "different samples", shuffle=False)
+    with refused(UnsupportedError, ranks=[1]):
+        model.fit(loader, shuffle=False, verbose=0)
 
 
 def train_on_shuffled_tensors(*callbacks):
