@@ -135,8 +135,8 @@ def test_torch_imported_late_and_used_by_one_rank():
     sampler = DistributedSampler(Augmented(), 2, strategy.rank)
     with refused(UnsupportedError, num_replicas=2):
         script.model.fit(DataLoader(Augmented(), 4, sampler=sampler))
-    with tfdist.HierarchicalStrategy(sync=LocalSGD(2)).scope():  # with which every rank reads
-        model = Script(keras.optimizers.SGD(0.05)).model
+    tfdist.distribute(sync=LocalSGD(2))  # with which every rank reads
+    model = Script(keras.optimizers.SGD(0.05)).model
     with refused(UnsupportedError, in_order=False):
         model.fit(DataLoader(Augmented(), 4, num_workers=2, in_order=False))
 
