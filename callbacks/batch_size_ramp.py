@@ -1,6 +1,5 @@
 """Batch size ramp-up."""
 
-import logging
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -14,7 +13,6 @@ from tfdist.comm.process_group import group_of
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import fit_data
 
-_log = logging.getLogger(__name__)
 _MEASURED = ("plateau", "noise_scale", "ranks")
 
 
@@ -157,7 +155,7 @@ class BatchSizeRamp(RateFactor):
         self._prepare_epoch(epoch)
         self._control.begin_epoch()
         self._samples = self._control.samples
-        self._warn_of_lost_growth(epoch)
+        self._check_growth_is_known(epoch)
         growth = self._control.samples / self._control.first_samples
         wanted = math.ceil(self._first_ranks * growth)
         # Requests, once, enough ranks to keep the initial batch size per rank.
@@ -212,16 +210,15 @@ class BatchSizeRamp(RateFactor):
         self._first_ranks = state.get("first_ranks", self._first_ranks)  # 0.1.0 did not save it
         self._plateau.state = state["plateau"]
 
-    def _warn_of_lost_growth(self, epoch: int) -> None:
-        is_lost = epoch > 0 and self._decay is None and not self._knows_growth
-        self._knows_growth = True
-        if is_lost and group_of(self.model.distribute_strategy).rank == 0:
-            _log.warning(
-                "BatchSizeRamp(%r) starts epoch %d at the initial batch size. To resume with the "
-                "size that it had reached, use CheckpointAndResume.",
-                self.schedule,
-                epoch + 1,
+    def _check_growth_is_known(self, epoch: int) -> None:
+        if epoch > 0 and self._decay is None and not self._knows_growth:
+            raise InvalidArgumentError(
+                "This BatchSizeRamp cannot know which size an earlier run had reached. Resume with "
+                "CheckpointAndResume, reuse the earlier `fit`'s callback, or start at epoch 0.",
+                schedule=self.schedule,
+                initial_epoch=epoch,
             )
+        self._knows_growth = True
 
     def _measure(self, logs: dict[str, float]) -> None:
         if self.schedule == "plateau" and self._plateau.is_reached(logs, self.model):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from collections.abc import Sequence
 from typing import cast
 
 import numpy as np
@@ -20,13 +21,16 @@ from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.ema_weights import EmaWeights
 from tfdist.callbacks._parts.epoch_logs import EpochLogs, fill_history, plain_logs
 from tfdist.callbacks._parts.frozen_weights import frozen_checksums
+from tfdist.callbacks._parts.input_order import InputOrder
 from tfdist.callbacks._parts.resumption import (
     best_weights,
     callbacks_of,
-    input_shares,
-    record_trained,
+    choose_checkpoint,
+    is_over,
     Resumption,
 )
+from tfdist.callbacks._parts.run_identity import RunIdentity
+from tfdist.callbacks._parts.script_state import checked_exclusions, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules
 from tfdist.elastic.join import JoinCallback
@@ -38,7 +42,7 @@ from tfdist.pipeline.draining import discard, drain
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import About, Shard
 from tfdist.state.checkpoint_formats import adapt
-from tfdist.state.checkpoint_reader import newest
+from tfdist.state.checkpoint_reader import from_chief, intact
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
@@ -68,9 +72,11 @@ class CheckpointAndResume(ControlCallback):
     and restarted ends with the same weights as an uninterrupted one. Put it first in the list of
     callbacks. A state with NaN or infinity is not written, so the last good one stays.
 
-    A custom callback is saved if it defines `get_state()`, which returns a dictionary of plain
-    values, and `set_state(state)`. One that has attributes but not these methods is named in a
-    warning.
+    It also holds every other variable and optimizer that the training step uses, and the attributes
+    that your own callbacks change. A callback can choose its state with `get_state()`, which
+    returns a dictionary of plain values, and `set_state(state)`.
+
+    A checkpoint is refused if it is from other data, or from another `fit` of this process.
 
     With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of
     ranks q, q + Q, q + 2 Q ...
@@ -94,11 +100,16 @@ class CheckpointAndResume(ControlCallback):
             stored once in any run and storage. A copy of a checkpoint then needs those files.
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
             links.
+        allow_changes: Whether to continue from the newest checkpoint although the data, its order
+            or the `fit` is another one. Defaults to `False`.
+        exclude: Callbacks, and variables, layers or optimizers outside the model, that are neither
+            saved nor restored. Defaults to none.
 
     Raises:
         ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
-            directory holds checkpoints of another model or of a newer tfdist, or only damaged ones.
+            directory holds checkpoints of another run or of a newer tfdist, or only damaged ones.
             Nothing is overwritten.
+        UnsupportedError: After the first step or at the first save, if some state cannot be saved.
         CheckpointError: On all ranks, at the next save or the end of `fit`, if a write has failed;
             it is also an `OSError`. Before the first step, if the directory has no checkpoint and
             cannot be written.
@@ -113,8 +124,8 @@ class CheckpointAndResume(ControlCallback):
         [2]
 
     Limits:
-        Random numbers that do not come from a `SeedGenerator` of the model, such as those of
-        `tf.random` and of Keras 2's dropout, differ after resuming. docs/reference/checkpoints.md
+        Random numbers whose state is in no variable, such as those of `tf.random.uniform` and of
+        Keras 2's dropout, differ after resuming. docs/reference/checkpoints.md
         lists everything that a checkpoint does not hold. An asynchronous pipeline drains for each
         save and rollback snapshot, so it matches only a run that has drained after the same steps.
     """
@@ -130,6 +141,8 @@ class CheckpointAndResume(ControlCallback):
         handle_signals: bool = True,
         restore_history: bool = False,
         incremental: bool = False,
+        allow_changes: bool = False,
+        exclude: Sequence[object] = (),
     ) -> None:
         super().__init__()
         check_number(
@@ -149,6 +162,9 @@ class CheckpointAndResume(ControlCallback):
         check_known("background", background, (True, False))
         check_known("handle_signals", handle_signals, (True, False))
         check_known("incremental", incremental, (True, False))
+        check_known("allow_changes", allow_changes, (True, False))
+        self.allow_changes = allow_changes
+        self._excluded = checked_exclusions(exclude)
         self.background = background
         self.handle_signals = handle_signals
         self.restore_history = restore_history
@@ -166,8 +182,11 @@ class CheckpointAndResume(ControlCallback):
         self._step = 0
         self._next_step = 0
         self._ended = 0
-        self._has_warned = False
+        self._identity: RunIdentity | None = None
+        self._order: InputOrder | None = None
+        self._script_state: ScriptState | None = None
         self._has_skipped = False
+        self._has_stepped = False
         # The number of steps that every rank takes in this epoch. It is 0 until the first step has
         # ended, and None if all ranks take equally many.
         self._common_steps: int | None = 0
@@ -191,6 +210,7 @@ class CheckpointAndResume(ControlCallback):
         self._ended = 0
         self._next_step = 0
         self._has_stopped_within_epoch = False
+        self._has_stepped = False
         discard(self.model)
         # Grappler could otherwise order a step's arithmetic differently in the process that
         # resumes.
@@ -202,19 +222,28 @@ class CheckpointAndResume(ControlCallback):
         if self.handle_signals:
             self._writer.grace_period_s = _grace_period_s()
 
+        if callbacks_of(keras.callbacks.BackupAndRestore):
+            raise InvalidArgumentError(
+                "Remove BackupAndRestore: it restores less than CheckpointAndResume, and would "
+                "replace the state that training resumes from.",
+                callbacks=[type(callback).__name__ for callback in fit_callbacks()],
+            )
+        directory = str(self.directory)
         shuffles = self._shuffles = ShuffleState(running_fit())
+        order = self._order = InputOrder(running_fit(), directory)
+        identity = self._identity = RunIdentity(running_fit(), directory, self._script)
+        self._writer.keeps_epoch = order.may_not_repeat
         self._ema = EmaWeights(self.model)
         self._surround_other_callbacks(shuffles)
-        if callbacks_of(keras.callbacks.BackupAndRestore) and runner.group.rank == 0:
-            _log.warning(
-                "Remove BackupAndRestore: it restores less than CheckpointAndResume, and can "
-                "replace the state that training resumes from."
-            )
 
         if runner.group.is_joining:
             return
-        latest = newest(storage, runner.group)
+        sizes = from_chief(runner.group, storage.sizes)
+        self._writer.own.begin(sizes)
+        checkpoints = intact(storage, sizes, runner.group)
+        latest = choose_checkpoint(checkpoints, order, directory, allows_changes=self.allow_changes)
         if latest is None:
+            identity.begin(None)
             self._writer.check_writable()
             return
 
@@ -222,8 +251,18 @@ class CheckpointAndResume(ControlCallback):
         keep_rules(self.model, stored.about)  # they decide which variables an optimizer has
         self._script = script_settings(running_fit())
         checkpoint = adapt(stored, self.model, self.directory)
-        self._resumed = Resumption(self.model, checkpoint, self.params["epochs"], shuffles)
-        self._resumed.report(str(self.directory), name, self._script)
+
+        def check_run() -> None:
+            identity.check(checkpoint.about, is_over=is_over(checkpoint.about))
+            order.check_seeds(checkpoint.about)
+
+        if not self.allow_changes:
+            from_chief(runner.group, check_run)
+        identity.begin(checkpoint.about)
+        self._resumed = Resumption(
+            self.model, checkpoint, shuffles, order, allows_changes=self.allow_changes
+        )
+        self._resumed.report(directory, name, self._script)
         self._saved = self._resumed.position.epoch
         self._ended = self._resumed.position.epoch
         if self._resumed.is_over:
@@ -257,6 +296,9 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed is not None:
             self._resumed.before_first_step()
             self._saved_step = self._resumed.position.step
+        if self._order is not None:
+            self._order.before_step()
+        if self._resumed is not None:
             return
         is_due = self.every_steps is not None and batch - self._saved_step >= self.every_steps
         if is_due and self._can_save(batch):
@@ -264,6 +306,9 @@ class CheckpointAndResume(ControlCallback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
         self._next_step = last_step(batch, self.model) + 1
+        if not self._has_stepped and self._script_state is not None:
+            self._has_stepped = True
+            self._script_state.check_step()
         if self.every_steps and self._common_steps == 0:
             self._common_steps = self._runner().sync.common_steps()
         if self._resumed is not None:
@@ -283,7 +328,8 @@ class CheckpointAndResume(ControlCallback):
             position = running_fit().epochs.position_between_epochs(self._ended, has_begun=False)
             self.save_now(position)
             self._final_weights = self._weights()
-        record_trained(str(self.directory), self.model)
+        if self._identity is not None:
+            self._identity.finish()
         clear_resume_epoch(self.model)
 
     def on_stop_training(self) -> None:
@@ -337,6 +383,7 @@ class CheckpointAndResume(ControlCallback):
         self._writer = None
         self._resumed = None
         self._shuffles = None
+        self._identity = self._order = self._script_state = None
         self._final_weights = []
         if self._ema is not None:
             self._ema.close()
@@ -435,8 +482,9 @@ class CheckpointAndResume(ControlCallback):
         return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
+        self._script_state = ScriptState(self.model, self._excluded)
         if self._resumed is not None:
-            self._resumed.before_first_epoch()
+            self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:
                 for history in callbacks_of(keras.callbacks.History):
                     fill_history(history, self._history)
@@ -458,15 +506,13 @@ class CheckpointAndResume(ControlCallback):
         # save.
         if not self._runner().group.global_world.may_be_chief:
             return about
-        if not self._has_warned and self._runner().group.rank == 0:
-            callback_states.warn_of_unsaved_state(fit_callbacks())
-        self._has_warned = True
+        if self._identity is not None and self._order is not None:
+            about |= {"run": self._identity.describe(), **self._order.describe(position)}
         return about | {
             "model": signature(self.model),
             "rates": rate_indices(self.model),
             "script": self._script,
             **describe_rules(self.model),
-            "input_shares": input_shares(),
             "input_seed": get_input_seed(),
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "torch": running_fit().epochs.torch_input.get_state(),
@@ -496,7 +542,12 @@ class CheckpointAndResume(ControlCallback):
                 state.update(self._ema.shards)
             if position.step:
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
-            writer.prepare(state, self._about, lambda: frozen_checksums(self.model, state))
+            about = self._about
+            if self._script_state is not None:
+                shards, of_script = self._script_state.save()
+                state.update(shards)
+                about = about | of_script
+            writer.prepare(state, about, lambda: frozen_checksums(self.model, state))
 
         try:
             writer.wait()  # one snapshot at a time

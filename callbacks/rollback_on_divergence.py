@@ -9,13 +9,15 @@ from tfdist._compat.older_keras import last_step
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.slots import reset_moments, variable_keys
-from tfdist._compat.variables import optimizers_of
+from tfdist._compat.variables import is_optimizer, optimizers_of
 from tfdist.arguments import check_number
 from tfdist.callbacks._parts.rate_product import RateProduct
 from tfdist.callbacks.rate_factor import RateFactor
 from tfdist.errors import RollbackLimitError, UnsupportedError
 from tfdist.integration.fit.loop import data_position, rewind
 from tfdist.pipeline.draining import discard, drain, keep_read_ahead, loss_lag, restoring
+from tfdist.state.outside.captures import captures_of
+from tfdist.state.outside.derive import OutsideState, variables_held_by
 from tfdist.state.training_state import build_optimizer, training_variables
 from tfdist.step.runner import runner_of
 
@@ -44,6 +46,16 @@ class _Snapshot:
         self._values = self._runner.state.snapshot(
             variable for variable in training_variables(model) if variable is not rate
         )
+        # Before the first step, it is unknown which of the variables within reach it will use.
+        captures_of(model).watches_eager_steps = True
+        has_stepped = bool(captures_of(model).handles)
+        outside = OutsideState.of_steps(model) if has_stepped else OutsideState.within_reach(model)
+        listed = set(map(id, training_variables(model)))
+        self._outside_values = {
+            id(variable): self._runner.state.snapshot([variable])
+            for variable in outside.variables
+            if id(variable) not in listed
+        }
         self._unbuilt = [
             optimizer for optimizer in optimizers_of(model)[1:] if not variable_keys(optimizer)
         ]
@@ -54,9 +66,16 @@ class _Snapshot:
         # These optimizers created their state after the snapshot, so it must be reset.
         for optimizer in self._unbuilt:
             reset_moments(optimizer, self._strategy, None, ())
-        self._runner.weights.reshard(training_variables(self._model))
+        outside = OutsideState.of_steps(self._model)
+        for optimizer in filter(is_optimizer, outside.holders.values()):
+            if not self._outside_values.keys() >= set(map(id, variables_held_by(optimizer))):
+                reset_moments(optimizer, self._strategy, None, ())
+        self._runner.weights.reshard([*training_variables(self._model), *outside.variables])
+        values = [
+            one for used in outside.variables for one in self._outside_values.get(id(used), ())
+        ]
         with restoring(self._model):
-            self._runner.state.restore(self._values)
+            self._runner.state.restore([*self._values, *values])
         # The residuals are of the gradients that diverged.
         self._runner.compression_state.current().rescale(0.0)
 

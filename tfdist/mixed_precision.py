@@ -17,7 +17,7 @@ from tfdist._compat.optimizers.capabilities import accumulates, scales_loss, wan
 from tfdist._compat.optimizers.interception import check_wrappable
 from tfdist._compat.optimizers.slots import with_added_slots
 from tfdist._compat.updates import has_scale_variable, loss_scale_arguments
-from tfdist._compat.variables import copies, first_copy
+from tfdist._compat.variables import copies, first_copy, internal
 from tfdist.arguments import check_known, check_number
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.comm.reducers.packing import join
@@ -275,6 +275,7 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         # Saved files must match those of Keras's class, so a closure hides the counter from
         # variable tracking.
         self._skipped: Callable[[], tf.Variable] = lambda: first_copy(skipped)
+        internal(skipped)
 
     def _apply_step(
         self, distribution: tf.distribute.Strategy, values: list[Gradient], step: _Step

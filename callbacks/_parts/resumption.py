@@ -5,9 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import logging
-import os
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -17,27 +15,26 @@ from tfdist._compat.models.metrics import metric_results
 from tfdist._compat.optimizers.learning_rate import has_rate_variable
 from tfdist._compat.variables import unwrap
 from tfdist.callbacks._parts.ema_weights import ema_swaps, uses_ema
+from tfdist.callbacks._parts.input_order import ALLOW, InputOrder
+from tfdist.callbacks._parts.script_state import ATTRIBUTES, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
 from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.data.analysis.chain import sources
-from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.randomness.unseeded import draws_by_pass
-from tfdist.data.split.dataset import SplitDataset
+from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
 from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
-from tfdist.state.checkpoint_file import Shard
+from tfdist.state.checkpoint_file import About, READABLE_FORMATS, Shard
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.metric_state import restore_metrics
+from tfdist.state.outside.saving import build_model_optimizers
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.seeds import get_input_seed, set_input_seed
 from tfdist.state.store import Snapshot
 from tfdist.state.training_state import (
-    build_optimizers,
     check_rates,
     load_variable,
     training_variables,
@@ -45,9 +42,6 @@ from tfdist.state.training_state import (
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
-# The model that last finished in each folder; process-wide, to notice two callbacks that share a
-# folder by mistake.
-_trained: dict[str, Callable[[], object]] = {}
 
 
 class Resumption:
@@ -60,21 +54,29 @@ class Resumption:
     """
 
     def __init__(
-        self, model: keras.Model, checkpoint: Checkpoint, epochs: int, shuffles: ShuffleState
+        self,
+        model: keras.Model,
+        checkpoint: Checkpoint,
+        shuffles: ShuffleState,
+        order: InputOrder,
+        *,
+        allows_changes: bool,
     ) -> None:
+        self._checkpoint: Checkpoint | None = checkpoint  # until the script's own state is loaded
+        self._script: ScriptState | None = None
+        self._order = order
+        self._allows_changes = allows_changes
         self._shuffles = shuffles
         self._counts = checkpoint.about.get("shuffles", {})
         self._model = model
         self._about = checkpoint.about
         self._runner = runner_of(model.distribute_strategy)
         self.position = TrainingPosition(**self._about["place"])
-        self._epochs = epochs
+        self._epochs = running_fit().arguments["epochs"]
         self._start = TrainingPosition(**(self._about.get("replay") or self._about["place"]))
-        self._is_stopped = bool(self._about.get("stopped")) and bool(
-            callbacks_of(keras.callbacks.EarlyStopping)
-        )
-        self.is_over = self._is_stopped or self.position.epoch >= self._epochs
-        build_optimizers(model, checkpoint)
+        self._is_stopped = _is_stopped(self._about)
+        self.is_over = is_over(self._about)
+        build_model_optimizers(model, checkpoint)
         self._runner.updater.release(model.optimizer)
         initial_random_state = random_state()
         self._state = self._runner.state.load_state_dict(model, checkpoint)
@@ -138,15 +140,6 @@ class Resumption:
         """Logs where training resumes, and which settings of the script have changed."""
         if self._runner.group.rank:
             return
-        last_trained = _trained.get(os.path.realpath(directory))
-        if self.is_over and last_trained is not None and last_trained() is not self._model:
-            _log.warning(
-                "This model is not trained: it loads the weights of another model that this "
-                "process trained in %s. Use a separate directory for each `fit`.",
-                directory,
-            )
-        if self.position.read:
-            self._warn_of_other_order()
         changed = changes(self._about.get("script", script), script)
         message = describe_resume(
             self.position, self._epochs, f"{directory}/{name}", changed, self._is_stopped
@@ -155,24 +148,12 @@ class Resumption:
             message += describe_rate(changed, self._model.optimizer)
         notice(_log, "%s", message)
 
-    def _warn_of_other_order(self) -> None:
-        shares = self._about.get("input_shares")
-        is_older = "input_seed" not in self._about  # than 1.4.0
-        if is_older and (shares is not None or _has_unseeded_functions()):
-            _log.warning(
-                "The checkpoint is from a version of tfdist that read this input in another order, "
-                "so the rest of this pass over the data may repeat some samples and miss others."
-            )
-        elif shares != input_shares():
-            _log.warning(
-                "`shard_input` or the number of ranks has changed since the checkpoint, so the "
-                "rest of this pass over the data repeats some samples and misses others."
-            )
-
     def restore_callbacks(self) -> None:
         """Restores the state of all callbacks, including the best weights of `EarlyStopping`."""
         # Copy the state, since a callback may modify it.
         callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))
+        if self._script is not None:
+            self._script.restore_callbacks(self._state.get(ATTRIBUTES))
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
             if not stopping.restore_best_weights:
                 continue
@@ -185,8 +166,15 @@ class Resumption:
             if weights:
                 stopping.best_weights = weights
 
-    def before_first_epoch(self) -> None:
-        """Restores the state of the data; called after all `on_train_begin` hooks."""
+    def before_first_epoch(self, script: ScriptState) -> None:
+        """Restores the script's own state, and the data's; called after all `on_train_begin`."""
+        self._script = script
+        if self._checkpoint is not None:
+            script.load_variables(self._checkpoint, may_lack=self._allows_changes)
+            self._checkpoint = None
+        script.restore_callbacks(self._state.get(ATTRIBUTES))
+        if self.position.step:
+            self._values += self._runner.state.snapshot(script.variables)
         if self.is_over and not self._has_final_weights:
             # The run may have been preempted before `EarlyStopping` restored its best weights.
             self.restore_callbacks()
@@ -200,14 +188,19 @@ class Resumption:
         # Skipping may draw random numbers, so it comes first. A `DataLoader` undoes its own draws,
         # and then reads ahead, so it needs the restored generators.
         is_loader = running_fit().epochs.torch_input.is_loader
-        if not is_loader:
-            skip_to(self._start)
+        drawn = None
+        if not is_loader and self._order.skip(
+            self._start, self._about, checks=not self._allows_changes
+        ):
+            drawn = random_state()
         if self._about["place"]["step"]:
             are_built = not keras_behavior().builds_metrics_in_first_step
             self._restore(has_metrics=are_built and bool(self.position.step))
             self._restore_torch_input()
         if is_loader:
             skip_to(self._start)
+        if drawn is not None:
+            set_random_state(drawn)
 
         for swap in ema_swaps():
             if swap._ema_weights_in_model:  # an elastic job can save during validation
@@ -236,7 +229,8 @@ class Resumption:
 
     def _restore(self, *, has_metrics: bool) -> None:
         # Reshard first, or values that a callback has assigned would replace the shards.
-        self._runner.weights.reshard(training_variables(self._model))
+        outside = self._script.variables if self._script else []
+        self._runner.weights.reshard([*training_variables(self._model), *outside])
         with restoring(self._model):
             self._runner.state.restore(self._values)
         self._runner.state.load_features(self._model, self._state)
@@ -245,15 +239,49 @@ class Resumption:
             restore_metrics(self._model, self._state["metrics"], self._runner.group)
 
 
-def input_shares() -> list[int] | None:
-    """Returns the devices of each rank, if the order of the training data depends on them."""
-    data = running_fit().epochs.distributed_dataset
-    return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
+def choose_checkpoint(
+    checkpoints: Iterator[tuple[str, Checkpoint]],
+    order: InputOrder,
+    directory: str,
+    *,
+    allows_changes: bool,
+) -> tuple[str, Checkpoint] | None:
+    """Returns the newest checkpoint whose pass over the data this job can continue, if any exists.
+
+    This is a collective: every rank must call it.
+    """
+    first_reason = ""
+    for name, checkpoint in checkpoints:
+        is_checked = checkpoint.about["format"] in READABLE_FORMATS and not allows_changes
+        reason = order.why_not_repeatable(checkpoint.about) if is_checked else ""
+        if not reason:
+            if first_reason and runner_of(running_fit().model.distribute_strategy).group.rank == 0:
+                notice(
+                    _log,
+                    "%s. An earlier checkpoint is used, so that no sample is repeated or missed.",
+                    first_reason,
+                )
+            return name, checkpoint
+        first_reason = (
+            first_reason
+            or f"{name} is from within a pass, whose order cannot be repeated: {reason}"
+        )
+    if first_reason:
+        raise CheckpointError(
+            f"{first_reason}. No checkpoint from the start of a pass exists. Undo the change for "
+            f"the rest of this pass, or use another directory to start over. {ALLOW}",
+            directory=directory,
+        )
+    return None
 
 
-def _has_unseeded_functions() -> bool:
-    data = running_fit().epochs.distributed_dataset
-    return isinstance(data, RankDataset) and any(map(draws_by_pass, sources(data._dataset)))
+def is_over(about: About) -> bool:
+    """Returns whether a checkpoint leaves the running `fit` nothing to train."""
+    return _is_stopped(about) or about["place"]["epoch"] >= running_fit().arguments["epochs"]
+
+
+def _is_stopped(about: About) -> bool:
+    return bool(about.get("stopped")) and bool(callbacks_of(keras.callbacks.EarlyStopping))
 
 
 def best_weights(group: ProcessGroup) -> dict[str, Shard]:
@@ -270,11 +298,6 @@ def best_weights(group: ProcessGroup) -> dict[str, Shard]:
     if (counts == len(shards)).all():
         return shards
     return {}
-
-
-def record_trained(directory: str, model: keras.Model) -> None:
-    """Remembers which model a folder belongs to."""
-    _trained[os.path.realpath(directory)] = weakref.ref(model)
 
 
 def callbacks_of(kind: type) -> list[keras.callbacks.Callback]:

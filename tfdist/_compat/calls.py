@@ -64,6 +64,13 @@ def is_running() -> bool:
     return _running.get() is not None
 
 
+def has_checkpoints(call: Call | None) -> bool:
+    """Returns whether a call has been given a callback that saves the state of training."""
+    callbacks = call.arguments.get("callbacks") if call else None
+    listed = tf.nest.flatten(getattr(callbacks, "callbacks", callbacks))
+    return any(hasattr(callback, "save_now") for callback in listed)
+
+
 def record_callbacks(callbacks: keras.callbacks.CallbackList) -> None:
     """Gives the running call its list of callbacks: the first that it creates."""
     call = _running.get()

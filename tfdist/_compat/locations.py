@@ -35,6 +35,7 @@ def model_writers() -> list[tuple[ModuleType, str]]:
     else:
         writers.append(("saving.legacy.hdf5_format", "save_model_to_hdf5"))
         writers.append(("saving.legacy.save", "save_weights"))
+        writers.append(("saving.legacy.saved_model.save", "save"))
     return [(keras_module(f"src.{module}"), name) for module, name in writers]
 
 

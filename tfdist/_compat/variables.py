@@ -4,12 +4,49 @@ from __future__ import annotations
 
 import contextlib
 import re
+from typing import TypeVar
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
+from tfdist._compat.optimizers.nested import nested
+from tfdist.attached import Field, Record
 from tfdist.xla.scopes import outside_xla
+
+_Variable = TypeVar("_Variable", bound="tf.Variable")
+
+
+class _HandleInfo(Record):
+    """The handle of a variable's copy."""
+
+    is_internal = Field[bool](False)
+
+
+def internal(variable: _Variable) -> _Variable:
+    """Marks a variable as tfdist's own: its feature saves it, or it describes this job alone."""
+    for copy in copies(variable):
+        _HandleInfo(copy._handle).is_internal = True
+    return variable
+
+
+def is_internal(handle: tf.Tensor) -> bool:
+    """Returns whether a handle is that of an `internal` variable."""
+    return _HandleInfo(handle).is_internal
+
+
+def is_variable(value: object) -> bool:
+    """Returns whether a value is a variable of TensorFlow or Keras that has its memory."""
+    if KERAS_3 and isinstance(value, keras.Variable):
+        return vars(value).get("_value") is not None
+    return isinstance(value, tf.Variable)
+
+
+def is_optimizer(value: object) -> bool:
+    """Returns whether a value is an optimizer, including a legacy one of Keras 2."""
+    if KERAS_3:
+        return isinstance(value, keras.optimizers.Optimizer)
+    return isinstance(value, keras.optimizers.Optimizer | keras.optimizers.legacy.Optimizer)
 
 
 def unwrap(variable: tf.Variable) -> tf.Variable:
@@ -94,6 +131,15 @@ def training_variables_of(model: keras.Model) -> list[tf.Variable]:
     for optimizer in extra_optimizers(model):
         variables.extend(optimizer_variables(optimizer))
     return variables
+
+
+def settings_of(model: keras.Model) -> list[tf.Variable]:
+    """Returns the variables in which Keras 2 keeps arguments, and counts the steps of a `fit`."""
+    values = [vars(model).get(name) for name in ("_steps_per_execution", "_train_counter")]
+    for optimizer in optimizers_of(model):
+        for inner in nested(optimizer):
+            values += vars(inner).get("_hyper", {}).values()
+    return [value for value in values if isinstance(value, tf.Variable)]
 
 
 def optimizers_of(model: keras.Model) -> list[keras.optimizers.Optimizer]:

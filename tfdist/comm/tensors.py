@@ -6,6 +6,7 @@ from typing import TypeAlias
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops
 
+from tfdist._compat.variables import internal
 from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError
 from tfdist.xla.scopes import Outside, outside_xla
@@ -33,7 +34,7 @@ def host_variable(value: object, dtype: tf.DType) -> tf.Variable:
 def variable_on(device: str, value: object, dtype: tf.DType) -> tf.Variable:
     """Creates a single variable on a device, also in a strategy's scope or while tracing."""
     with tf.init_scope(), tf.device(device):
-        return resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False)
+        return internal(resource_variable_ops.ResourceVariable(value, dtype=dtype, trainable=False))
 
 
 def size_bytes(tensor: tf.Tensor | tf.TensorSpec) -> int:

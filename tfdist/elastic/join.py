@@ -15,7 +15,8 @@ from tfdist.data.elastic.elastic_input import as_iterated
 from tfdist.data.randomness.iteration_count import iteration_count, replay_iterations
 from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
-from tfdist.state import callback_states
+from tfdist.state import callback_attributes, callback_states
+from tfdist.state.outside.captures import captures_of
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.store import Snapshot
@@ -52,9 +53,11 @@ class JoinCallback(keras.callbacks.Callback):
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
         self._call = running_fit()
+        captures_of(self.model).watches_eager_steps = True
 
     def join(self, logs: object = None) -> None:
         """Joins the job, on a joining worker; called after all `on_train_begin`."""
+        callback_attributes.begin(fit_callbacks())
         if not self._recovery.is_joining or self._recovery.skips_fit:
             return
         random = random_state()
@@ -137,6 +140,7 @@ class JoinCallback(keras.callbacks.Callback):
         callback_states.check_serializable([*states["callbacks"], *states["replicated"]])
         return {
             **states,
+            "attributes": callback_attributes.save(callbacks, is_strict=False),
             "position": position,
             "validated": self._validated,
             "random": random_state(),
@@ -180,3 +184,4 @@ class JoinCallback(keras.callbacks.Callback):
     def _apply_received(self) -> None:
         runner_of(self.model.distribute_strategy).state.restore(self._values)
         callback_states.restore(fit_callbacks(), self._received["callbacks"])
+        callback_attributes.restore(fit_callbacks(), self._received["attributes"])

@@ -40,6 +40,7 @@ from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
 from tfdist.plans.cost import Link, Network
+from tfdist.state.outside.derive import OutsideState
 from tfdist.step.runner import StepRunner
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ class ElasticRecovery(ScriptProgress):
 
     def run_step(self, step: Callable[[], object], model: keras.Model, *, trains: bool) -> object:
         """Runs a step of a model, and replays it if a rank is lost in it."""
-        variables = functools.partial(training_variables_of, model)
+        variables = functools.partial(_replicated_state, model)
         for state in self._state.recoverables:
             step = state.replayable(step, model if trains else None)
         if not trains:
@@ -341,7 +342,7 @@ class ElasticRecovery(ScriptProgress):
             recoverable.admit(callback.model)
         self._residuals.admit(callback.model, is_joining=self._awaits_state)
         with contextlib.ExitStack() as stack:
-            variables = list(training_variables_of(callback.model))
+            variables = _replicated_state(callback.model)
             for recoverable in self._state.recoverables:
                 stack.enter_context(recoverable.sharing_state())
                 variables += recoverable.variables()
@@ -368,3 +369,8 @@ def min_ranks() -> int | None:
     """Returns the value of `tfdist run --min-np`; None without that option."""
     text = os.environ.get(MIN_RANKS)
     return int(text) if text else None
+
+
+def _replicated_state(model: keras.Model) -> list[tf.Variable]:
+    """Returns the variables that a rank receives when it joins or catches up."""
+    return [*training_variables_of(model), *OutsideState.of_steps(model).variables]

@@ -10,6 +10,7 @@ from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.membership import Membership
 from tfdist.comm.serialization import dumps, loads
 from tfdist.elastic.published import Published
+from tfdist.state import job_seeds
 from tfdist.state.seeds import get_seed_state, set_seed_state
 from tfdist.step.components import Recovery
 
@@ -59,6 +60,9 @@ class ScriptProgress(Recovery, abc.ABC):
         if self.is_joining:
             set_seed_state(self._published.ask("start"))
         self._published.publish("start", get_seed_state())
+        first_seeds = self._published.share("seeds", job_seeds.first_seeds().encode())
+        if self.is_joining:  # it may become rank 0, and save them
+            job_seeds.set_first_seeds(first_seeds.decode())
         self._earlier_size = int(self._published.share("first size", b"%d" % self.size))
 
     def compare_settings(self, settings: Callable[[], dict[str, object]]) -> None:

@@ -3,6 +3,7 @@
 import contextvars
 import functools
 import importlib
+import json
 import operator
 import os
 import pathlib
@@ -11,8 +12,9 @@ from collections.abc import Callable
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.patches import Patch, patch
-from tfdist.integration.presets import write_once
+from tfdist._compat.variables import unwrap
 from tfdist.integration.saving import is_local, write_and_move
+from tfdist.integration.write_once import write_once
 from tfdist.state.storage import sync
 
 _CLASSES = (
@@ -79,10 +81,15 @@ def _atomic(method: Callable[..., object], keyword: str) -> Callable[..., object
             return method(self, temporary, *args[1:], **kwargs)
 
         if keyword == "filepath":
-            return write_and_move(path, write)
+            write_and_move(path, write)
+            return None
         if isinstance(self, keras.Model) and not _is_saving.get():
-            call = f"{method.__name__} {args[1:]} {kwargs}"
-            write_once(self, path, call, lambda: _write_folder(path, write))
+            config = json.dumps(keras.saving.serialize_keras_object(self), default=str)
+            call = f"{method.__name__} {args[1:]} {kwargs} {config}"
+            weights = [unwrap(weight) for weight in self.weights]
+            write_once(
+                self.distribute_strategy, weights, path, call, lambda: _write_folder(path, write)
+            )
         else:
             _write_folder(path, write)
         return None

@@ -18,6 +18,7 @@ from tfdist.data.randomness.random_maps import SeedInfo
 from tfdist.data.randomness.unseeded import ignores_global_seed
 from tfdist.graph.markers import mark
 from tfdist.spmd.markers import Seed
+from tfdist.state.outside.derive import GENERATORS, keras_global_generator
 from tfdist.state.random_states import is_python_unseeded
 from tfdist.state.seeds import GlobalGenerator
 from tfdist.step.global_batch.tracing import is_tracing_globally
@@ -91,6 +92,18 @@ def patch_seeds(patch: Patch) -> None:
             generators.setdefault(owner, keras.random.SeedGenerator())
         return generators[owner]
 
+    def generator_of(model: keras.Model, creates: bool) -> keras.random.SeedGenerator | None:
+        strategy = model.distribute_strategy
+        if not is_ours(strategy):
+            return keras_global_generator(model, creates)
+        shared = strategy.extended.runner.global_generator
+        with strategy.scope():
+            if shared is not None:
+                return global_seed_generator() if creates else shared.generator
+            if creates and model not in generators:
+                generators[model] = keras.random.SeedGenerator()
+        return generators.get(model)
+
     def set_global_attribute(name: str, value: object) -> None:
         # This is how `keras.utils.set_random_seed` resets the generator.
         if name == GLOBAL_SEED_GENERATOR and value is None:
@@ -114,6 +127,7 @@ def patch_seeds(patch: Patch) -> None:
             seed = seed + tf.constant([seed_offset(), 0], seed.dtype)
         return seed
 
+    GENERATORS["keras.random"] = generator_of
     patch.set(state, "set_global_attribute", set_global_attribute)
     patch.set(module, "global_seed_generator", global_seed_generator)
     patch.set(keras.random.SeedGenerator, "next", next_seed)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import logging
 import os
+import pathlib
 import tempfile
 from collections.abc import Callable
 
@@ -15,8 +17,10 @@ from tensorflow.python.checkpoint import checkpoint, checkpoint_management
 from tfdist._compat.keras_version import keras
 from tfdist._compat.locations import downloader, model_writers
 from tfdist._compat.patches import Patch, patch
+from tfdist._compat.variables import all_variables, is_variable, unwrap
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import is_ours
+from tfdist.integration.write_once import write_once
 from tfdist.state.storage import sync
 from tfdist.step.runner import runner_of
 
@@ -34,12 +38,26 @@ _controls: list[ControlPlane] = []
         "keras.src.legacy.saving.legacy_h5_format": ["save_model_to_hdf5"],
         "keras.src.saving.legacy.hdf5_format": ["save_model_to_hdf5"],
         "keras.src.saving.legacy.save": ["save_weights"],
+        "keras.src.saving.legacy.saved_model.save": ["save"],
+        "keras.Model": ["export"],
+        "tf.saved_model": ["save"],
     },
 )
 def patch_model_saving(patch: Patch) -> None:
-    """Saves the models of our strategy atomically."""
+    """Saves and exports the models of our strategy atomically, and once for each disk."""
     for module, name in model_writers():
         patch.set(module, name, _atomic(getattr(module, name)))
+    patch.set(tf.saved_model, "save", _atomic_saved_model(tf.saved_model.save))
+    export = keras.Model.export
+    export_file = _atomic(export)
+
+    @functools.wraps(export)
+    def export_in_any_format(model: keras.Model, *args: object, **kwargs: object) -> object:
+        kind = inspect.signature(export).bind(model, *args, **kwargs).arguments.get("format")
+        # A SavedModel goes through `tf.saved_model.save`, so that Keras prints its final path.
+        return (export if kind in (None, "tf_saved_model") else export_file)(model, *args, **kwargs)
+
+    patch.set(keras.Model, "export", export_in_any_format)
 
 
 @patch(
@@ -57,8 +75,8 @@ def patch_downloads(patch: Patch) -> None:
     extract = getattr(module, name)
 
     @functools.wraps(retrieve)
-    def urlretrieve(url: str, filename: str, *args: object, **kwargs: object) -> object:
-        return write_and_move(str(filename), lambda path: retrieve(url, path, *args, **kwargs))
+    def urlretrieve(url: str, filename: str, *args: object, **kwargs: object) -> None:
+        write_and_move(str(filename), lambda path: retrieve(url, path, *args, **kwargs))
 
     @functools.wraps(extract)
     def extract_archive(file_path: str, path: str = ".", archive_format: str = "auto") -> bool:
@@ -67,7 +85,8 @@ def patch_downloads(patch: Patch) -> None:
         parent = os.path.dirname(folder) if has_folder_per_archive else folder
         with tempfile.TemporaryDirectory(prefix=".unpacked.", dir=parent) as temporary:
             is_done = extract(file_path, temporary, archive_format)
-            _move_into(temporary, folder)
+            for entry in os.listdir(temporary):
+                _move(os.path.join(temporary, entry), os.path.join(folder, entry))
         return is_done
 
     patch.set(module, "urlretrieve", urlretrieve)
@@ -137,17 +156,17 @@ def _warn_of_skipping() -> None:
     )
 
 
-def _move_into(source: str, target: str) -> None:
-    """Moves a folder's entries, and merges those that exist as folders in the target."""
+def _move(source: str, target: str) -> None:
+    """Moves a file or folder; a folder that exists gets the other one's entries."""
+    try:
+        if not (os.path.isdir(source) and os.path.islink(target)):
+            os.replace(source, target)
+            return
+    except OSError:  # a non-empty folder
+        if not (os.path.isdir(source) and os.path.isdir(target)):
+            raise
     for name in os.listdir(source):
-        source_path = os.path.join(source, name)
-        target_path = os.path.join(target, name)
-        try:
-            os.replace(source_path, target_path)
-        except OSError:  # a non-empty folder
-            if not os.path.isdir(target_path):
-                raise
-            _move_into(source_path, target_path)
+        _move(os.path.join(source, name), os.path.join(target, name))
 
 
 def _atomic(write: Callable[..., object]) -> Callable[..., object]:
@@ -159,11 +178,46 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
             return write(model, filepath, *args, **kwargs)
         with gathered_optimizer_state(model):
             may_prompt = False in (kwargs.get("overwrite"), *args[:1])
-            if may_prompt or not is_local(filepath) or os.path.isdir(filepath):
+            if may_prompt or not is_local(filepath):
                 return write(model, filepath, *args, **kwargs)
-            return write_and_move(str(filepath), lambda path: write(model, path, *args, **kwargs))
+            path = str(filepath)
+            # Other arguments, such as signatures, are objects whose text differs between ranks.
+            call = [one for one in (*args, *kwargs.values()) if isinstance(one, str | int | float)]
+            write_once(
+                model.distribute_strategy,
+                all_variables(model),
+                path,
+                f"{write.__name__} {call}",
+                lambda: write_and_move(
+                    path, lambda temporary: write(model, temporary, *args, **kwargs)
+                ),
+            )
+            return None
 
     return write_and_rename
+
+
+def _atomic_saved_model(save: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(save)
+    def save_and_rename(obj: object, export_dir: str, *args: object, **kwargs: object) -> None:
+        is_trackable = isinstance(obj, tf.__internal__.tracking.Trackable)
+        parts = tf.train.TrackableView(obj).descendants() if is_trackable else ()
+        variables = [unwrap(part) for part in parts if is_variable(part)]
+        strategies = (getattr(variable, "distribute_strategy", None) for variable in variables)
+        strategy = next(filter(is_ours, (*strategies, tf.distribute.get_strategy())), None)
+        if strategy is None or not is_local(export_dir):
+            save(obj, export_dir, *args, **kwargs)
+            return
+        path = str(export_dir)
+        write_once(
+            strategy,
+            list({id(variable): variable for variable in variables}.values()),
+            path,
+            "SavedModel",
+            lambda: write_and_move(path, lambda temporary: save(obj, temporary, *args, **kwargs)),
+        )
+
+    return save_and_rename
 
 
 def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextManager[None]:
@@ -191,18 +245,23 @@ def is_remote(path: object) -> bool:
     )
 
 
-def write_and_move(path: str, write: Callable[[str], object]) -> object:
-    """Calls `write` with a temporary path, then moves its files into place.
+def write_and_move(path: str, write: Callable[[str], object]) -> list[pathlib.Path]:
+    """Calls `write` with a temporary path, then moves its files into place, and returns them.
 
-    They end up at `path`, and at names with that prefix.
+    They end up at `path`, and at names with that prefix. A new folder appears as a whole; in one
+    that exists, each file is replaced.
     """
-    folder, base = os.path.split(path)
-    os.makedirs(folder or os.curdir, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=f".{base}.", dir=folder or os.curdir) as temporary:
-        result = write(os.path.join(temporary, base))
+    folder, base = os.path.split(os.path.abspath(path))
+    os.makedirs(folder, exist_ok=True)
+    # An existing folder may be a mount point, or have a parent that cannot be written.
+    scratch = path if os.path.isdir(path) else folder
+    with tempfile.TemporaryDirectory(prefix=f".{base}.", dir=scratch) as temporary:
+        write(os.path.join(temporary, base))
+        written = [file for file in pathlib.Path(temporary).rglob("*") if file.is_file()]
+        for file in written:
+            sync(file)
         # The index, which refers to the other files, comes last.
         for name in sorted(os.listdir(temporary), key=lambda name: name in (base, f"{base}.index")):
-            sync(os.path.join(temporary, name))
-            os.replace(os.path.join(temporary, name), os.path.join(folder, name))
-    sync(folder or os.curdir)
-    return result
+            _move(os.path.join(temporary, name), os.path.join(folder, name))
+    sync(folder)
+    return [folder / file.relative_to(temporary) for file in written]

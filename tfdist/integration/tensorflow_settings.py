@@ -3,7 +3,6 @@
 import functools
 import os
 import random
-import secrets
 from collections.abc import Callable
 
 import tensorflow as tf
@@ -21,12 +20,12 @@ from tfdist.cluster.world import World
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.compute_threads import usable_cores
 from tfdist.comm.coordinator import Coordinator
+from tfdist.data.randomness.one_process import patch_shuffle_seeds
 from tfdist.data.randomness.unseeded import patch_dataset_functions
 from tfdist.integration.random_seeds import patch_op_seeds
 from tfdist.integration.saving import coordinate_checkpoint_saving
-from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
+from tfdist.state import job_seeds
 from tfdist.state.seeds import set_input_seed
-from tfdist.state.torch_generator import set_torch_state, torch_state
 from tfdist.step.replicas import in_replica, step_context
 
 
@@ -84,18 +83,18 @@ def synchronize_process_settings(
         disable_arithmetic_optimizer()
         patch_op_seeds()
         patch_onednn_ops()
+    is_unseeded = False
     if world.has_peers:
         coordinate_checkpoint_saving(control)
         # The states differ unless the script has seeded Python's generator.
         states = coordinator.gather("compare generators", hash(random.getstate()[1]))
         is_unseeded = len(set(states)) > 1 and context.global_seed() is None
-        _share_seed(coordinator.gather("share a seed", secrets.randbits(31))[0])
-        # A script may split its data at random: each rank would train on samples that another one
-        # validates on.
-        set_random_state(control.broadcast_array(random_state()))
-        if is_unseeded:
-            mark_as_unseeded()
-        set_torch_state(control.broadcast_bytes(torch_state()))
+    # A script may split its data at random: each rank would train on samples that another one
+    # validates on.
+    seeds = job_seeds.draw_seeds() if control.rank == 0 else job_seeds.own_seeds()
+    if world.has_peers:
+        seeds = control.broadcast_bytes(seeds.encode()).decode()
+    adopt_seeds(seeds, is_unseeded=is_unseeded, has_peers=world.has_peers)
 
 
 def disable_arithmetic_optimizer() -> None:
@@ -110,16 +109,24 @@ def disable_arithmetic_optimizer() -> None:
         tf.config.optimizer.set_experimental_options({"arithmetic_optimization": False})
 
 
-def _share_seed(seed: int) -> None:
+def adopt_seeds(
+    seeds: str, *, is_unseeded: bool, has_peers: bool, is_restart: bool = False
+) -> None:
     """Seeds all ranks alike, unless the user has set the global seed.
 
-    Ops with their own seed draw the same numbers as without a strategy.
+    Ops with their own seed draw the same numbers as without a strategy. The arguments are those of
+    `job_seeds.use_seeds`.
     """
-    patch_dataset_functions()
+    seed = job_seeds.use_seeds(seeds, is_unseeded=is_unseeded, is_restart=is_restart)
     set_input_seed(seed)
-    if context.global_seed() is None:
-        tf.random.set_seed(random_seed.DEFAULT_GRAPH_SEED)
-        context.context()._rng = random.Random(seed)  # the source of seeds for ops that have none
+    if has_peers:
+        patch_dataset_functions()
+        if context.global_seed() is None:
+            tf.random.set_seed(random_seed.DEFAULT_GRAPH_SEED)
+            context.context()._rng = random.Random(seed)
+    else:
+        patch_shuffle_seeds()
+    job_seeds.note_start()
 
 
 @patch(

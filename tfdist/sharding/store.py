@@ -143,7 +143,7 @@ class ShardStore:
         self.is_in_step = False
         self.is_needed_at_exit = False
         self.fit_thread: threading.Thread | None = None
-        self.spill = Spill()
+        self.spill = Spill(self._world.topology.local_size(self._world.rank))
         self.freed_values = FreedValues()
 
         self._registered: dict[int, ShardedPlacement] = {}

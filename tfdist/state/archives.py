@@ -7,7 +7,6 @@ import io
 import itertools
 import logging
 import os
-import shutil
 import struct
 import tempfile
 import weakref
@@ -29,6 +28,7 @@ from tfdist.state.checkpoint_file import (
     reporting_damage,
 )
 from tfdist.state.checkpoint_header import parse_header
+from tfdist.state.scratch_space import scratch_folder, ScratchBudget
 from tfdist.state.storage import Storage
 from tfdist.state.transfers import map_concurrently
 
@@ -222,7 +222,7 @@ class _BlockCache:
         self._offsets: dict[Block, int] = {}
         self._descriptor = -1
         self._size = 0
-        self._reserved_bytes = 0
+        self._budget = ScratchBudget()  # the ranks of a host begin together, and share its floor
         self._is_full = False
 
     def __contains__(self, block: Block) -> bool:
@@ -252,13 +252,10 @@ class _BlockCache:
         if not os.environ.get("TMPDIR") and self._size + len(data) > _DEFAULT_CACHE_BYTES:
             raise OSError(f"the default limit is {_DEFAULT_CACHE_BYTES // 2**20} MiB per rank")
 
-        # Asked each time, since the other ranks of this host fill the disk too.
-        free_bytes = shutil.disk_usage(tempfile.gettempdir()).free
+        self._budget.take(len(data))
         if self._descriptor < 0:
-            self._reserved_bytes = free_bytes // 2
-            self._descriptor, path = tempfile.mkstemp(prefix="tfdist-")
+            self._descriptor, path = tempfile.mkstemp(prefix="tfdist-", dir=scratch_folder())
             weakref.finalize(self, os.close, self._descriptor)
             os.unlink(path)
-        has_room = free_bytes - len(data) >= self._reserved_bytes
-        if not has_room or os.pwrite(self._descriptor, data.data, self._size) < len(data):
+        if os.pwrite(self._descriptor, data.data, self._size) < len(data):
             raise OSError("too little free space")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -27,9 +26,6 @@ _KERAS_STATE = (
     "epochs_since_last_save",
     "stopped_epoch",
     "wait",
-)
-_BASE_ATTRIBUTES = frozenset(
-    {"model", "_model", "params", "validation_data", "_chief_worker_only", "_supports_tf_logs"}
 )
 
 
@@ -129,24 +125,6 @@ def opening_logs_last(
         logger.on_train_begin(logs or {})
 
 
-def warn_of_unsaved_state(callbacks: Sequence[keras.callbacks.Callback]) -> None:
-    """Warns once about user callbacks that have attributes but no `get_state`."""
-    known = (keras.__name__, __name__.partition(".")[0])
-    unsaved = set()
-    for callback in callbacks:
-        is_saved = _package(callback) in known or hasattr(callback, "get_state")
-        if not is_saved and vars(callback).keys() - _BASE_ATTRIBUTES:
-            unsaved.add(type(callback).__name__)
-    names = sorted(unsaved)
-    if names:
-        warnings.warn(
-            "These callbacks have attributes that a checkpoint does not hold: "
-            f"{', '.join(names)}. Define `get_state()`, which returns a dictionary of plain "
-            "values, and `set_state(state)`. If nothing should be restored, return `{}`.",
-            stacklevel=2,
-        )
-
-
 def _state(callback: keras.callbacks.Callback) -> dict[str, object] | None:
     if hasattr(callback, "get_state"):
         return callback.get_state()
@@ -163,7 +141,3 @@ def _extends_built_in(callback: keras.callbacks.Callback) -> bool:
     """Returns whether a callback is one of Keras's, or of a subclass of one."""
     classes = set(type(callback).__mro__) - set(keras.callbacks.Callback.__mro__)
     return any(cls.__module__.partition(".")[0] == keras.__name__ for cls in classes)
-
-
-def _package(callback: keras.callbacks.Callback) -> str:
-    return type(callback).__module__.partition(".")[0]

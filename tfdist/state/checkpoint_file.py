@@ -17,10 +17,9 @@ from tfdist.errors import CheckpointError
 from tfdist.limits import excerpt
 from tfdist.state.position import TrainingPosition
 
-FORMAT = 5
-# A checkpoint that has no frozen files keeps this number, so that earlier releases can read it.
-FORMAT_WITHOUT_FROZEN_FILES = 4
-READABLE_FORMATS = (2, 3, FORMAT_WITHOUT_FROZEN_FILES, FORMAT)
+FORMAT = 6
+FIRST_FORMAT_WITH_BLOCKS = 4
+READABLE_FORMATS = tuple(range(2, FORMAT + 1))
 BLOCK_BYTES = 2**21
 About: TypeAlias = dict[str, Any]
 """JSON metadata: the format, the training position, the model's signature, callback states, and

@@ -1,6 +1,7 @@
 """Whether a checkpoint fits a model, and its upgrade from an earlier format.
 
-Formats 3 to 5 hold the same arrays, and differ in how they store them.
+Formats 3 to 5 hold the same arrays, and differ in how they store them. Format 6 only adds to them:
+state outside the model, attributes of callbacks, and what identifies the run.
 Format 2, which 0.1.0 wrote, differs from format 3 in three ways: names in the signature still have
 Keras's counters, only the optimizer that the model was compiled with is saved, and some optimizers
 had fewer state variables.

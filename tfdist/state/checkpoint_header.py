@@ -15,14 +15,14 @@ from tfdist.state.checkpoint_file import (
     About,
     File,
     file_name,
-    FORMAT,
-    FORMAT_WITHOUT_FROZEN_FILES,
+    FIRST_FORMAT_WITH_BLOCKS,
     frozen_arrays,
     MAX_ABOUT_BYTES,
     READABLE_FORMATS,
 )
 
 _Form: TypeAlias = Callable[[object], bool]
+_FORMAT_OF_FROZEN_FILES = 5  # always has them; later formats may
 _MAX_DIMENSIONS = 64  # NumPy's limit
 # Each block has an entry of 30 bytes before its data, and one of 46 in the index of its archive.
 _BLOCK_OVERHEAD_BYTES = 76
@@ -108,13 +108,39 @@ _FROZEN = _record(
         "digests": _dict_of(_is(str)),
     }
 )
+_PATH = _list_of(_is(str))
+_NUMBERS = _list_of(_is(float))
+
+
+def _is_weight(value: object) -> bool:
+    return _COUNT(value) or _PATH(value)
+
+
+_OUTSIDE = _record(
+    {"path": _PATH, "first": _COUNT, "count": _COUNT, "trained": _optional(_list_of(_is_weight))}
+)
+_PART = _record({"name": _is(str), "samples": _NUMBERS, "order": _NUMBERS, "tolerance": _is(float)})
+_RUN = _record({"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))})
+_ORDER = _record(
+    {
+        "batch_size": _optional(_COUNT),
+        "is_repeatable": _is(bool),
+        "seeds": _list_of(_list_of(_is(int))),
+        "generators": _optional(_is(str)),
+        "last_batch": _optional(_NUMBERS),
+    }
+)
 _OPTIONAL = {
     "dtypes": _dict_of(_is_dtype),
     "flush_momentum": _list_of(_is(bool)),
     "frozen": _FROZEN,
     "input_seed": _is(int),
     "input_shares": _optional(_list_of(_COUNT)),
+    "order": _ORDER,
+    "outside": _list_of(_OUTSIDE),
     "rates": _list_of(_COUNT),
+    "run": _RUN,
+    "trained": _list_of(_optional(_list_of(_is_weight))),
     "replay": _optional(_is_position),
     "schedule": _optional(_is(str)),
     "script": _is(dict),
@@ -149,11 +175,11 @@ def parse_header(data: bytes) -> About:
     if about["format"] not in READABLE_FORMATS:
         return about
 
-    has_blocks = about["format"] >= FORMAT_WITHOUT_FROZEN_FILES
+    has_blocks = about["format"] >= FIRST_FORMAT_WITH_BLOCKS
     forms = {key: form for key, form in _OPTIONAL.items() if key in about} | _IN_ALL_FORMATS
     if has_blocks:
         forms |= _SINCE_FORMAT_4
-    if about["format"] == FORMAT or ("frozen" in about and not has_blocks):
+    if about["format"] == _FORMAT_OF_FROZEN_FILES or ("frozen" in about and not has_blocks):
         forms |= {"frozen": _FROZEN, "id": _is_id}
     for key, form in forms.items():
         if key not in about or not form(about[key]):

@@ -26,7 +26,7 @@ from tfdist.state.checkpoint_file import (
     committed,
     File,
     file_name,
-    FORMAT_WITHOUT_FROZEN_FILES,
+    FIRST_FORMAT_WITH_BLOCKS,
     frozen_arrays,
     READABLE_FORMATS,
     split_shard,
@@ -240,11 +240,19 @@ def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | No
 
     This is a collective: every rank must call it.
     """
-    sizes = _from_chief(group, storage.sizes)
+    return next(intact(storage, from_chief(group, storage.sizes), group), None)
+
+
+def intact(
+    storage: Storage, sizes: dict[str, int], group: ProcessGroup
+) -> Iterator[tuple[str, Checkpoint]]:
+    """Yields the intact checkpoints in rank 0's listing, the newest first, each by a collective."""
     names = committed(sizes)[::-1]
+    is_any_intact = False
     for name in names:
         try:
-            return name, _open(storage, name, sizes, group)
+            yield name, _open(storage, name, sizes, group)
+            is_any_intact = True
         except StorageError:  # the file may be intact, and an earlier one would silently lose steps
             raise
         except CheckpointError as error:
@@ -255,13 +263,12 @@ def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | No
                     name,
                     error,
                 )
-    if names:
+    if names and not is_any_intact:
         message = (
             "All checkpoints are damaged, and will not be overwritten; use another directory to "
             "start over."
         )
         raise CheckpointError(message, directory=str(storage.location), damaged=names)
-    return None
 
 
 def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGroup) -> Checkpoint:
@@ -271,14 +278,14 @@ def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGrou
     def chief_archives() -> Archives:
         return Archives(storage, name, sizes)
 
-    about, checksum, num_ranks = _from_chief(
+    about, checksum, num_ranks = from_chief(
         group, lambda: (chief_archives().about, chief_archives().checksum, group.size)
     )
     if about["format"] not in READABLE_FORMATS:
         return Checkpoint(about, {})
-    if about["format"] < FORMAT_WITHOUT_FROZEN_FILES:
+    if about["format"] < FIRST_FORMAT_WITH_BLOCKS:
         return Checkpoint(about, unpack(_broadcast_file(storage, name, sizes[name], group), about))
-    _from_chief(group, lambda: check_file_sizes(about, name, sizes))
+    from_chief(group, lambda: check_file_sizes(about, name, sizes))
 
     def verify_own_blocks() -> Archives | None:
         if not {name, *_shard_files(about)} <= storage.names():
@@ -299,7 +306,7 @@ def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGrou
         return _Stored(about, archives, group, num_readers=num_ranks)
 
     # Only rank 0 can tell damage from a directory that is not shared.
-    _from_chief(group, lambda: chief_archives().verify(_ReadPlan(about, 1).blocks_of(0)))
+    from_chief(group, lambda: chief_archives().verify(_ReadPlan(about, 1).blocks_of(0)))
     return _Stored(about, None if group.rank else chief_archives(), group, num_readers=1)
 
 
@@ -313,7 +320,7 @@ def _broadcast_file(storage: Storage, name: str, size: int, group: ProcessGroup)
     def download() -> bytes:
         return storage.read(name, 0, size)
 
-    _from_chief(group, lambda: len(download()))
+    from_chief(group, lambda: len(download()))
     return group.broadcast_bytes(b"" if group.rank else download())
 
 
@@ -327,7 +334,7 @@ def _shard_files(about: About) -> list[str]:
     return [file_name(about, file) for file in files - {File(0)}]
 
 
-def _from_chief(group: ProcessGroup, compute: Callable[[], _Plain]) -> _Plain:
+def from_chief(group: ProcessGroup, compute: Callable[[], _Plain]) -> _Plain:
     """Runs a function on rank 0.
 
     All ranks return its plain result, or raise its `CheckpointError`.

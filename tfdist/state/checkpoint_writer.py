@@ -32,6 +32,7 @@ from tfdist.state.checkpoint_file import (
 )
 from tfdist.state.frozen_files import FrozenArray, FrozenFiles, unused_shared_files
 from tfdist.state.shard_layout import ShardLayout
+from tfdist.state.single_writer import OwnCheckpoints
 from tfdist.state.storage import AbortedError, Storage, StorageError
 
 if TYPE_CHECKING:
@@ -119,6 +120,8 @@ class CheckpointWriter:
         grace_period_s: The time from a preemption's signal until the process is killed. Rank 0
             warns once if saves are too slow for it.
         may_reprobe: Whether a rank that could not reach the folder spends time on trying again.
+        keeps_epoch: Whether the newest checkpoint between two epochs stays in any case.
+        own: The checkpoints that this job has found or written.
     """
 
     def __init__(
@@ -126,11 +129,13 @@ class CheckpointWriter:
     ) -> None:
         self.grace_period_s = math.inf
         self.may_reprobe = True
+        self.keeps_epoch = False
         self._storage = storage
         self._group = group
         self._keep = keep
         self._incremental = incremental
         self._frozen_files = FrozenFiles(storage, is_shared=incremental)
+        self.own = OwnCheckpoints(storage)
         self._write: _Write | None = None
         self._layout: ShardLayout | None = None
         self._layout_key: object = None
@@ -214,7 +219,9 @@ class CheckpointWriter:
         snapshot = _take_snapshot(state, names)
 
         contents = _Contents(header, about_json, layout, snapshot, begun_at_s)
-        write = _Write(self._storage, contents, group.rank, self._keep, self._frozen_files)
+        self.own.add(file_name(header, File(0)), header["id"])
+        retention = _Retention(self._keep, self.keeps_epoch, self.own)
+        write = _Write(self._storage, contents, group.rank, retention, self._frozen_files)
         if len(layout.writers) > 1:
             is_shared = self._probe(header["id"])
             relayed = [rank for rank in layout.writers[1:] if not is_shared[rank]]
@@ -430,11 +437,11 @@ def _metadata(about: About, header: About, num_ranks: int) -> About:
     metadata = about | {
         "id": header["id"],
         "block_bytes": checkpoint_file.BLOCK_BYTES,
-        "format": checkpoint_file.FORMAT_WITHOUT_FROZEN_FILES,
+        "format": checkpoint_file.FORMAT,
         "ranks": num_ranks,
     }
     if "frozen" in header:
-        return metadata | {"format": checkpoint_file.FORMAT, "frozen": header["frozen"]}
+        return metadata | {"frozen": header["frozen"]}
     return metadata
 
 
@@ -476,18 +483,37 @@ class _Contents(NamedTuple):
         return {file: self.layout.blocks_of(file, self.header["dtypes"], frozen) for file in files}
 
 
+class _Retention(NamedTuple):
+    """Which checkpoints rank 0 may remove or replace; see `CheckpointWriter`."""
+
+    keep: int
+    keeps_epoch: bool
+    own: OwnCheckpoints
+
+    def outdated(self, names: list[str]) -> list[str]:
+        """Returns those to remove of some checkpoints, of which the newest is last."""
+        between_epochs = [name for name in names if "-step-" not in name]
+        kept = between_epochs[-1:] if self.keeps_epoch else []
+        return [name for name in names[: -self.keep] if name not in kept]
+
+
 class _Write(threading.Thread):
     """This rank's part in writing one checkpoint."""
 
     def __init__(
-        self, storage: Storage, contents: _Contents, rank: int, keep: int, frozen_files: FrozenFiles
+        self,
+        storage: Storage,
+        contents: _Contents,
+        rank: int,
+        retention: _Retention,
+        frozen_files: FrozenFiles,
     ) -> None:
         super().__init__(name="tfdist-checkpoint", daemon=True)
         self._storage = storage
         self._contents = contents
         self._snapshot = contents.snapshot
         self.rank = rank
-        self._keep = keep
+        self._retention = retention
         self.header = contents.header
         self._frozen_files = frozen_files
         files = contents.files_of(rank)
@@ -557,6 +583,7 @@ class _Write(threading.Thread):
             before = [
                 name for name in self._storage.names() if f".{self.header['id']}." not in name
             ]
+            self._retention.own.check(before)
         stale = leftovers(before, committed(before))
         stale += unused_shared_files(self._storage, before, committed(before), self.header)
         self._remove(stale)
@@ -571,8 +598,8 @@ class _Write(threading.Thread):
         if self.rank == 0:
             self._frozen_files.remember(self.header)
             names = committed({*before, self._file})
-            # Checkpoints later than this one are damaged, and do not count as kept.
-            old = names[: names.index(self._file) + 1][: -self._keep]
+            # Checkpoints later than this one could not be resumed from, and do not count as kept.
+            old = self._retention.outdated(names[: names.index(self._file) + 1])
             remaining = set(before) - set(stale)
             others = committed(set(names) - {*old, self._file})
             shards = leftovers(remaining, others)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
@@ -12,6 +13,9 @@ from tfdist.state.checkpoint_file import About, frozen_arrays, frozen_file_names
 from tfdist.state.storage import Stamp, Storage, StorageError
 
 MIN_BYTES = 2**20  # Less is not worth another file for each rank.
+# Rules that archive or purge files by their age begin at one day, and may also count hard links
+# from the first write.
+MAX_AGE_S = 12 * 3600
 
 
 class FrozenArray(NamedTuple):
@@ -80,7 +84,12 @@ class FrozenFiles:
         if _size(stable) < MIN_BYTES:
             return {}
         shared_id = header["id"] if self._is_shared else None
-        frozen = {"shared_id": shared_id, "bytes": _size(stable), **_describe(stable)}
+        frozen = {
+            "shared_id": shared_id,
+            "bytes": _size(stable),
+            "written_at_s": int(time.time()),
+            **_describe(stable),
+        }
         return {"frozen": frozen, "reuses_frozen": False}
 
     def _stored_among(self, arrays: Mapping[str, FrozenArray]) -> dict[str, FrozenArray]:
@@ -92,13 +101,17 @@ class FrozenFiles:
         return stored if stored and 2 * _size(stored) >= self._last["frozen"]["bytes"] else {}
 
     def _reuse(self, header: About) -> bool:
-        """Gives a checkpoint the last frozen files, unless they were removed or modified since."""
+        """Gives a checkpoint the last frozen files, unless they are old, unreadable or modified."""
+        written_at_s = self._last["frozen"].get("written_at_s")
+        if not isinstance(written_at_s, int) or abs(time.time() - written_at_s) > MAX_AGE_S:
+            return False
         sources = frozen_file_names(self._last)
         targets = frozen_file_names(header)
         try:
             stamps = self._storage.stamps(sources.values())
             if len(stamps) < len(sources) or stamps != self._stamps:
                 return False
+            self._storage.check_readable(list(sources.values()))
             if not self._is_shared:
                 self._storage.link_all({name: sources[rank] for rank, name in targets.items()})
         except StorageError:  # some file systems have no hard links

@@ -16,7 +16,7 @@ from tensorflow.python.eager.polymorphic_function.concrete_function import Concr
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from tfdist._compat.patches import Patch, patch
-from tfdist._compat.variables import fill
+from tfdist._compat.variables import fill, internal
 
 
 class _Offloaded(ResourceVariable):
@@ -86,7 +86,7 @@ def offload(copies: Sequence[tf.Variable], values: tf.Tensor) -> None:
         _patch_function_calls()
         # Unlike `tf.Variable`, this class is not distributed by the strategy.
         with tf.device("CPU:0"):
-            copy.on_host = ResourceVariable(values, trainable=False)
+            copy.on_host = internal(ResourceVariable(values, trainable=False))
         fill(copy, tf.zeros([0, *copy.shape[1:]], copy.dtype))
         _by_handle[id(copy.handle)] = copy
         copy.original_class = type(copy)

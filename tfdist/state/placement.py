@@ -33,6 +33,10 @@ class Placement:
         """Returns the variables of this rank that hold its values, for snapshots."""
         return all_copies(variable)
 
+    def other_buffers(self) -> list[tf.Variable]:
+        """Returns the variables that a step uses in place of the variable's own copies."""
+        return []
+
     def snapshot(self) -> Callable[[], None] | None:
         """Returns a function that restores what this rank holds; None if `buffers` suffice."""
         return None

@@ -27,6 +27,10 @@ _Result = TypeVar("_Result")
 Stamp: TypeAlias = tuple[int, ...]
 """What shows, without reading a file, that it has been modified."""
 BUCKETS = {"s3": ("s3fs", "s3"), "gs": ("gcsfs", "gcs")}  # the package and the extra of each scheme
+ANOTHER_RUN = (
+    "Another run is saving checkpoints in this directory. Stop one of the two, and give each run a "
+    "directory of its own."
+)
 _MAX_PARTS = 5000  # S3 takes at most 10,000, and a file's size is only estimated
 _CONCURRENT_NAME_CHANGES = 10
 # What NFS, Lustre and FUSE mounts report while a server restarts or cannot be reached.
@@ -88,6 +92,14 @@ class Storage(abc.ABC):
 
     def read(self, name: str, start: int, stop: int) -> bytes:
         return self._retried(lambda: self._read(name, start, stop))
+
+    def check_readable(self, names: Sequence[str]) -> None:
+        """Reads a byte of each file, since one that was archived is still listed."""
+
+        def read_byte(name: str) -> None:
+            self._retried(lambda: self._read(name, 0, 1), retries=False)
+
+        list(map_concurrently(read_byte, names, _CONCURRENT_NAME_CHANGES))
 
     def write(
         self, name: str, fill: Callable[[BinaryIO], object], size: int = 0, *, retries: bool = True
@@ -228,6 +240,13 @@ class Folder(Storage):
     def _rename(self, temporary: pathlib.Path, name: str) -> None:
         try:
             os.replace(temporary, self._path / name)
+        except FileNotFoundError as error:
+            if not self._path.is_dir():
+                raise
+            # Each save removes the unfinished files that it finds.
+            raise StorageError(
+                ANOTHER_RUN, directory=str(self.location), removed=temporary.name
+            ) from error
         except OSError as error:
             if error.errno not in (errno.ENOSYS, errno.ENOTSUP, errno.EPERM):
                 raise

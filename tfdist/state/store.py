@@ -16,7 +16,14 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variable_info import VariableInfo
-from tfdist._compat.variables import all_copies, copies, finalize_layers, read_copy, total_of
+from tfdist._compat.variables import (
+    all_copies,
+    copies,
+    finalize_layers,
+    optimizers_of,
+    read_copy,
+    total_of,
+)
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.serialization import dumps
@@ -27,7 +34,12 @@ from tfdist.state.compression_state import RESIDUAL_PREFIX
 from tfdist.state.offload import storage_of
 from tfdist.state.placement import ACCUMULATED, Owned, placement_of, REPLICATED
 from tfdist.state.random_states import random_state, set_random_state
-from tfdist.state.training_state import load_variables, save_variables, VARIABLE_KEY
+from tfdist.state.training_state import (
+    load_variables,
+    save_variables,
+    training_variables,
+    VARIABLE_KEY,
+)
 
 StateDict: TypeAlias = dict[str, np.ndarray]
 """Arrays by the keys that a checkpoint stores them under."""
@@ -175,19 +187,7 @@ class StateStore:
         """
         group = self._group
         state = {}
-        is_local = any(provider.has_local_state for provider in self._providers.values())
-        has_local_steps = any(
-            getattr(provider, "has_local_steps", False) for provider in self._providers.values()
-        )
-        shards = "shards" in self._providers
-        load_variables(
-            model,
-            checkpoint,
-            group,
-            keeps_local_state=is_local,
-            has_local_steps=has_local_steps,
-            shards_later=shards,
-        )
+        self.load(dict(enumerate(training_variables(model))), optimizers_of(model), checkpoint)
         for name, shape in checkpoint.shapes.items():
             if name.startswith(RESIDUAL_PREFIX):
                 total = checkpoint.sum_rows(
@@ -198,6 +198,24 @@ class StateStore:
                 state[name] = checkpoint.whole(name)
         self.load_features(model, state)
         return state
+
+    def load(
+        self,
+        variables: Mapping[int, tf.Variable],
+        optimizers: Sequence[keras.optimizers.Optimizer],
+        checkpoint: Checkpoint,
+    ) -> None:
+        """Loads variables by their numbers. This is a collective: every rank must call it."""
+        providers = self._providers.values()
+        load_variables(
+            variables,
+            optimizers,
+            checkpoint,
+            self._group,
+            keeps_local_state=any(provider.has_local_state for provider in providers),
+            has_local_steps=any(getattr(one, "has_local_steps", False) for one in providers),
+            shards_later="shards" in self._providers,
+        )
 
     def load_features(self, model: keras.Model, state: StateDict) -> None:
         """Continues the providers and random generators from what `load_state_dict` returned."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import re
+from collections.abc import Mapping, Sequence, Set
 
 import numpy as np
 import tensorflow as tf
@@ -16,7 +17,7 @@ from tfdist._compat.optimizers.capabilities import batches_of_update, sparsifies
 from tfdist._compat.optimizers.lazy_slots import allocate_slots
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.optimizers.slots import accumulators_of, variable_keys
+from tfdist._compat.optimizers.slots import accumulators_of
 from tfdist._compat.variable_info import VariableInfo
 from tfdist._compat.variables import (
     copies,
@@ -27,7 +28,7 @@ from tfdist._compat.variables import (
     unwrap,
 )
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.errors import CheckpointError, UnsupportedError
+from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import is_extension_dtype, Shard
 from tfdist.state.checkpoint_reader import Checkpoint
 from tfdist.state.placement import (
@@ -51,21 +52,31 @@ def save_variables(model: keras.Model, group: ProcessGroup) -> dict[str, Shard]:
     This is a collective: every rank must call it.
 
     The keys are "v0", "v1" ... for variables that have one value, "own3" or "each3" for arrays
-    stacked by rank, "pending3" for each replica's accumulated gradients (empty after an update),
-    and, with several optimizers, "trained0" ... for the weights that each was built with.
+    stacked by rank, and "pending3" for each replica's accumulated gradients, if there are any.
     """
-    optimizers = optimizers_of(model)
+    constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
+    variables = dict(enumerate(training_variables(model)))
+    return shards_of(variables, optimizers_of(model), group, constant)
+
+
+def shards_of(
+    variables: Mapping[int, tf.Variable],
+    optimizers: Sequence[keras.optimizers.Optimizer],
+    group: ProcessGroup,
+    constant: Set[int],
+) -> dict[str, Shard]:
+    """Does what `save_variables` does, for numbered variables that include those of `optimizers`.
+
+    Those whose ids are in `constant` may hold NaN or infinity.
+    """
     state = {}
     pending_ids: set[int] = set()
-    for number, optimizer in enumerate(optimizers):
-        if len(optimizers) > 1 and hasattr(optimizer, "build"):
-            state[f"trained{number}"] = Shard.whole(np.array(_trained_by(optimizer, model), int))
+    for optimizer in optimizers:
         if batches_of_update(optimizer)[0]:
             pending_ids.update(map(id, accumulators_of(optimizer)))
 
-    constant = {id(unwrap(variable)) for variable in model.non_trainable_variables}
-    is_accumulating = batches_of_update(model.optimizer)[0] > 0
-    for index, variable in enumerate(training_variables(model)):
+    is_accumulating = any(batches_of_update(optimizer)[0] for optimizer in optimizers)
+    for index, variable in variables.items():
         placement = placement_of(variable)
         is_checked = variable.dtype.is_floating and id(variable) not in constant
         state[f"{placement.key}{index}"] = shard_of(variable, group)._replace(
@@ -126,7 +137,7 @@ def _row(kind: Placement, group: ProcessGroup, *, is_by_host: bool = False) -> t
 
 
 def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
-    """Builds each optimizer with the weights that it had when it was saved."""
+    """Builds each optimizer with the weights that it had when it was saved, up to format 5."""
     for number, optimizer in enumerate(optimizers_of(model)):
         name = f"trained{number}"
         weights = model.weights
@@ -134,16 +145,25 @@ def build_optimizers(model: keras.Model, checkpoint: Checkpoint) -> None:
             trained = [weights[index] for index in checkpoint.whole(name)]
         else:
             trained = list(model.trainable_variables)
-        if not trained:
-            continue
-        with model.distribute_strategy.scope():
+        build_with(optimizer, trained, model.distribute_strategy)
+
+
+def build_with(
+    optimizer: keras.optimizers.Optimizer,
+    trained: list[keras.Variable],
+    strategy: tf.distribute.Strategy,
+) -> None:
+    """Builds an optimizer for some weights; without any, its first step will."""
+    if trained:
+        with strategy.scope():
             # Keras 2's loss scale does not build the one inside it.
             for inner in nested(optimizer):
                 build(inner, trained)
 
 
 def load_variables(
-    model: keras.Model,
+    variables: Mapping[int, tf.Variable],
+    optimizers: Sequence[keras.optimizers.Optimizer],
     checkpoint: Checkpoint,
     group: ProcessGroup,
     *,
@@ -151,16 +171,16 @@ def load_variables(
     has_local_steps: bool,
     shards_later: bool = False,
 ) -> None:
-    """Loads this rank's part of what `save_variables` returned on any number of ranks.
+    """Loads this rank's part of what `shards_of` returned on any number of ranks.
 
     It loads one variable at a time. This is a collective: every rank must call it.
     """
     reduced: set[int] = set()
-    for optimizer in optimizers_of(model):
+    for optimizer in optimizers:
         if reduces_every_batch(optimizer, group, has_local_steps=has_local_steps):
             reduced.update(map(id, accumulators_of(optimizer)))
 
-    for index, variable in enumerate(training_variables(model)):
+    for index, variable in variables.items():
         if index in checkpoint.about.get("unsaved", ()):
             continue
         name = f"pending{index}"
@@ -352,16 +372,3 @@ def variables_of_optimizer(optimizer: keras.optimizers.Optimizer) -> list[tf.Var
     if hasattr(optimizer, "scale_variable"):
         variables += [optimizer.scale_variable, optimizer.good_steps]
     return variables
-
-
-def _trained_by(optimizer: keras.optimizers.Optimizer, model: keras.Model) -> list[int]:
-    """Returns the indices in `model.weights` of an optimizer's weights, in its order."""
-    indices = {optimizer._var_key(weight): index for index, weight in enumerate(model.weights)}
-    if not indices.keys() >= set(variable_keys(optimizer)):
-        raise UnsupportedError(
-            "Cannot save an optimizer that trains a variable outside the model: use "
-            "`add_weight`, or keep its layer in the model.",
-            optimizer=type(optimizer).__name__,
-            model=type(model).__name__,
-        )
-    return [indices[key] for key in variable_keys(optimizer)]

@@ -45,6 +45,7 @@ from tfdist.strategy.reductions import (
     reduce_extremum,
     reduce_host_number,
 )
+from tfdist.strategy.run_folder import open_run_folder
 from tfdist.strategy.script_variables import build_optimizers, holders_in, reducible, variables_of
 
 _Value = TypeVar("_Value")
@@ -270,6 +271,28 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         for _ in range(2 - turn):
             self._coordinator.barrier("take turns in chief_first")
 
+    def run_folder(self, parent: str | os.PathLike[str] = "runs") -> str:
+        """Creates or finds the folder of this run. Every rank must call it.
+
+        Its name comes from the script's name and arguments, so all ranks get the same folder, and
+        so does the same command after a crash. To start over, delete the folder.
+
+        Call it right after `distribute()`. A restart then also gets the random numbers of the first
+        start, and with them the same unseeded split and shuffle.
+
+        Args:
+            parent: The directory, or s3:// or gs:// URL, that holds the folders of all runs.
+
+        Returns:
+            A path such as "runs/train-5f1c09ab".
+
+        Example:
+            >>> strategy = tfdist.HierarchicalStrategy()
+            >>> folder = strategy.run_folder("runs")
+            >>> checkpoint = tfdist.callbacks.CheckpointAndResume(f"{folder}/checkpoints")
+        """
+        return open_run_folder(parent, self.extended.group.global_world, self._objects)
+
     def barrier(self) -> None:
         """Waits until all ranks have called it, for example until rank 0 has written a file.
 
@@ -470,7 +493,7 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
                     "Call `reduce` on the result of `run`, not within a step.", reduce_op=operation
                 )
             if not tf.executing_eagerly():
-                self._objects.warn_if_joining("reduce")
+                self._objects.refuse_if_joining("reduce")
             copies = self.experimental_local_results(value)
             return reduce_extremum(operation, copies, axis, group, self._objects)
 
@@ -482,17 +505,17 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
                 return reduce_host_number(operation, value, axis, self._objects)
             if has_peers:
                 value = tf.convert_to_tensor(value)
-        if not is_library_module(caller):
-            self._objects.warn_if_joining("reduce")
-        return super().reduce(reduce_op, value, axis)
+        total = super().reduce(reduce_op, value, axis)
+        return total if is_library_module(caller) else self._objects.replayed("reduce", total)
 
     @tf.autograph.experimental.do_not_convert
     def gather(self, value: object, axis: int) -> tf.Tensor:
         """Concatenates the values of all replicas; see `tf.distribute.Strategy.gather`."""
-        if not is_library_module(calling_module()):
-            self._objects.warn_if_joining("gather")
-        if isinstance(value, dict | list | tuple):
-            return tf.nest.map_structure(lambda part: self.gather(part, axis), value)
+        is_of_script = not is_library_module(calling_module())
+        gathered = tf.nest.map_structure(lambda part: self._gather(part, axis), value)
+        return self._objects.replayed("gather", gathered) if is_of_script else gathered
+
+    def _gather(self, value: object, axis: int) -> tf.Tensor:
         if isinstance(value, int | float | str):
             raise UsageError(
                 "`gather` concatenates tensors. For Python values, use `all_gather_object`.",

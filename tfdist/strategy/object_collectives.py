@@ -1,9 +1,8 @@
 """The collectives that a script calls between steps, on Python values."""
 
 import base64
-import logging
 import numbers
-from typing import cast
+from typing import cast, TypeVar
 
 import tensorflow as tf
 
@@ -20,7 +19,7 @@ from tfdist.errors import (
 )
 from tfdist.step.runner import StepRunner
 
-_log = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
 # A joining worker receives a result in one control message, which holds 16 MiB of hexadecimal.
 _MAX_REPLAYED_BYTES = 2**22
 
@@ -35,7 +34,6 @@ class ObjectCollectives:
     def __init__(self, runner: StepRunner, coordinator: Coordinator) -> None:
         self._runner = runner
         self._coordinator = coordinator
-        self._warned_calls: set[str] = set()
 
     def barrier(self) -> None:
         """Waits for all ranks."""
@@ -81,24 +79,25 @@ class ObjectCollectives:
             "The rank that had the value was lost during `broadcast_object`.", root_rank=root_rank
         )
 
-    def warn_if_joining(self, call: str) -> None:
-        """Warns once, on a worker that has yet to join, of a collective on tensors.
+    def replayed(self, call: str, result: _Result) -> _Result:
+        """Returns the result of a collective on tensors; on a joining worker, the job's."""
+        is_elastic = self._runner.group.global_world.is_elastic
+        if is_elastic and tf.executing_eagerly() and not is_running():
+            (message,) = self._share_with_joining_workers([encode(result)], call)
+            return cast(_Result, decode(message, 0)) if self._runner.group.is_joining else result
+        self.refuse_if_joining(call)
+        return result
 
-        The job does not keep their results, of which a custom loop has one for each step. Raising
-        would lock workers out of scripts that only print them.
-        """
-        if not self._runner.group.is_joining or call in self._warned_calls:
-            return
-        if is_running() and not tf.executing_eagerly():
-            # The worker is tracing the step that it will run with the others.
-            return
-        self._warned_calls.add(call)
-        _log.warning(
-            "This worker has not joined the job yet, so the result of `strategy.%s` lacks the "
-            "other ranks' values. If training depends on it, pass it through "
-            "`strategy.broadcast_object` before `fit`, which returns the job's result.",
-            call,
-        )
+    def refuse_if_joining(self, call: str) -> None:
+        """Ends a worker that has yet to join, if it would compute a collective's result alone."""
+        # Within `fit`, it traces the step that it will run with the others.
+        if self._runner.group.is_joining and (tf.executing_eagerly() or not is_running()):
+            raise UnsupportedError(
+                "This worker cannot join: the job keeps no results of collectives in a "
+                "`tf.function`, or in a hook that the other ranks have already passed. Call it "
+                "eagerly before `fit`, or in `on_epoch_end`.",
+                call=call,
+            )
 
     def _is_catching_up(self) -> bool:
         """Returns whether this is a new worker, in code that the other ranks have already run."""

@@ -12,7 +12,7 @@ from tfdist.cli.rank import end_with_parent
 from tfdist.cli.run import choose, inherited_environ, job_command
 from tfdist.cli.start import Job
 from tfdist.cli.verify.comparison import Tolerance
-from tfdist.cli.verify.report import check_reference, check_repeat, judge, Verdict
+from tfdist.cli.verify.report import check_reference, check_repeat, judge, shared_files, Verdict
 from tfdist.cli.verify.results import RANKS, REFERENCE, REPEAT, Result, Settings, Workspace
 from tfdist.cli.workers import end_processes
 
@@ -102,6 +102,8 @@ def _run_both(workspace: Workspace, job: Job, launcher: str, timeout_s: float) -
     log = _run(job, launcher, timeout_s)
     ranks = [workspace.read_result(rank) for rank in range(job.size)]
     _print_run(ranks, log, ranks[0].notes - reference.notes)
+    for line in shared_files(ranks):
+        typer.echo(f"  {line}")
     typer.echo("  With dropout, your own runs need that option to draw the same numbers.")
     if any(result.differences for result in ranks):
         typer.echo("Running in plain Keras again, to see whether the script is reproducible ...")

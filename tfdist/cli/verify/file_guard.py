@@ -123,6 +123,8 @@ class FileGuard:
             return call.run()
 
         mode = str(call.get(position + 1) or "r")
+        if not set(mode).isdisjoint("wax+"):
+            self._record(path)
         copy = self._scratch_path(path)
         if not os.path.isfile(copy):
             if set(mode).isdisjoint("wa+") or not self._is_protected(path):
@@ -142,12 +144,20 @@ class FileGuard:
         # `shutil.rmtree` passes names relative to a folder that has been checked already.
         if kwargs.get("dir_fd") is not None:
             return call.run()
+        if len(positions) == 2:  # a rename
+            self._record(_as_path(call.get(0)))
         for position in positions:
             path = _as_path(call.get(position))
             if self._is_protected(path):
                 self._recorder.result.notes.add(f"Skipped a change to {path}.")
                 return None
         return call.run()
+
+    def _record(self, path: str) -> None:
+        """Notes a file that this process changes; Keras's own saves have been redirected before."""
+        path = path if "://" in path else os.path.abspath(path)
+        if not path.startswith((str(self._scratch.parent), "/dev/", "ram://", *self._unprotected)):
+            self._recorder.result.written.add(path)
 
     def _audit(self, event: str, args: tuple[object, ...]) -> None:
         """Stops the script before a change that has bypassed the other hooks."""

@@ -1,5 +1,7 @@
 """Turns the workers' results into a verdict and an exit code."""
 
+import collections
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from tfdist.cli.verify.results import Result
@@ -83,3 +85,19 @@ def _list_differences(rank: int, result: Result) -> list[str]:
     if len(result.differences) > _MAX_LISTED:
         lines.append(f"  and {len(result.differences) - _MAX_LISTED} more")
     return lines
+
+
+def shared_files(ranks: Sequence[Result]) -> list[str]:
+    """Returns lines that name the script's own files that several ranks write."""
+    writers = collections.Counter(path for result in ranks for path in result.written)
+    shared = sorted(path for path, count in writers.items() if count > 1)
+    if not shared:
+        return []
+    lines = [f"{writers[path]} ranks write {path}." for path in shared[:_MAX_LISTED]]
+    if len(shared) > _MAX_LISTED:
+        lines.append(f"Several ranks write {len(shared) - _MAX_LISTED} more files.")
+    advice = (
+        "Such a file may get rows twice, or be damaged. Write it under `if strategy.is_chief:`, or "
+        "in a function with @tfdist.rank_zero_only."
+    )
+    return [*lines, advice]

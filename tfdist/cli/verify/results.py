@@ -39,6 +39,7 @@ class Result:
         differences: The differences of that step.
         partitioning: Lines that list the gathers and replicated work of each traced step.
         notes: How the run deviated from a normal one.
+        written: The files that the script has opened for writing, or renamed.
         hints: Possible causes, to show if the runs differ.
     """
 
@@ -52,6 +53,7 @@ class Result:
     differences: list[Difference] = dataclasses.field(default_factory=list)
     partitioning: list[str] = dataclasses.field(default_factory=list)
     notes: set[str] = dataclasses.field(default_factory=set)
+    written: set[str] = dataclasses.field(default_factory=set)
     hints: set[str] = dataclasses.field(default_factory=set)
 
 

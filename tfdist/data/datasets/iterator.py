@@ -45,6 +45,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         self._padding = padding
         self.check: Callable[[Sequence[object]], None] = lambda shards: None
         self.convert: Callable[[object], object] = lambda batch: batch  # applied to whole batches
+        # A checkpoint remembers the batch before its position.
+        self.keeps_last_shard = False
+        self.last_shard: object = None
 
     def __iter__(self) -> RankIterator:
         return self
@@ -247,6 +250,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             shards = pad_to_longest(shards, self._padding, self._group.all_reduce_max)
         if tf.executing_eagerly():
             self.check(shards)
+            self.last_shard = shards[0] if self.keeps_last_shard else None
         self._inputs.observe(shards)
         return shards[0] if has_one_replica else distribute_utils.regroup(shards)
 

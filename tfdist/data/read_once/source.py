@@ -22,13 +22,19 @@ import functools
 import json
 import math
 import zlib
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Sequence, Sized
 from typing import cast
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call, forbids_reading_ahead, is_torch_loader, is_trained_on
+from tfdist._compat.calls import (
+    current_call,
+    forbids_reading_ahead,
+    has_checkpoints,
+    is_torch_loader,
+    is_trained_on,
+)
 from tfdist._compat.inputs import count_batches, py_dataset_class
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import EVEN, group_of
@@ -88,7 +94,7 @@ class ReadOnceInput(BatchSource):
         is_continued = forbids_reading_ahead(call)
         if is_continued or group.rank:  # other ranks read at most their first batch
             dataset = without_read_ahead(dataset)
-        if is_continued and call is not None and _saves_within_epochs(call.arguments):
+        if is_continued and has_checkpoints(call):
             depth = 0  # a checkpoint would hold random generators that have drawn for later batches
         own = dataset.element_spec
         spec = group.run_setup(lambda: _with_shapes_of_rank_0(own, strategy), default=own)
@@ -136,12 +142,6 @@ class ReadOnceInput(BatchSource):
 
     def batch_like(self, *, may_read: bool) -> object:
         return specs_or_first_batch(self.shard_specs[0], self.common_dataset, may_read=may_read)
-
-
-def _saves_within_epochs(arguments: Mapping[str, object]) -> bool:
-    callbacks = arguments.get("callbacks")
-    listed = tf.nest.flatten(getattr(callbacks, "callbacks", callbacks))
-    return any(hasattr(callback, "save_now") for callback in listed)
 
 
 def _with_shapes_of_rank_0(spec: object, strategy: tf.distribute.Strategy) -> object:

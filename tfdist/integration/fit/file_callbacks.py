@@ -17,6 +17,7 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.chief_callbacks import ChiefCallbacks, StandbySaver
 from tfdist.integration.fit.file_writers import hash_paths, Writer, writer_of, written_by
 from tfdist.integration.fit.shared_files import writing_once
+from tfdist.integration.write_once import remove_receipts
 from tfdist.step.runner import runner_of
 
 
@@ -67,6 +68,10 @@ def assigning_writers(call: Call) -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(writing_once(sharing, int(num_sharing.max()), group))
+        for checkpoint in checkpoints if (path_hashes == path_hashes[0]).all() else ():
+            # Between local steps, ranks are at different batches.
+            if checkpoint.save_freq == "epoch" or not runner_of(strategy).sync.has_local_steps:
+                stack.enter_context(_waiting_for_file(checkpoint, group))
         if KERAS_3:
             for checkpoint in checkpoints:
                 if chief.is_written(checkpoint.filepath) or group.active_world.is_elastic:
@@ -118,6 +123,25 @@ def _saving_by(
     finally:
         del checkpoint.set_model
         checkpoint.set_model(model)
+
+
+@contextlib.contextmanager
+def _waiting_for_file(
+    checkpoint: keras.callbacks.ModelCheckpoint, group: ProcessGroup
+) -> Iterator[None]:
+    """Has all ranks wait for a ModelCheckpoint's file, which the next callback may read."""
+    save = checkpoint._save_model
+
+    def save_and_wait(*args: object, **kwargs: object) -> None:
+        save(*args, **kwargs)
+        group.barrier(lambda: "wait for the file of a ModelCheckpoint")
+        remove_receipts()
+
+    checkpoint._save_model = save_and_wait
+    try:
+        yield
+    finally:
+        del checkpoint._save_model
 
 
 @contextlib.contextmanager

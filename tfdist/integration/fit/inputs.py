@@ -12,7 +12,7 @@ from typing import Any, cast
 import tensorflow as tf
 
 from tfdist._compat.behavior import keras_behavior
-from tfdist._compat.calls import Call, current_call, is_trained_on
+from tfdist._compat.calls import Call, current_call, has_checkpoints, is_trained_on
 from tfdist._compat.inputs import count_batches, py_dataset_class, worker_arguments
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import check_input
@@ -22,6 +22,7 @@ from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.causes import Unsplit
 from tfdist.data.python.grain_batches import GrainBatches, read_grain
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
+from tfdist.data.randomness.one_process import drawing_by_pass
 from tfdist.data.route import choose_route, Kind, Route
 from tfdist.data.routing import facts_of_call, kind_of_input
 from tfdist.data.split.loader import OwnLoader
@@ -29,6 +30,7 @@ from tfdist.data.split.py_dataset import OwnBatches
 from tfdist.data.split.share import CannotSplitError, InputLayout
 from tfdist.data.split.sources import check_order, check_reads_all
 from tfdist.data.tracker import Argument, inputs_of
+from tfdist.integration.random_seeds import patch_op_seeds
 
 _NUM_INSPECTED = 2  # batches, as Keras does
 _PyDataset: Any = py_dataset_class()
@@ -81,8 +83,19 @@ def prepare_input(arguments: dict[str, Any], strategy: tf.distribute.Strategy) -
         except CannotSplitError as error:
             facts = dataclasses.replace(facts, why_unsplit=error.reason)
             prepared.route = choose_route(facts).route
-    prepared.distributing = inputs_of(strategy).preparing(Argument(x, facts, layout))
+    prepared.distributing = _distributing(Argument(x, facts, layout), strategy)
     return prepared
+
+
+@contextlib.contextmanager
+def _distributing(argument: Argument, strategy: tf.distribute.Strategy) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(inputs_of(strategy).preparing(argument))
+        call = current_call()
+        if argument.facts.kind is Kind.ARRAYS and is_trained_on(call) and has_checkpoints(call):
+            patch_op_seeds()
+            stack.enter_context(drawing_by_pass())  # Keras shuffles arrays within a function
+        yield
 
 
 def _split(prepared: PreparedInput, kind: Kind, group: ProcessGroup) -> InputLayout:

@@ -60,7 +60,9 @@ from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.integration.rank_zero import unwrap_rank_zero_callbacks
 from tfdist.preemption.handler import PreemptionHandler
 from tfdist.preemption.stopping import Stopper, stopping_together
+from tfdist.state import callback_attributes
 from tfdist.state.callback_states import opening_logs_last
+from tfdist.state.outside.captures import forget_captures
 from tfdist.step.runner import runner_of, StepRunner
 
 _Result = TypeVar("_Result")
@@ -110,6 +112,8 @@ class Fit:
             with within(self._call), contextlib.ExitStack() as files:
                 try:
                     with explaining_errors(strategy), step_function_for(self._call):
+                        if getattr(self._model, "train_function", None) is None:
+                            forget_captures(self._model)
                         files.enter_context(self._writing_files())
                         result = train()
                         files.close()
@@ -290,6 +294,7 @@ class Fit:
             for callback in self._callbacks:
                 if implements(callback, ExitHook):
                     callback.on_fit_exit()
+            callback_attributes.end(self._callbacks)
 
     def _learning_rate(self) -> LearningRate | None:
         """Returns the product of this list's learning rate callbacks; None if it has none."""

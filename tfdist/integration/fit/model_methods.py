@@ -16,6 +16,7 @@ from tfdist.integration.fit.callback_hooks import patch_callback_list
 from tfdist.integration.fit.earlier_models import adopt_earlier_layers, check_same_strategy
 from tfdist.integration.fit.failures import explaining_errors, is_raised_on_all_ranks, watching
 from tfdist.integration.fit.lifecycle import Fit
+from tfdist.integration.fit.step_captures import patch_step_captures
 from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.unwrapped_model import check_distributed
 from tfdist.integration.losses.losses import patch_custom_losses
@@ -46,6 +47,7 @@ def patch_model_methods(patch: Patch) -> None:
         for name in METHODS:
             patch.set(keras.Model, name, _wrapped(getattr(keras.Model, name)))
     patch_callback_list()
+    patch_step_captures()
     if KERAS_3:  # each module imports only with its own Keras
         from tfdist.integration.fit.epochs_keras_3 import patch_epoch_iterator
     else:

@@ -29,7 +29,7 @@ from tfdist._compat.optimizers.learning_rate import (
 from tfdist._compat.optimizers.nested import innermost
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variable_info import VariableInfo
-from tfdist._compat.variables import read_number, unwrap, write_number
+from tfdist._compat.variables import internal, read_number, unwrap, write_number
 from tfdist.attached import Field, NotCopied, Record
 from tfdist.comm.tensors import host_variable
 from tfdist.errors import UnsupportedError
@@ -190,7 +190,7 @@ class _Multiplier(NotCopied):
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
         with strategy.scope():
-            self.variable = tf.Variable(1.0, trainable=False, name="learning_rate_factor")
+            self.variable = internal(tf.Variable(1.0, trainable=False, name="learning_rate_factor"))
         self.was_read = False
         self.updates_before_step = 0
 

@@ -18,10 +18,12 @@ import weakref
 from collections.abc import Callable, Iterator
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.cluster.notice import notice
 from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
 
 _log = logging.getLogger(__name__)
 _ALLOW_FILE_STORE = "MLFLOW_ALLOW_FILE_STORE"
+_METRICS_PER_BATCH = 1000  # MLflow's limit
 _RUN_WRITES = (
     "delete_tag",
     "log_batch",
@@ -74,10 +76,14 @@ class _TemporaryStore:
 
     Attributes:
         ids: The ids of its runs and models.
+        run_ids: Those of its runs.
+        copies: For each run that continues in the user's store, its id there.
     """
 
     def __init__(self) -> None:
         self.ids: set[str] = set()
+        self.run_ids: set[str] = set()
+        self.copies: dict[str, str] = {}
         self._experiment_ids = {"0"}
 
     @functools.cached_property
@@ -109,6 +115,8 @@ class _TemporaryStore:
             self._experiment_ids.add(experiment)
         created = getattr(self._files, method)(experiment_id=experiment, **kwargs)
         self.ids.add(created.info.run_id if method == "create_run" else created.model_id)
+        if method == "create_run":
+            self.run_ids.add(created.info.run_id)
         return created
 
     def is_named_in(self, *arguments: object) -> bool:
@@ -137,11 +145,12 @@ class _RoutedStore:
             self._route(_SYNCHRONOUS_FORMS[method], *args, **kwargs)
             return RunOperations([])
 
+        if is_rank_zero():  # the rank that recorded the run has been lost
+            args = tuple(map(self._continued, args))
+            kwargs = {name: self._continued(value) for name, value in kwargs.items()}
         is_temporary = self._temporary.is_named_in(*args, *kwargs.values())
         if is_rank_zero() and not is_temporary:
             return getattr(self._store, method)(*args, **kwargs)
-        if is_rank_zero():
-            _warn_of_lost_run()
 
         if method in ("create_run", "create_logged_model"):
             return self._create(method, *args, **kwargs)
@@ -157,6 +166,15 @@ class _RoutedStore:
             result.extend(self._temporary.call(method, *args[:2]))
         return result
 
+    def _continued(self, argument: object) -> object:
+        """Replaces the id of a temporary run by that of its copy in the user's store."""
+        temporary = self._temporary
+        if not isinstance(argument, str) or argument not in temporary.run_ids:
+            return argument
+        if argument not in temporary.copies:
+            temporary.copies[argument] = _copy_run(argument, temporary, self._store)
+        return temporary.copies[argument]
+
     def _create(self, method: str, /, *args: object, **kwargs: object) -> object:
         # A store draws names from Python's generator, which must stay the same on all ranks. With
         # a tracking server, rank 0 draws nothing.
@@ -167,12 +185,29 @@ class _RoutedStore:
         return created
 
 
-@functools.cache
-def _warn_of_lost_run() -> None:
-    _log.warning(
-        "The rank that recorded this MLflow run was lost, so the rest is not recorded. To let "
-        "another rank take over, pass the same `run_id` to `mlflow.start_run` on all ranks."
+def _copy_run(run_id: str, temporary: _TemporaryStore, store: object) -> str:
+    """Creates a run with all that this rank has logged so far, and returns its id."""
+    entities = importlib.import_module("mlflow.entities")
+    run = temporary.call("get_run", run_id)
+    state = random.getstate()  # as in `_create`
+    copy = store.create_run(
+        experiment_id=run.info.experiment_id,
+        user_id=run.info.user_id,
+        start_time=run.info.start_time,
+        tags=[entities.RunTag(*tag) for tag in run.data.tags.items()],
+        run_name=run.info.run_name,
     )
+    random.setstate(state)
+    copy_id: str = copy.info.run_id
+    for name, value in run.data.params.items():
+        store.log_param(copy_id, entities.Param(name, value))
+    for name in run.data.metrics:
+        history = temporary.call("get_metric_history", run_id, name)
+        metrics = [entities.Metric(one.key, one.value, one.timestamp, one.step) for one in history]
+        for start in range(0, len(metrics), _METRICS_PER_BATCH):
+            store.log_batch(copy_id, metrics[start : start + _METRICS_PER_BATCH], [], [])
+    notice(_log, "The rank that recorded the MLflow run was lost, so run %s continues it.", copy_id)
+    return copy_id
 
 
 def _patch_model_registry(patch: Patch, temporary: _TemporaryStore) -> None:

@@ -6,7 +6,6 @@ import collections
 import functools
 import logging
 import os
-import shutil
 import tempfile
 import threading
 import weakref
@@ -14,6 +13,8 @@ from collections.abc import Callable
 
 import numpy as np
 import tensorflow as tf
+
+from tfdist.state.scratch_space import scratch_folder, ScratchBudget
 
 _log = logging.getLogger(__name__)
 
@@ -25,7 +26,8 @@ class Spill:
     is deleted with its last value.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, local_ranks: int = 1) -> None:
+        self._local_ranks = local_ranks
         self._start_new_file()
         # A forked child reads the same file, so neither process may overwrite a dropped value.
         os.register_at_fork(before=self._start_new_file)
@@ -36,7 +38,7 @@ class Spill:
     def keep(self, value: tf.Tensor) -> Callable[[], tf.Tensor]:
         """Returns a function that reads the value, which stays in memory if the disk is short."""
         try:
-            file = self._file() or _File()
+            file = self._file() or _File(self._local_ranks)
             self._file = weakref.ref(file)
             return file.write(value)
         except OSError as error:
@@ -50,8 +52,11 @@ class _File:
     It does not use the file's position, which threads and forked children share.
     """
 
-    def __init__(self) -> None:
-        self._file = tempfile.TemporaryFile(prefix="tfdist-state-", buffering=0)
+    def __init__(self, local_ranks: int = 1) -> None:
+        self._file = tempfile.TemporaryFile(
+            prefix="tfdist-state-", dir=scratch_folder(), buffering=0
+        )
+        self._budget = ScratchBudget(local_ranks)
         self._size = 0
         self._free_offsets = collections.defaultdict[int, list[int]](list)  # by size
         self._lock = threading.Lock()
@@ -88,9 +93,7 @@ class _File:
     def _allocate(self, size: int) -> int:
         if self._free_offsets[size]:
             return self._free_offsets[size].pop()
-        # The script may need the disk too, for example to download the values that it loads.
-        if shutil.disk_usage(tempfile.gettempdir()).free - size < self._size + size:
-            raise OSError("they would take more than half of its free space")
+        self._budget.take(size)
         self._size += size
         return self._size - size
 

@@ -314,6 +314,9 @@ class ShardedPlacement(Placement):
 
         return restore
 
+    def other_buffers(self) -> list[tf.Variable]:
+        return [self.shard, self.backup]
+
     def buffers(self, variable: tf.Variable) -> list[tf.Variable]:
         if self.store.is_fixed:
             self.store.synchronize([self])

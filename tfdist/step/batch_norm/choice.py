@@ -10,12 +10,12 @@ from collections.abc import Sequence
 
 import numpy as np
 import tensorflow as tf
-from tensorflow.python.ops import resource_variable_ops
 
 from tfdist._compat.calls import Call, current_call, steps_per_execution
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.comm.tensors import host_variable
 from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.errors import UnsupportedStepError
@@ -174,10 +174,7 @@ class BatchNormChoice:
     def _observe_in_graph(self, shards: Sequence[object]) -> None:
         if self._is_watching is None:
             # Not a variable of the strategy, which checkpoints and broadcasts would include.
-            with tf.init_scope(), tf.device("CPU:0"):
-                self._is_watching = resource_variable_ops.ResourceVariable(
-                    self._watched is not None, trainable=False
-                )
+            self._is_watching = host_variable(self._watched is not None, tf.bool)
         is_watching = self._is_watching
 
         def record(*arrays: np.ndarray) -> None:

@@ -16,7 +16,13 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.applying import build
 from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import nested
-from tfdist._compat.variables import first_copy, optimizer_variables, optimizers_of, unwrap
+from tfdist._compat.variables import (
+    first_copy,
+    internal,
+    optimizer_variables,
+    optimizers_of,
+    unwrap,
+)
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.errors import UnsupportedError
 from tfdist.state.placement import (
@@ -249,7 +255,9 @@ class OuterOptimizer:
         self._optimizer = without_strategy(
             lambda: type(optimizer).from_config(optimizer.get_config())
         )
-        self._variables = without_strategy(lambda: [tf.Variable(value) for value in start])
+        self._variables = without_strategy(
+            lambda: [internal(tf.Variable(value)) for value in start]
+        )
 
     def fits(self, start: list[tf.Tensor]) -> bool:
         return [variable.shape for variable in self._variables] == [value.shape for value in start]

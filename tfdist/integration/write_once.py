@@ -1,8 +1,8 @@
-"""Lets one rank of each host write a preset that several ranks save.
+"""Lets one rank for each disk write a model, an export or a preset that several ranks save.
 
 Saving is no collective: a script may call it on any ranks, and each may load the files as soon as
-its call returns. A rank therefore leaves out its write only if a receipt in the host's temporary
-folder shows that another has just written the same. Ranks wait for that receipt in one of two ways:
+its call returns. A rank therefore leaves out its write only if a receipt shows that another has
+just written the same. Ranks wait for that receipt in one of two ways:
 
 - A rank that has all values waits for the receipt's lock.
 - A rank that has only shards must keep sending them to the writer, so it waits in a barrier. It
@@ -27,64 +27,74 @@ from typing import TextIO, TypeAlias
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
-from tfdist._compat.variables import all_variables, unwrap
+from tfdist.cluster.world import World
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.state.checksums import checksums_of_values
 from tfdist.state.placement import Owned, placement_of
 
 Write: TypeAlias = Callable[[], Sequence[pathlib.Path]]
-"""Saves a preset, and returns its files."""
+"""Saves something, and returns its files."""
+_WAIT = "wait for the rank that saves a model"
 _receipts: set[pathlib.Path] = set()
 
 
-def write_once(model: keras.Model, folder: str, call: str, write: Write) -> None:
-    """Calls `write`, unless another rank of this host saves the same model by the same call."""
-    strategy = model.distribute_strategy
-    if not _may_skip(model):
+def write_once(
+    strategy: tf.distribute.Strategy,
+    variables: Sequence[tf.Variable],
+    path: str,
+    call: str,
+    write: Write,
+) -> None:
+    """Calls `write`, unless another rank saves the same values to the same disk by the same call.
+
+    Args:
+        strategy: That of the variables.
+        variables: The TensorFlow variables that are saved.
+        path: The file or folder.
+        call: Describes all else that decides the contents.
+        write: Saves them.
+    """
+    if not _may_skip(strategy, variables):
         write()
         return
 
     world = strategy.extended.group.global_world
-    receipt = _Receipt(folder, world.rank)
-    config = json.dumps(keras.saving.serialize_keras_object(model), default=str)
-    description = _digest(f"{call} {config}")
+    receipt = _Receipt(path, world)
+    description = _digest(call)
 
     @functools.cache
     def contents() -> str:
-        weights = (weight for weight in model.weights if unwrap(weight).dtype != tf.string)
-        return _digest(f"{description} {checksums_of_values(w.numpy() for w in weights)}")
+        values = (variable.numpy() for variable in variables if variable.dtype != tf.string)
+        return _digest(f"{description} {checksums_of_values(values)}")
 
-    placements = map(placement_of, all_variables(model))
-    if all(getattr(placement, "is_whole", True) for placement in placements):
+    if all(getattr(placement_of(variable), "is_whole", True) for variable in variables):
         contents()  # before the lock, so that the ranks compute it concurrently
         with receipt.opened(locks=True):
             if not receipt.accept(contents):
                 receipt.issue(contents(), write())
         return
 
-    target = f"{world.topology.hosts[world.rank]} {receipt.path.name} {description}"
-    if not _write_together(strategy._coordinator, world.rank, target, receipt, write):
+    target = f"{_digest(os.path.realpath(path))} {description}"
+    if not _write_together(strategy._coordinator, world, target, receipt, write):
         # A rank that has all values may have saved them by now.
         with receipt.opened(locks=False):
             if not receipt.accept(contents):
                 write()
 
 
-def _may_skip(model: keras.Model) -> bool:
+def _may_skip(strategy: tf.distribute.Strategy, variables: Sequence[tf.Variable]) -> bool:
     """Returns whether other ranks may save too, and can do so without this one's call."""
-    strategy = model.distribute_strategy
     if not is_ours(strategy) or threading.current_thread() is not threading.main_thread():
         return False
     world = strategy.extended.group.global_world
     # Saving gathers owned optimizer state by a collective, and elastic ranks prepare for a loss.
-    has_owners = any(isinstance(placement_of(variable), Owned) for variable in all_variables(model))
+    has_owners = any(isinstance(placement_of(variable), Owned) for variable in variables)
     return world.has_peers and not world.is_elastic and not has_owners
 
 
 def _write_together(
-    coordinator: Coordinator, rank: int, target: str, receipt: _Receipt, write: Write
+    coordinator: Coordinator, world: World, target: str, receipt: _Receipt, write: Write
 ) -> bool:
     """Has the first rank with each target write; returns False unless all ranks are saving."""
     announcements = coordinator.announce(f"{secrets.token_hex(8)} {target}")
@@ -93,30 +103,45 @@ def _write_together(
     # Shards have one value in the whole job, so the first rank's random token identifies it.
     token = announcements[0].partition(" ")[0]
     targets = [announcement.partition(" ")[2] for announcement in announcements]
-    is_first = targets.index(target) == rank
-    try:
-        if is_first:
-            with receipt.opened(locks=False):
-                receipt.issue(f"{token} {target}", write())
-    finally:
-        coordinator.barrier("wait for the rank that writes a preset")
-    if not is_first:
+    sharing = [rank for rank, other in enumerate(targets) if other == target]
+    hosts = world.topology.hosts
+    first_of_host = next(rank for rank in sharing if hosts[rank] == hosts[world.rank])
+
+    @functools.cache
+    def write_unless_written() -> None:
         with receipt.opened(locks=False):
             if not receipt.accept(lambda: f"{token} {target}", records=False):
-                write()  # that rank has failed, or has a file system of its own
+                receipt.issue(f"{token} {target}", write())
+
+    # The first rank of all writes, and then that of each host which does not see those files.
+    try:
+        try:
+            if world.rank == sharing[0]:
+                write_unless_written()
+        finally:
+            coordinator.barrier(_WAIT)
+        if world.rank == first_of_host:
+            write_unless_written()
+    finally:
+        coordinator.barrier(_WAIT)
+    write_unless_written()  # those ranks may have failed, or have file systems of their own
     return True
 
 
 class _Receipt:
-    """What was last written to a folder from this host, and which ranks that has served.
+    """What was last written to a path, and which ranks that has served.
 
-    It is only an optimization: if its file cannot be used, it accepts nothing.
+    It is only an optimization: if its file cannot be used, it accepts nothing. With several hosts
+    that file lies beside the path, since only ranks that share the disk may see it.
     """
 
-    def __init__(self, folder: str, rank: int) -> None:
-        name = f"tfdist-preset-{os.getuid()}-{_digest(os.path.realpath(folder))}"
-        self.path = pathlib.Path(tempfile.gettempdir(), name)
-        self._rank = rank
+    def __init__(self, path: str, world: World) -> None:
+        folder, name = os.path.split(os.path.realpath(path))
+        if world.topology.num_hosts == 1:
+            folder, name = tempfile.gettempdir(), f"{folder}/{name}"
+        self.path = pathlib.Path(folder, f".tfdist-saved-{os.getuid()}-{_digest(name)}")
+        self._rank = world.rank
+        self._size = world.size
         self._file: TextIO | None = None
 
     @contextlib.contextmanager
@@ -125,13 +150,17 @@ class _Receipt:
         with contextlib.ExitStack() as stack:
             self._file = None
             with contextlib.suppress(OSError):
-                descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-                file = stack.enter_context(open(descriptor, "r+"))
-                if os.fstat(descriptor).st_uid == os.getuid():
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                while self._file is None:
+                    descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                    file = stack.enter_context(open(descriptor, "r+"))
+                    if os.fstat(descriptor).st_uid != os.getuid():
+                        break
                     _receipts.add(self.path)
                     if locks:
                         fcntl.flock(descriptor, fcntl.LOCK_EX)
-                    self._file = file
+                    if os.fstat(descriptor).st_nlink:  # else its last reader has just removed it
+                        self._file = file
             yield
 
     def accept(self, contents: Callable[[], str], *, records: bool = True) -> bool:
@@ -149,7 +178,10 @@ class _Receipt:
             return False
         if entry["contents"] != contents():
             return False
-        if records:
+        if records and len(entry["ranks"]) + 1 == self._size:
+            self.path.unlink(missing_ok=True)
+            _receipts.discard(self.path)
+        elif records:
             self._store(entry | {"ranks": [*entry["ranks"], self._rank]})
         return True
 
@@ -165,6 +197,7 @@ class _Receipt:
             with contextlib.suppress(OSError):
                 os.pwrite(self._file.fileno(), data, 0)
                 os.ftruncate(self._file.fileno(), len(data))
+                os.utime(self._file.fileno(), (0, 0))  # a script may look for its newest file
 
 
 def _stamps(paths: Iterable[str]) -> dict[str, list[int]]:
@@ -181,7 +214,8 @@ def _digest(text: str) -> str:
 
 # Registered before any strategy exists, so it runs after this rank has waited for the others.
 @atexit.register
-def _remove_receipts() -> None:
-    for path in _receipts:
+def remove_receipts() -> None:
+    """Removes this rank's receipts, when no other rank will ask for them."""
+    while _receipts:
         with contextlib.suppress(OSError):
-            path.unlink()
+            _receipts.pop().unlink()

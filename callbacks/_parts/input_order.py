@@ -1,0 +1,197 @@
+"""Makes sure that a `fit` which resumes within a pass over its data reads that pass in its order.
+
+Otherwise the batches that it skips would not be those that were trained on.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+from collections.abc import Iterator
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.calls import Call
+from tfdist.callbacks._parts.run_identity import seeds_advice
+from tfdist.comm.process_group import group_of
+from tfdist.data.analysis.chain import calls_python, sources, static_batch_size
+from tfdist.data.checks.summary import are_close, numbers_of_samples
+from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.iterator import RankIterator
+from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.randomness.iteration_count import reshuffles_of, shuffles_of
+from tfdist.data.randomness.unseeded import draws_by_pass
+from tfdist.data.route import Kind
+from tfdist.data.routing import kind_of_input
+from tfdist.data.split.dataset import SplitDataset
+from tfdist.errors import CheckpointError
+from tfdist.integration.fit.loop import skip_to
+from tfdist.state.checkpoint_file import About
+from tfdist.state.checkpoint_reader import from_chief
+from tfdist.state.position import TrainingPosition
+from tfdist.state.random_states import random_state, set_random_state
+
+_COMPARED_SAMPLES = 32
+_ROUNDING = 1e-4
+ALLOW = "To continue although some samples are repeated and others missed, pass allow_changes=True."
+
+
+class InputOrder:
+    """What decides the order of the training data, besides its samples."""
+
+    def __init__(self, call: Call, directory: str) -> None:
+        self._call = call
+        self._directory = directory
+        self._x = call.arguments.get("x")
+        self._kind = kind_of_input(self._x)
+        self._iterator: object = None
+        self._generators: np.ndarray | None = None  # when the pass began
+
+    def before_step(self) -> None:
+        """Notes the random generators if a pass over Python input begins."""
+        iterator = self._call.epochs.iterator
+        if iterator is not self._iterator and self._is_python:
+            self._iterator = iterator
+            self._generators = random_state()
+            if isinstance(iterator, RankIterator):
+                iterator.keeps_last_shard = True
+
+    def describe(self, position: TrainingPosition) -> About:
+        """Returns what a checkpoint stores."""
+        order = {**self._fixed, "generators": None, "last_batch": None}
+        if position.read and self._generators is not None:
+            order["generators"] = base64.b64encode(self._generators.tobytes()).decode()
+            order["last_batch"] = self._last_batch()
+        return {"input_shares": self._shares, "order": order}
+
+    @property
+    def may_not_repeat(self) -> bool:
+        """Whether a restart may need the checkpoint from the start of the epoch."""
+        return self._shares is not None or not self._fixed["is_repeatable"]
+
+    def why_not_repeatable(self, about: About) -> str:
+        """Returns why no seed would let this job continue a checkpoint's pass; empty if none is."""
+        if not about["place"]["read"]:
+            return ""
+        if about.get("input_shares") != self._shares:
+            return "`shard_input` or its number of ranks has changed"
+        if "input_seed" not in about and (self._shares is not None or self._draws_by_pass):
+            return "the version of tfdist that wrote it read this input in another order"
+        order = about.get("order", self._fixed)
+        if order["batch_size"] != self._fixed["batch_size"]:
+            return "the batch size has changed"
+        if not (order["is_repeatable"] and self._fixed["is_repeatable"]):
+            return "the data is shuffled before `tfdist.distribute()`, or without it"
+        return ""
+
+    def check_seeds(self, about: About) -> None:
+        """Raises `CheckpointError` if a checkpoint's pass was shuffled with other seeds."""
+        if (
+            about["place"]["read"]
+            and about.get("order", self._fixed)["seeds"] != self._fixed["seeds"]
+        ):
+            raise self._other_order(about, "the seeds of `shuffle` differ")
+
+    def skip(self, position: TrainingPosition, about: About, *, checks: bool) -> bool:
+        """Skips the batches before a position; returns whether that has drawn their random numbers.
+
+        This is a collective: every rank must call it.
+        """
+        order = about.get("order", {})
+        if not (position.read and order.get("generators") and self._is_python):
+            skip_to(position)
+            return False
+
+        before = random_state()
+        self.before_step()
+        self._generators = np.frombuffer(base64.b64decode(order["generators"]), np.float64)
+        set_random_state(self._generators)
+        if (
+            checks
+            and order["last_batch"]
+            and isinstance(self._iterator, RankIterator)
+            and not about.get("replay")
+        ):
+            skip_to(position._replace(read=position.read - 1))
+            next(self._iterator, None)
+            group = group_of(self._call.model.distribute_strategy)
+            from_chief(group, functools.partial(self._check_last_batch, about))
+        else:
+            skip_to(position)
+        has_drawn = not np.array_equal(random_state(), self._generators, equal_nan=True)
+        # A generator must go on from its own draws. An indexed source has its order already.
+        if has_drawn and self._kind in (Kind.GENERATOR, Kind.DATASET):
+            return True
+        set_random_state(before)
+        return False
+
+    def _check_last_batch(self, about: About) -> None:
+        saved = about["order"]["last_batch"]
+        tolerance = _ROUNDING * max(map(abs, saved))
+        if not are_close(saved, self._last_batch() or (), tolerance):
+            raise self._other_order(about, "the last batch that it had read is another one now")
+
+    def _other_order(self, about: About, difference: str) -> CheckpointError:
+        return CheckpointError(
+            "The checkpoint is from within a pass over the data, which this run reads in another "
+            f"order. {seeds_advice(self._directory, about)} {ALLOW}",
+            directory=self._directory,
+            difference=difference,
+        )
+
+    def _last_batch(self) -> list[float] | None:
+        """Returns a number for each of the first samples of the batch that was read last.
+
+        Labels are preferred, since augmentation may draw other numbers after a restart.
+        """
+        shard = getattr(self._iterator, "last_shard", None)
+        has_targets = isinstance(shard, tuple) and len(shard) > 1
+        parts = [part for part in _tensors(shard[1] if has_targets else ()) if part.shape.rank <= 2]  # type: ignore[index]
+        if self._kind in (Kind.GENERATOR, Kind.DATASET):
+            parts = parts or list(_tensors(shard))
+        numbers = [numbers_of_samples(part[:_COMPARED_SAMPLES].numpy()) for part in parts[:1]]
+        return numbers[0].tolist() if numbers else None
+
+    @functools.cached_property
+    def _is_python(self) -> bool:
+        """Whether Python code, which may draw from the global generators, decides the order."""
+        if self._shares is not None or is_per_rank(self._x):
+            return False  # ranks draw from seeds of their own
+        if self._kind is Kind.DATASET:
+            return calls_python(self._x)
+        return self._kind in (Kind.GENERATOR, Kind.PY_DATASET)
+
+    @functools.cached_property
+    def _fixed(self) -> About:
+        is_dataset = self._kind is Kind.DATASET and not is_per_rank(self._x)
+        shuffles = shuffles_of(self._x) if is_dataset else []
+        seeds = sorted([int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles)
+        if isinstance(self._call.epochs.distributed_dataset, RankDataset):
+            is_repeatable = [0, 0] not in seeds
+        elif self._kind is Kind.ARRAYS:  # Keras alone reads the data
+            is_repeatable = (
+                not self._call.arguments.get("shuffle")
+                or tf.compat.v1.get_seed(None)[0] is not None
+            )
+        else:
+            is_repeatable = not (is_dataset and reshuffles_of(self._x)) and [0, 0] not in seeds
+        size = static_batch_size(self._x) if is_dataset else self._call.arguments.get("batch_size")
+        return {"batch_size": size and int(size), "is_repeatable": is_repeatable, "seeds": seeds}
+
+    @property
+    def _shares(self) -> list[int] | None:
+        """The devices of each rank, if the order of the training data depends on them."""
+        data = self._call.epochs.distributed_dataset
+        return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
+
+    @property
+    def _draws_by_pass(self) -> bool:
+        data = self._call.epochs.distributed_dataset
+        return isinstance(data, RankDataset) and any(map(draws_by_pass, sources(data._dataset)))
+
+
+def _tensors(value: object) -> Iterator[tf.Tensor]:
+    for part in tf.nest.flatten(value):
+        if isinstance(part, tf.Tensor) and part.shape.rank:
+            yield part

@@ -1,0 +1,105 @@
+"""The state that a user's own code adds: variables outside the model, and callbacks' attributes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import is_optimizer, is_variable
+from tfdist.errors import ArgumentTypeError, UnsupportedError
+from tfdist.integration.fit.loop import fit_callbacks
+from tfdist.state import callback_attributes
+from tfdist.state.checkpoint_file import About, Shard
+from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.checkpoint_writer import all_gather_json
+from tfdist.state.outside.captures import captures_of
+from tfdist.state.outside.saving import SavedOutside, TABLES
+from tfdist.step.runner import runner_of
+
+ATTRIBUTES = "attributes"
+
+
+class ScriptState:
+    """Saves and loads that state for one `fit`. Create it after all `on_train_begin` hooks.
+
+    Args:
+        excluded: The `exclude` argument of `CheckpointAndResume`.
+    """
+
+    def __init__(self, model: keras.Model, excluded: Sequence[object]) -> None:
+        self._runner = runner_of(model.distribute_strategy)
+        self._outside = SavedOutside(model, excluded)
+        # A callback may be excluded through the `RankZeroOnly` around it.
+        skipped = {id(getattr(holder, "callback", holder)) for holder in excluded}
+        self._callbacks = [one for one in fit_callbacks() if id(one) not in skipped]
+        captures_of(model).watches_eager_steps = True
+        if self._runner.group.global_world.may_be_chief:
+            callback_attributes.begin(self._callbacks)
+
+    @property
+    def variables(self) -> list[tf.Variable]:
+        """The variables outside the model that were saved or loaded so far."""
+        return self._outside.variables
+
+    def check_step(self) -> None:
+        """Refuses a step whose state cannot be saved, before more work depends on that."""
+        self._outside.new_paths()
+
+    def save(self) -> tuple[dict[str, Shard], About]:
+        """Returns this rank's shards, and the metadata. This is a collective."""
+        group = self._runner.group
+        paths, attributes, refusal = [], b"", None
+        try:
+            paths = self._outside.new_paths()
+            attributes = b"" if group.rank else callback_attributes.save(self._callbacks)
+        except UnsupportedError as error:
+            refusal = error.description, error.received
+
+        purpose = "save the state of the script"
+        size = 0
+        if int(group.barrier(lambda: purpose, int(any((paths, attributes, refusal))))):
+            for their_paths, their_size, their_refusal in all_gather_json(
+                group, (paths, len(attributes), refusal), purpose
+            ):
+                if their_refusal:
+                    raise UnsupportedError(their_refusal[0], **their_refusal[1])
+                self._outside.add(their_paths)
+                size += their_size
+        shards, about = self._outside.save(group)
+        if size:
+            values = np.frombuffer(attributes, np.uint8)
+            shards[ATTRIBUTES] = Shard(values, (size,), range(len(values)))
+        return shards, about
+
+    def load_variables(self, checkpoint: Checkpoint, *, may_lack: bool) -> None:
+        """Loads the variables outside the model. This is a collective."""
+        self._outside.load(checkpoint, self._runner.state, may_lack=may_lack)
+
+    def restore_callbacks(self, attributes: np.ndarray | None) -> None:
+        """Loads the array of the callbacks' attributes, if the checkpoint has one."""
+        if attributes is not None:
+            callback_attributes.restore(self._callbacks, attributes.tobytes())
+
+
+def checked_exclusions(exclude: object) -> list[object]:
+    """Returns the `exclude` argument as a list."""
+    holders = list(exclude) if isinstance(exclude, list | tuple) else [exclude]
+    kinds = (
+        keras.callbacks.Callback,
+        keras.layers.Layer,
+        keras.metrics.Metric,
+        tf.random.Generator,
+        *TABLES,
+    )
+    for holder in holders:
+        has_state = is_variable(holder) or is_optimizer(holder) or hasattr(holder, "variables")
+        if not has_state and not isinstance(holder, kinds):
+            raise ArgumentTypeError(
+                "`exclude` takes callbacks, variables, or what holds variables, such as layers and "
+                "optimizers. Pass the objects themselves, and not their names or classes.",
+                type=type(holder).__name__,
+            )
+    return holders

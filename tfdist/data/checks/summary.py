@@ -1,0 +1,194 @@
+"""A cheap summary of training data, by which a resumed run notices that it has other data.
+
+Each array, or list of file names, becomes one number per sample, and those a few sums. Sums can be
+compared up to rounding, which differs between processors, and some do not depend on the order.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TypedDict
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.calls import is_torch_loader
+from tfdist._compat.inputs import count_batches, py_dataset_class
+from tfdist.data.analysis.chain import kind_of, operations, sources
+from tfdist.data.analysis.resources import original_of
+from tfdist.data.randomness.iteration_count import shuffles_of
+
+_MAX_ELEMENTS = 2**22  # that are read of an array in memory
+_MAX_STRINGS = 2**18
+_MAX_ROWS_ON_DISK = 64
+_MAX_PATH_BYTES = 4096
+_ROUNDING = 1e-5
+_EXACT = 1e-11
+_SELECTING = {"take": ("_count",), "skip": ("_count",), "shard": ("_num_shards", "_index")}
+
+
+class Part(TypedDict):
+    """An array, or an argument that selects samples.
+
+    Attributes:
+        name: What it is, with all that must be equal exactly, such as a shape.
+        samples: Sums that do not depend on the order of the samples.
+        order: Sums that do.
+        tolerance: By how much a sum may differ.
+    """
+
+    name: str
+    samples: list[float]
+    order: list[float]
+    tolerance: float
+
+
+def summarize(arguments: Mapping[str, object]) -> list[Part]:
+    """Summarizes the training data in the arguments of `fit`; of a generator, nothing is known."""
+    x = arguments.get("x")
+    if isinstance(x, tf.data.Dataset):
+        return _of_dataset(x)
+    if isinstance(x, py_dataset_class()):
+        return [_exact(f"{count_batches(x)} batches")]
+    if is_torch_loader(x):
+        dataset = getattr(x, "dataset", None)
+        is_indexed = hasattr(dataset, "__len__") and not hasattr(dataset, "__iter__")
+        indices = getattr(dataset, "indices", None)  # as `random_split` returns
+        if indices is not None:
+            return [_of_array(np.asarray(indices))]
+        return [_exact(f"{len(dataset)} samples")] if is_indexed else []  # type: ignore[arg-type]
+
+    parts = tf.nest.flatten([x, arguments.get("y")])
+    arrays = [_of_array(part) for part in parts if hasattr(part, "__array__") and np.ndim(part)]
+    if split := arguments.get("validation_split"):
+        return [*map(_in_order, arrays), _exact(f"validation_split={split}")]
+    return arrays
+
+
+def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) -> str:
+    """Describes the first difference between two summaries; empty if there is none."""
+    names = [[part["name"] for part in parts] for parts in (saved, own)]
+    if names[0] != names[1]:
+        then, now = (", ".join(side) or "nothing to compare" for side in names)
+        return f"{then} in the checkpoint; {now} here"
+    for first, second in zip(saved, own, strict=True):
+        tolerance = first["tolerance"]
+        if not are_close(first["samples"], second["samples"], tolerance):
+            return f"{first['name']} has other values"
+        if in_order and not are_close(first["order"], second["order"], tolerance):
+            return f"{first['name']} is in another order"
+    return ""
+
+
+def are_close(first: Sequence[float], second: Sequence[float], tolerance: float) -> bool:
+    """Returns whether the numbers that both lists have are equal, up to a tolerance."""
+    return all(abs(one - other) <= tolerance for one, other in zip(first, second, strict=False))
+
+
+def numbers_of_samples(array: np.ndarray) -> np.ndarray:
+    """Returns one number for each row of an array, which reads a bounded number of its elements."""
+    if array.dtype.kind in "OSU":
+        firsts = array[(slice(None), *[0] * (array.ndim - 1))] if array.size else ()
+        return np.array([_number_of_object(value) for value in firsts], np.float64)
+    width = math.prod(array.shape[1:])
+    count = min(width, max(1, _MAX_ELEMENTS // max(1, len(array))))
+    # These begin in the middle, since the edges of images and padded texts are often constant.
+    columns = (width // 2 + np.arange(count) * width // max(1, count)) % max(1, width)
+    if array.ndim > 1:
+        array = (
+            array[(slice(None), *np.unravel_index(columns, array.shape[1:]))] if count else array
+        )
+    values = np.real(array).reshape(len(array), count).astype(np.float64)
+    return np.nan_to_num(values, posinf=0, neginf=0) @ _weights(count)
+
+
+def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
+    """Summarizes the sources, and what selects among their samples; not what transforms them."""
+    chain = sources(dataset)
+    selecting = [source for source in chain if kind_of(source) in _SELECTING]
+    # A `take` after a reshuffle limits an epoch, but does not set samples aside.
+    splitting = [one for one in selecting if not any(map(_reshuffles, shuffles_of(one)))]
+    ordered = {id(source) for one in splitting for source in sources(one)}
+    parts = []
+    for source in chain:
+        arrays = list(map(_of_array, _arrays_of(source)))
+        parts += map(_in_order, arrays) if id(source) in ordered else arrays
+        kind = kind_of(source)
+        if any(source is one for one in splitting):
+            numbers = (str(int(getattr(source, name))) for name in _SELECTING[kind])
+            parts.append(_exact(f"{kind}({', '.join(numbers)})"))
+        elif kind == "range":
+            parts.append(_exact(f"range({int(source._start)}, {int(source._stop)})"))
+        elif kind == "filter":
+            parts.append(_exact("the constants of a filter", *_integers_of(source)))
+        elif id(source) in ordered and hasattr(shuffle := original_of(source), "_seed2"):
+            parts.append(_exact("the seed of a split", int(shuffle._seed), int(shuffle._seed2)))
+    return parts
+
+
+def _reshuffles(shuffle: tf.data.Dataset) -> bool:
+    return bool(getattr(shuffle, "_reshuffle_each_iteration", True))
+
+
+def _arrays_of(source: tf.data.Dataset) -> Iterator[tf.Tensor]:
+    for tensor in (*getattr(source, "_tensors", ()), getattr(source, "_filenames", None)):
+        if isinstance(tensor, tf.Tensor) and tensor.dtype not in (tf.variant, tf.resource):
+            if tensor.shape.rank or tensor.dtype == tf.string:
+                yield tensor if tensor.shape.rank else tf.reshape(tensor, [1])
+
+
+def _integers_of(source: tf.data.Dataset) -> list[int]:
+    """Returns the integers with which a function may compare the number of a fold."""
+    constants = (op.outputs[0] for op in operations(source) if op.type == "Const")
+    scalars = (one for one in constants if one.dtype.is_integer and not one.shape.rank)
+    return sorted({int(tf.get_static_value(scalar)) for scalar in scalars})
+
+
+def _of_array(array: object) -> Part:
+    shape = tuple(np.shape(array))
+    is_on_disk = isinstance(array, np.memmap) or not (
+        isinstance(array, np.ndarray | tf.Tensor) or hasattr(array, "iloc")
+    )
+    limit = _MAX_ROWS_ON_DISK if is_on_disk else _MAX_ELEMENTS
+    if not is_on_disk and np.asarray(array[:1]).dtype.kind in "OSU":  # type: ignore[index]
+        limit = _MAX_STRINGS
+    stride = max(1, -(-shape[0] // limit))
+    rows = np.asarray(array if stride == 1 else array[::stride])  # type: ignore[index]
+    numbers = numbers_of_samples(rows)
+    size = float(np.abs(numbers).sum())
+    # The second sum tells apart samples that have the same total, and has the scale of the first.
+    sums = [numbers.sum(), np.abs(numbers - numbers.mean()).sum() if len(numbers) else 0]
+    return Part(
+        name=f"the array of shape {shape}",
+        samples=list(map(float, sums)),
+        order=[float(numbers @ (_weights(len(numbers)) - 1))],
+        tolerance=size * (_EXACT if rows.dtype.kind in "biuOSU" else _ROUNDING),
+    )
+
+
+def _number_of_object(value: object) -> float:
+    """Hashes a string. Of a file only the name counts, since hosts may have other folders."""
+    if isinstance(value, int | float):
+        return float(value) if math.isfinite(value) else 0.0
+    data = value.encode(errors="replace") if isinstance(value, str) else value
+    if not isinstance(data, bytes):
+        return 0.0
+    return zlib.crc32(os.path.basename(data[:_MAX_PATH_BYTES])) / 2**32
+
+
+def _weights(count: int) -> np.ndarray:
+    """Returns numbers from 0.5 to 1.5, which are the same in all versions of NumPy."""
+    return 0.5 + np.random.PCG64(0).random_raw(count) / 2.0**64
+
+
+def _in_order(part: Part) -> Part:
+    return part | {"samples": [*part["samples"], *part["order"]]}
+
+
+def _exact(name: str, *numbers: int) -> Part:
+    return Part(
+        name=name, samples=[float(zlib.crc32(repr(numbers).encode()))], order=[], tolerance=0.0
+    )

@@ -1,0 +1,112 @@
+"""The random state with which a job began, so that its restart can repeat unseeded draws.
+
+It is stored whole, and not as a number: a script may have seeded any of its generators itself.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import random
+import secrets
+from typing import cast
+
+import numpy as np
+from tensorflow.python.eager import context
+
+from tfdist.comm.serialization import dumps, loads
+from tfdist.errors import CheckpointError, CommunicationError
+from tfdist.state.archives import Archives
+from tfdist.state.checkpoint_file import committed
+from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
+from tfdist.state.storage import storage_at, StorageError
+from tfdist.state.torch_generator import set_torch_state, torch_state
+
+VARIABLE = "TFDIST_SEEDS_FROM"
+# Process-wide, as the generators are: the seeds, and the state that they have led to.
+_first: list[tuple[str, str]] = []
+
+
+def draw_seeds() -> str:
+    """Returns the seeds of the run that `TFDIST_SEEDS_FROM` names, or else this process's own."""
+    directory = os.environ.get(VARIABLE)
+    stored = _stored_in(directory) if directory and not _first else ""
+    return stored or own_seeds()
+
+
+def own_seeds() -> str:
+    """Returns the state of this process's generators, and a new seed for TensorFlow's."""
+    return _encode((random_state(), secrets.randbits(31), torch_state()))
+
+
+def use_seeds(seeds: str, *, is_unseeded: bool, is_restart: bool = False) -> int:
+    """Sets the generators of Python, NumPy and PyTorch, and returns the seed for TensorFlow's.
+
+    Args:
+        seeds: A result of `draw_seeds`.
+        is_unseeded: Whether the script is known not to have seeded Python's generator.
+        is_restart: Whether these seeds replace those with which this process began.
+    """
+    numbers, seed, torch = decode(seeds)
+    set_random_state(numbers)
+    set_torch_state(torch)
+    if is_unseeded:
+        mark_as_unseeded()
+    if context.global_seed() is None or is_restart:
+        context.context()._rng = random.Random(seed)  # the source of seeds for ops that have none
+    if is_restart or not _first:
+        _first[:] = [(seeds, "")]
+    return seed
+
+
+def decode(seeds: str) -> tuple[np.ndarray, int, bytes]:
+    """Returns the states of Python and NumPy, TensorFlow's seed, and the state of PyTorch."""
+    try:
+        numbers, seed, torch = cast(tuple[np.ndarray, int, bytes], loads(base64.b64decode(seeds)))
+    except (CommunicationError, TypeError, ValueError) as error:
+        raise CheckpointError("The stored seeds are damaged.", length=len(seeds)) from error
+    return numbers, seed, torch
+
+
+def set_first_seeds(seeds: str) -> None:
+    """Gives a worker that joins a job the seeds with which that began."""
+    _first[:] = [(seeds, "")]
+
+
+def note_start() -> None:
+    """Notes the state of all generators, before the script goes on to draw from them."""
+    if not _first[0][1]:
+        _first[0] = (_first[0][0], _current_state())
+
+
+def first_seeds() -> str:
+    """Returns the seeds with which this process's first strategy began; empty without one."""
+    return _first[0][0] if _first else ""
+
+
+def is_at_start() -> bool:
+    """Returns whether the script has neither seeded nor used any generator since `note_start`."""
+    return bool(_first) and _first[0][1] == _current_state()
+
+
+def _current_state() -> str:
+    op_seeds = context.context()._rng.getstate() if hasattr(context.context(), "_rng") else None
+    return _encode((random_state(), context.global_seed(), op_seeds, torch_state()))
+
+
+def _encode(value: object) -> str:
+    return base64.b64encode(dumps(value)).decode()
+
+
+def _stored_in(directory: str) -> str:
+    """Returns the seeds of a directory's newest readable checkpoint; empty before the first."""
+    storage = storage_at(directory)
+    sizes = storage.sizes()
+    for name in reversed(committed(sizes)):
+        try:
+            return str(Archives(storage, name, sizes).about.get("run", {}).get("seeds", ""))
+        except StorageError:
+            raise
+        except CheckpointError:  # `fit` reports the damage
+            continue
+    return ""
