@@ -24,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic epochs equality extensions features gpu idle input rates stacks sweeps
+SOAKS = checkpoint elastic epochs equality extensions features gpu idle input rates resume stacks sweeps
 SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -62,7 +62,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, extensions, features, idle, input, rates, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
+soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, extensions, features, idle, input, rates, resume, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -226,6 +226,10 @@ soak-equality: .venv/tested
 # Train 500 random programs with subclasses of Keras's extension points, on 2 and 3 ranks.
 soak-extensions: .venv/dev
 	TFDIST_TEST_PROGRAMS=500 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -rP tests/step/test_random_extensions.py
+
+# Resume those 500 programs at a random step in a new job, half of them on 3 ranks instead of 2.
+soak-resume: .venv/dev
+	TFDIST_TEST_PROGRAMS=500 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -rP tests/resume/test_random_programs.py
 
 # Train 200 random sets of features, and compare each with its oracle; SEED=0 fixes the draw.
 soak-features: .venv/tested

@@ -298,6 +298,23 @@ def test_files_are_left_alone(verify, folder):
     assert [name for name in names if (folder / name).read_bytes() != b"old"] == []
 
 
+@pytest.mark.slow
+def test_files_that_several_ranks_write_are_named(verify, folder):
+    result = verify(
+        """
+        strategy = tfdist.distribute()
+        with open("rows.csv", "a") as file:
+            file.write("row")
+        np.save(f"rank{strategy.rank}.npy", x)
+        if strategy.is_chief:
+            pathlib.Path("notes.txt").write_text("chief")
+        saver = keras.callbacks.ModelCheckpoint("best.keras")
+        fit(compiled(), saver, keras.callbacks.CSVLogger("history.csv"))
+        """
+    )
+    assert re.findall(r"ranks write (.*)\.", result.output) == [str(folder / "rows.csv")]
+
+
 @pytest.mark.slow(except_for=["compiled().train_on_batch(x * np.nan, y)-is NaN"])
 @pytest.mark.parametrize(
     ("source", "reason"),

@@ -9,7 +9,8 @@ import pytest
 
 import tfdist
 from tests.support.harness import Layout, on_ranks
-from tfdist.integration.presets import write_once
+from tfdist._compat.variables import all_variables
+from tfdist.integration.write_once import write_once
 
 
 def build():
@@ -33,7 +34,7 @@ def save(model, folder, fails=False):
         calls.append(folder)
         return [path]
 
-    write_once(model, folder, "save", write)
+    write_once(model.distribute_strategy, all_variables(model), folder, "save", write)
     return len(calls), np.load(path)
 
 

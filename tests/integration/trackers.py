@@ -167,6 +167,35 @@ def test_a_shared_mlflow_run_outlives_rank_0():
     assert logged_epochs(strategy) == [[0, 1, 2]]
 
 
+@on_ranks(Layout(2, 1, "tensorflow", lost=(0,)))
+def test_another_mlflow_run_continues_that_of_a_lost_rank_0():
+    use_local_stores()
+    import mlflow
+
+    strategy = tfdist.distribute()
+
+    def fail(epoch, logs):
+        if epoch == 1 and strategy.is_chief:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    with strategy.chief_first():
+        mlflow.start_run(run_name="demo")
+    mlflow.log_param("rate", 0.1)
+    train([mlflow.keras.MlflowCallback(), keras.callbacks.LambdaCallback(on_epoch_begin=fail)], 3)
+    mlflow.log_text("done", "note.txt")
+    mlflow.flush_async_logging()
+    mlflow.end_run()
+    (run,) = mlflow.search_runs(filter_string="status = 'FINISHED'", output_format="list")
+    client = mlflow.MlflowClient()
+    assert (run.info.run_name, run.data.params["rate"]) == ("demo", "0.1")
+    assert sorted(one.step for one in client.get_metric_history(run.info.run_id, "loss")) == [
+        0,
+        1,
+        2,
+    ]
+    assert "note.txt" in [file.path for file in client.list_artifacts(run.info.run_id)]
+
+
 @on_ranks(JOB)
 def test_wandb_logs_from_rank_0():
     use_local_stores()

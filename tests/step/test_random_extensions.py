@@ -46,8 +46,8 @@ def drawn(seed, count):
     return programs
 
 
-def train(program):
-    """Returns the weights, the logs and the state of each behavior."""
+def built(program):
+    """Returns a program's compiled model, and its behaviors."""
     arguments = {}
     behaviors = []
     for point, name in program.uses:
@@ -55,7 +55,12 @@ def train(program):
         arguments = POINTS[point](behaviors[-1]) | arguments  # the first use of an argument wins
     if program.has_batch_norm:
         arguments.setdefault("layer", keras.layers.BatchNormalization(epsilon=0.1))
-    model = build(**arguments)
+    return build(**arguments), behaviors
+
+
+def train(program):
+    """Returns the weights, the logs and the state of each behavior."""
+    model, behaviors = built(program)
     x, y = X[: program.samples], Y[: program.samples]
     history = model.fit(x, y, program.batch_size, shuffle=False, verbose=0).history
     state = [variable.numpy() for one in behaviors for variable in (one.count, one.value)]

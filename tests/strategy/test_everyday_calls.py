@@ -14,7 +14,6 @@ import tensorflow as tf
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
-from tests.support.steps import logged
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.callbacks import RankZeroOnly
 from tfdist.cluster.launch import JOINING
@@ -231,13 +230,13 @@ def test_a_worker_joins_and_rank_zero_is_lost():
         pathlib.Path("joined").touch()
     assert strategy.broadcast_object(f"from {strategy.rank}") == "from 0"
     assert strategy.reduce("MEAN", strategy.rank) == 0.5
-    with logged() as messages:
-        total = strategy.reduce("SUM", {"count": tf.constant(strategy.rank + 1.0)})["count"]
-        means = strategy.reduce("MEAN", np.full(20_000, strategy.rank + 1, "float32"))
-    num_warnings = sum("has not joined" in message for message in messages)
-    assert num_warnings == (1 if JOINING in os.environ else 0)
-    assert float(strategy.broadcast_object(total)) == 3
-    np.testing.assert_array_equal(strategy.broadcast_object(means), 1.5)
+    assert strategy.reduce("SUM", {"count": tf.constant(strategy.rank + 1.0)})["count"] == 3
+    means = strategy.reduce("MEAN", np.full(20_000, strategy.rank + 1, "float32"))
+    np.testing.assert_array_equal(means, 1.5)
+    np.testing.assert_array_equal(strategy.gather(tf.constant([strategy.rank]), 0), [0, 1])
+    if JOINING in os.environ:
+        with refused(UnsupportedError, call="reduce"):
+            tf.function(lambda: strategy.reduce("SUM", tf.constant(1.0)))()
     strategy.barrier()
 
     callbacks = [RankZeroOnly(EventLog()), JoinThenFail()]

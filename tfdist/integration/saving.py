@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import inspect
 import logging
@@ -13,6 +14,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 from tensorflow.python.checkpoint import checkpoint, checkpoint_management
+from tensorflow.python.saved_model import save as saved_model
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.locations import downloader, model_writers
@@ -28,6 +30,8 @@ _log = logging.getLogger(__name__)
 _PRIVATE_SCHEMES = ("ram://", "file://")  # of one process or host
 # The job's control plane is process-wide, since a `tf.train.Checkpoint` knows no strategy.
 _controls: list[ControlPlane] = []
+# One writer may call another, as Keras 2's `save` does for a SavedModel.
+_is_writing = contextvars.ContextVar("tfdist_is_writing", default=False)
 
 
 @patch(
@@ -40,14 +44,15 @@ _controls: list[ControlPlane] = []
         "keras.src.saving.legacy.save": ["save_weights"],
         "keras.src.saving.legacy.saved_model.save": ["save"],
         "keras.Model": ["export"],
-        "tf.saved_model": ["save"],
+        "tensorflow.python.saved_model.save": ["save_and_return_nodes"],
     },
 )
 def patch_model_saving(patch: Patch) -> None:
     """Saves and exports the models of our strategy atomically, and once for each disk."""
     for module, name in model_writers():
         patch.set(module, name, _atomic(getattr(module, name)))
-    patch.set(tf.saved_model, "save", _atomic_saved_model(tf.saved_model.save))
+    write_saved_model = _atomic_saved_model(saved_model.save_and_return_nodes)
+    patch.set(saved_model, "save_and_return_nodes", write_saved_model)
     export = keras.Model.export
     export_file = _atomic(export)
 
@@ -197,17 +202,18 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
     return write_and_rename
 
 
-def _atomic_saved_model(save: Callable[..., None]) -> Callable[..., None]:
+def _atomic_saved_model(save: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(save)
-    def save_and_rename(obj: object, export_dir: str, *args: object, **kwargs: object) -> None:
+    def save_and_rename(obj: object, export_dir: str, *args: object, **kwargs: object) -> object:
+        if _is_writing.get() or not is_local(export_dir):
+            return save(obj, export_dir, *args, **kwargs)
         is_trackable = isinstance(obj, tf.__internal__.tracking.Trackable)
         parts = tf.train.TrackableView(obj).descendants() if is_trackable else ()
         variables = [unwrap(part) for part in parts if is_variable(part)]
         strategies = (getattr(variable, "distribute_strategy", None) for variable in variables)
         strategy = next(filter(is_ours, (*strategies, tf.distribute.get_strategy())), None)
-        if strategy is None or not is_local(export_dir):
-            save(obj, export_dir, *args, **kwargs)
-            return
+        if strategy is None:
+            return save(obj, export_dir, *args, **kwargs)
         path = str(export_dir)
         write_once(
             strategy,
@@ -216,6 +222,7 @@ def _atomic_saved_model(save: Callable[..., None]) -> Callable[..., None]:
             "SavedModel",
             lambda: write_and_move(path, lambda temporary: save(obj, temporary, *args, **kwargs)),
         )
+        return [], {}  # only Keras 2 reads the saved nodes, and it is writing already
 
     return save_and_rename
 
@@ -256,7 +263,11 @@ def write_and_move(path: str, write: Callable[[str], object]) -> list[pathlib.Pa
     # An existing folder may be a mount point, or have a parent that cannot be written.
     scratch = path if os.path.isdir(path) else folder
     with tempfile.TemporaryDirectory(prefix=f".{base}.", dir=scratch) as temporary:
-        write(os.path.join(temporary, base))
+        token = _is_writing.set(True)
+        try:
+            write(os.path.join(temporary, base))
+        finally:
+            _is_writing.reset(token)
         written = [file for file in pathlib.Path(temporary).rglob("*") if file.is_file()]
         for file in written:
             sync(file)

@@ -342,8 +342,10 @@ def from_chief(group: ProcessGroup, compute: Callable[[], _Plain]) -> _Plain:
     try:
         answer: dict[str, object] = {} if group.rank else {"result": compute()}
     except CheckpointError as error:
-        answer = {"error": str(error), "is_storage": isinstance(error, StorageError)}
-    received = json.loads(group.broadcast_bytes(json.dumps(answer).encode()))
+        is_storage = isinstance(error, StorageError)
+        answer = {"error": error.description, "facts": error.received, "is_storage": is_storage}
+    received = json.loads(group.broadcast_bytes(json.dumps(answer, default=str).encode()))
     if "error" in received:
-        raise (StorageError if received["is_storage"] else CheckpointError)(received["error"])
+        kind = StorageError if received["is_storage"] else CheckpointError
+        raise kind(received["error"], **received["facts"])
     return received["result"]

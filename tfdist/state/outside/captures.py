@@ -58,7 +58,8 @@ class Captures(NotCopied):
         self, op_type: str, inputs: Sequence[object], *_: object, **__: object
     ) -> None:
         self.writes_table |= op_type in _TABLE_WRITES
-        self._add(inputs)
+        if op_type != "DestroyResourceOp":  # the garbage collector may run within a step
+            self._add(inputs)
 
     def _add(self, tensors: Iterable[object]) -> None:
         for tensor in tensors:

@@ -1,0 +1,191 @@
+"""A run that resumes within an epoch trains on each sample once, or is refused with a remedy.
+
+Each weight of the model counts how often its sample was trained on.
+"""
+
+import os
+import pathlib
+import sys
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist
+from tests.support.callbacks.checkpoint_and_resume import as_in_a_new_process, Stop
+from tests.support.harness import Layout, on_ranks, run_on_ranks
+from tfdist._compat.inputs import py_dataset_class
+from tfdist._compat.keras_version import KERAS_3
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import CheckpointError
+
+SAMPLES = 48
+IDS = np.arange(SAMPLES)[:, None]
+TARGETS = 100.0 + IDS.astype("float32")
+
+
+def train(strategy, folder, data, *, stop=None, epochs=3, **options):
+    with strategy.scope():
+        table = keras.layers.Embedding(SAMPLES, 1, embeddings_initializer="zeros")
+        model = keras.Sequential([keras.Input((1,), dtype="int32"), table, keras.layers.Flatten()])
+        model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError(reduction="sum"))
+    checkpoint = CheckpointAndResume(folder, every_steps=1, **options)
+    callbacks = [checkpoint, *([Stop(*stop)] if stop else [])]
+    try:
+        model.fit(**{"shuffle": False} | data, epochs=epochs, verbose=0, callbacks=callbacks)
+    except InterruptedError:
+        return None
+    return np.rint(model.get_weights()[0]).ravel().tolist()
+
+
+def batches(permute, passes=10**9):
+    for _ in range(passes):
+        for rows in permute(SAMPLES).reshape(6, 8):
+            yield IDS[rows], TARGETS[rows]
+
+
+def generator(permute=np.random.permutation):
+    return {"x": batches(permute), "steps_per_epoch": 6}
+
+
+def from_generator():
+    specs = tf.TensorSpec([8, 1], tf.int64), tf.TensorSpec([8, 1], tf.float32)
+    dataset = tf.data.Dataset.from_generator(
+        lambda: batches(np.random.permutation, 1), output_signature=specs
+    )
+    return {"x": dataset.apply(tf.data.experimental.assert_cardinality(6))}
+
+
+def py_dataset(permute=np.random.permutation):
+    class Shuffling(py_dataset_class()):
+        def __init__(self):
+            super().__init__()
+            self.on_epoch_end()
+
+        def __len__(self):
+            return 6
+
+        def __getitem__(self, index):
+            return IDS[self.rows[index]], TARGETS[self.rows[index]]
+
+        def on_epoch_end(self):
+            self.rows = permute(SAMPLES).reshape(6, 8)
+
+    return {"x": Shuffling()}
+
+
+def arrays(size=8):
+    return {"x": IDS, "y": TARGETS, "batch_size": size, "shuffle": True}
+
+
+def shuffled(seed=None):
+    return {"x": tf.data.Dataset.from_tensor_slices((IDS, TARGETS)).shuffle(SAMPLES, seed).batch(8)}
+
+
+def random_split():
+    rows = np.random.permutation(SAMPLES)[:32]
+    return {"x": IDS[rows], "y": TARGETS[rows], "batch_size": 8}
+
+
+def check_seeded_python_input(strategy, folder):
+    for make in (generator, from_generator, py_dataset):
+        for stop in ((1, 0), (1, 4), (2, 3), None):
+            keras.utils.set_random_seed(0)
+            counts = train(strategy, f"{folder}/{make.__name__}", make(), stop=stop)
+        assert counts == [3] * SAMPLES, make.__name__
+
+
+def check_unseeded_python_input(strategy, folder):
+    for make in (generator, py_dataset):
+        path = f"{folder}/own {make.__name__}"
+        train(strategy, path, make(np.random.default_rng(1).permutation), stop=(1, 4))
+        with pytest.raises(CheckpointError, match="last batch that it had read is another"):
+            train(strategy, path, make(np.random.default_rng(2).permutation))
+        assert train(strategy, path, make(np.random.default_rng(1).permutation)) == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads batches within its step's graph")
+@on_ranks(Layout(1, 1), Layout(2, 1, "mpi"))
+def test_python_input_resumes_in_its_order_or_is_refused():
+    strategy = tfdist.HierarchicalStrategy()
+    check_seeded_python_input(strategy, "run")
+    check_unseeded_python_input(strategy, "run")
+
+
+UNSEEDED = {"arrays": arrays, "shuffled": shuffled, "split": random_split, "generator": generator}
+
+
+def unseeded_job():
+    """One start of an unseeded script; the test passes its arguments in the environment."""
+    os.chdir(os.environ["FOLDER"])
+    sys.argv = ["train.py"]
+    strategy = tfdist.HierarchicalStrategy()
+    run = strategy.run_folder("runs") if os.environ["START"].endswith("run folder") else "."
+    data = {name: make() for name, make in UNSEEDED.items() if KERAS_3 or name != "generator"}
+    for name in data:
+        folder = f"{run}/{name}"
+        if os.environ["START"].startswith("first"):
+            train(strategy, folder, data[name], stop=(1, 3))
+        elif os.environ["START"] == "other seeds" and name != "arrays":
+            with pytest.raises(CheckpointError, match=f"TFDIST_SEEDS_FROM={name} in its env"):
+                train(strategy, folder, data[name])
+        elif name != "arrays" or os.environ["START"] != "same seeds":  # that one has finished
+            counts = train(strategy, folder, data[name])
+            assert sorted(counts)[16:] == [3] * 32, name
+            assert sorted(counts)[:16] == [0 if name == "split" else 3] * 16, name
+
+
+def start(folder, ranks, name, **environ):
+    layout = Layout(ranks, 1, "mpi" if ranks > 1 else "none")
+    run_on_ranks(unseeded_job, layout, 240, {"FOLDER": str(folder), "START": name, **environ})
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+@pytest.mark.parametrize(("first", "later"), [(1, 1), (2, 3)])
+def test_the_error_of_an_unseeded_restart_shows_how_to_resume(first, later, tmp_path):
+    start(tmp_path, first, "first", TFDIST_SEEDS_FROM="split")  # there is no checkpoint yet
+    start(tmp_path, later, "other seeds")
+    start(tmp_path, later, "same seeds", TFDIST_SEEDS_FROM="split")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "later"), [(1, 1), (2, 2)])
+def test_a_run_folder_gives_its_restart_the_same_seeds(first, later, tmp_path):
+    start(tmp_path, first, "first, run folder")
+    start(tmp_path, later, "run folder")
+    assert len(list((tmp_path / "runs").iterdir())) == 1
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_epoch_is_repeated_if_its_order_depends_on_the_ranks():
+    split = tfdist.HierarchicalStrategy(shard_input=True)
+    plain = tfdist.HierarchicalStrategy()
+    train(split, "run", shuffled(1), stop=(1, 5))
+    split.barrier()
+    names = sorted(file.name for file in pathlib.Path("run").iterdir())
+    assert (len(names), "epoch-000001.tfdist" in names) == (3, True)
+    assert train(plain, "run", shuffled(1)) == [3] * SAMPLES
+
+    train(split, "first epoch", shuffled(1), stop=(0, 3))
+    with pytest.raises(CheckpointError, match="`shard_input` or its number of ranks has changed"):
+        train(plain, "first epoch", shuffled(1))
+    assert sum(train(plain, "first epoch", shuffled(1), allow_changes=True)) == 3 * SAMPLES
+
+
+@pytest.mark.slow
+def test_an_epoch_is_repeated_with_another_batch_size(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, tmp_path, arrays(8), stop=(1, 1))
+    as_in_a_new_process()
+    assert train(strategy, tmp_path, arrays(12)) == [3] * SAMPLES
+
+
+@pytest.mark.slow
+def test_an_epoch_is_repeated_if_keras_alone_shuffles(tmp_path):
+    strategy = tf.distribute.get_strategy()
+    train(strategy, tmp_path, shuffled(1), stop=(1, 4))
+    assert train(strategy, tmp_path, shuffled(1)) == [3] * SAMPLES

@@ -1,0 +1,155 @@
+"""A checkpoint of other data, or of another `fit`, is never resumed silently."""
+
+import keras
+import numpy as np
+import pandas as pd
+import pytest
+import tensorflow as tf
+
+from tests.support.callbacks.checkpoint_and_resume import as_in_a_new_process, model_of, run, sgd
+from tests.support.errors import refused
+from tests.support.training import some_data
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.data.checks.summary import difference, summarize
+from tfdist.errors import CheckpointError
+
+RANDOM = np.random.default_rng(0)
+X = RANDOM.normal(size=(5000, 8, 8)).astype("float32")
+ORDER = RANDOM.permutation(5000)
+NAMES = np.array([f"image{number}.jpg" for number in range(5000)])
+Dataset = tf.data.Dataset
+
+
+def slices(array):
+    return Dataset.from_tensor_slices(array)
+
+
+def fold(number):
+    return slices(X).enumerate().filter(lambda index, x: index % 5 != number)
+
+
+def split(seed):
+    return slices(X).shuffle(5000, seed, reshuffle_each_iteration=False).take(4000)
+
+
+def files(folder, names=NAMES):
+    return tf.data.TFRecordDataset([f"{folder}/{name}" for name in names])
+
+
+def one_label_changed():
+    labels = ORDER.copy()
+    labels[1234] += 1
+    return labels
+
+
+OTHER = {
+    "split": lambda: (X[:4000], X[ORDER[:4000]]),
+    "length": lambda: (X, X[1:]),
+    "one label": lambda: (ORDER, one_label_changed()),
+    "one-hot rows": lambda: (np.eye(96)[:64], np.eye(96)[32:]),
+    "table": lambda: (pd.DataFrame(X[:9, 0]), pd.DataFrame(X[1:10, 0])),
+    "dictionary": lambda: ({"a": X, "b": ORDER}, {"a": X, "b": one_label_changed()}),
+    "slices": lambda: (slices(X[:4000]), slices(X[1000:])),
+    "files": lambda: (files("/a", NAMES[:4000]), files("/a", NAMES[1000:])),
+    "one file": lambda: (tf.data.TFRecordDataset("a"), tf.data.TFRecordDataset("b")),
+    "skip": lambda: (slices(X).skip(1).take(9), slices(X).skip(2).take(9)),
+    "shard": lambda: (slices(X).shard(5, 0), slices(X).shard(5, 1)),
+    "filter": lambda: (fold(0), fold(1)),
+    "seed of a split": lambda: (split(1), split(2)),
+    "order before take": lambda: (slices(X).take(9), slices(X[ORDER]).take(9)),
+}
+SAME = {
+    "rounding": lambda: (X, np.nextafter(X, np.float32(9))),
+    "dtype": lambda: (X, X.astype("float64")),
+    "mount point": lambda: (files("/a"), files("/mnt/b")),
+    "transformations": lambda: (slices(X).batch(2), slices(X).map(tf.abs).batch(4).prefetch(1)),
+    "NaN": lambda: (X * np.nan, X * np.nan),
+    "empty rows": lambda: (np.zeros((3, 0)), np.zeros((3, 0))),
+}
+REORDERED = {
+    "rows": lambda: (X, X[ORDER]),
+    "files": lambda: (files("/a"), files("/a", NAMES[ORDER])),
+}
+
+
+def differs(pair, *, in_order, **arguments):
+    first, second = (summarize({"x": x, **arguments}) for x in pair())
+    return bool(difference(first, second, in_order=in_order))
+
+
+@pytest.mark.every_stack
+@pytest.mark.parametrize("name", OTHER)
+def test_other_data_has_another_summary(name):
+    assert differs(OTHER[name], in_order=False)
+
+
+@pytest.mark.every_stack
+@pytest.mark.parametrize("name", SAME)
+def test_the_same_samples_have_the_same_summary(name):
+    assert not differs(SAME[name], in_order=True)
+
+
+@pytest.mark.parametrize("name", REORDERED)
+def test_the_order_counts_only_within_a_pass(name):
+    assert not differs(REORDERED[name], in_order=False)
+    assert differs(REORDERED[name], in_order=True)
+
+
+def test_the_order_decides_a_validation_split():
+    assert differs(REORDERED["rows"], in_order=False, validation_split=0.2)
+
+
+def test_few_rows_are_read_of_an_array_on_disk():
+    class OnDisk:
+        shape = (10**9, 4)
+        ndim = 2
+
+        def __array__(self):
+            raise AssertionError("It is read whole.")
+
+        def __getitem__(self, rows):
+            assert len(range(*rows.indices(10**9))) <= 64
+            return np.ones((64, 4))
+
+    assert summarize({"x": OnDisk()})[0]["name"] == "the array of shape (1000000000, 4)"
+
+
+def other_data():
+    x, y = some_data(seed=1)
+    return {"x": x, "y": y, "batch_size": 12, "shuffle": False}
+
+
+@pytest.mark.every_stack
+def test_other_data_is_refused_until_it_is_allowed(tmp_path):
+    run(tmp_path, 1)
+    as_in_a_new_process()
+    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
+    with refused(CheckpointError, difference="the array of shape (48, 6) has other values"):
+        run(tmp_path, 2, data=other_data)
+    assert before == {file: file.read_bytes() for file in tmp_path.iterdir()}
+    assert run(tmp_path, 2, data=other_data, settings={"allow_changes": True})[1].epoch == [1]
+    assert run(tmp_path, 3, data=other_data)[1].epoch == [2]
+
+
+@pytest.mark.slow
+def test_another_fit_of_the_same_process_is_refused(tmp_path):
+    run(tmp_path, 1)
+    with pytest.raises(CheckpointError, match="would train nothing"):
+        run(tmp_path, 1)  # the next member of an ensemble
+    with refused(CheckpointError, changes=...):
+        run(tmp_path, 2, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
+    as_in_a_new_process()
+    assert run(tmp_path, 1)[1].history == {}
+
+
+@pytest.mark.slow
+def test_a_script_that_calls_fit_for_each_epoch_resumes(tmp_path):
+    def script(epochs):
+        as_in_a_new_process()
+        model = model_of(sgd)
+        for epoch in range(epochs):
+            arguments = {"initial_epoch": epoch, "epochs": epoch + 1, "verbose": 0}
+            model.fit(**other_data(), **arguments, callbacks=[CheckpointAndResume(tmp_path)])
+        return int(model.optimizer.iterations.numpy())
+
+    assert [script(3), script(4)] == [12, 16]

@@ -1,0 +1,95 @@
+"""Frozen files that age, a disk that ranks share, and a directory that two runs share."""
+
+import shutil
+import time
+import types
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+
+from tests.state.test_frozen_files import run as save_epochs
+from tests.support.callbacks.checkpoint_and_resume import run
+from tfdist.errors import CheckpointError
+from tfdist.state import frozen_files
+from tfdist.state.scratch_space import scratch_folder, ScratchBudget
+from tfdist.state.storage import Folder, storage_at
+
+
+@pytest.fixture(autouse=True)
+def small_files(monkeypatch):
+    monkeypatch.setattr(frozen_files, "MIN_BYTES", 2**10)
+
+
+@pytest.mark.parametrize("incremental", [False, True])
+def test_a_frozen_file_is_written_again_before_it_is_a_day_old(incremental, tmp_path, monkeypatch):
+    hours = [0]
+    clock = types.SimpleNamespace(time=lambda: time.time() + 3600 * hours[0])
+    monkeypatch.setattr(frozen_files, "time", clock)
+
+    def wait(epoch):
+        hours[0] = 7 * epoch
+
+    first, second, third, fourth = save_epochs(
+        tmp_path, [1, 2, 3, 4], after=wait, incremental=incremental
+    )
+    assert first == third > second == fourth
+
+
+def test_an_unreadable_frozen_file_is_written_again(tmp_path, monkeypatch):
+    read = Folder._read
+
+    def read_unless_archived(self, name, start, stop):
+        if name.startswith("frozen."):
+            raise PermissionError("The operation is not valid for the object's storage class")
+        return read(self, name, start, stop)
+
+    monkeypatch.setattr(Folder, "_read", read_unless_archived)
+    first, second = save_epochs(tmp_path, [1, 2], incremental=True)
+    assert first == second
+
+
+@pytest.mark.parametrize("is_staggered", [False, True])
+def test_the_ranks_of_a_host_take_half_of_the_free_space_together(is_staggered, monkeypatch):
+    free = [1400]
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=free[0]))
+    budgets = [ScratchBudget(7) for _ in range(7)]
+    for index in np.arange(7 * 200) // 200 if is_staggered else np.arange(7 * 200) % 7:
+        try:
+            budgets[index].take(1)
+            free[0] -= 1
+        except OSError:
+            continue
+    assert 700 <= free[0] < 900
+
+
+def test_a_missing_tmpdir_is_not_replaced_by_another(monkeypatch, tmp_path):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    assert scratch_folder() == str(tmp_path / "missing")
+    with pytest.raises(FileNotFoundError):
+        ScratchBudget().take(1)
+
+
+@pytest.mark.parametrize("name", ["epoch-000001.tfdist", "epoch-000002.tfdist"])
+def test_a_second_run_in_the_directory_is_named(name, tmp_path):
+    run(tmp_path / "other", 2)
+
+    def intrude(epoch, logs):
+        if epoch == 1:
+            shutil.copy(tmp_path / "other" / name, tmp_path / "own")
+
+    callback = keras.callbacks.LambdaCallback(on_epoch_end=intrude)
+    with pytest.raises(CheckpointError, match="Another run is saving checkpoints"):
+        run(tmp_path / "own", 3, callback, settings={"background": False})
+    assert (tmp_path / "own" / name).read_bytes() == (tmp_path / "other" / name).read_bytes()
+
+
+def test_a_file_that_another_run_has_cleaned_up_is_named(tmp_path):
+    def clean_up(path):
+        if path != tmp_path:
+            path.unlink()
+
+    with mock.patch("tfdist.state.storage.sync", clean_up):
+        with pytest.raises(CheckpointError, match="Another run is saving checkpoints"):
+            storage_at(tmp_path).write_probe("probe")
