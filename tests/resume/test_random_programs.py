@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import tfdist
-from tests.step.test_random_extensions import built, drawn, MAX_REFUSED, X, Y
 from tests.support.harness import Layout, run_on_ranks
+from tests.support.step.random_extensions import built, drawn, MAX_REFUSED, X, Y
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import UnsupportedError
 from tfdist.state.checkpoint_file import committed

@@ -1,7 +1,6 @@
-"""Frozen files that age, a disk that ranks share, and a directory that two runs share."""
+"""A disk that ranks share, and a directory that two runs share."""
 
 import shutil
-import time
 import types
 from unittest import mock
 
@@ -9,45 +8,10 @@ import keras
 import numpy as np
 import pytest
 
-from tests.state.test_frozen_files import run as save_epochs
 from tests.support.callbacks.checkpoint_and_resume import run
 from tfdist.errors import CheckpointError
-from tfdist.state import frozen_files
 from tfdist.state.scratch_space import scratch_folder, ScratchBudget
-from tfdist.state.storage import Folder, storage_at
-
-
-@pytest.fixture(autouse=True)
-def small_files(monkeypatch):
-    monkeypatch.setattr(frozen_files, "MIN_BYTES", 2**10)
-
-
-@pytest.mark.parametrize("incremental", [False, True])
-def test_a_frozen_file_is_written_again_before_it_is_a_day_old(incremental, tmp_path, monkeypatch):
-    hours = [0]
-    clock = types.SimpleNamespace(time=lambda: time.time() + 3600 * hours[0])
-    monkeypatch.setattr(frozen_files, "time", clock)
-
-    def wait(epoch):
-        hours[0] = 7 * epoch
-
-    first, second, third, fourth = save_epochs(
-        tmp_path, [1, 2, 3, 4], after=wait, incremental=incremental
-    )
-    assert first == third > second == fourth
-
-
-def test_an_unreadable_frozen_file_is_written_again(tmp_path, monkeypatch):
-    read = Folder._read
-
-    def read_unless_archived(self, name, start, stop):
-        if name.startswith("frozen."):
-            raise PermissionError("The operation is not valid for the object's storage class")
-        return read(self, name, start, stop)
-
-    monkeypatch.setattr(Folder, "_read", read_unless_archived)
-    first, second = save_epochs(tmp_path, [1, 2], incremental=True)
-    assert first == second
+from tfdist.state.storage import storage_at
 
 
 @pytest.mark.parametrize("is_staggered", [False, True])

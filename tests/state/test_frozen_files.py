@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import time
+import types
 from unittest import mock
 
 import numpy as np
@@ -226,3 +228,29 @@ def test_a_bucket_shares_files_only_on_request():
 @pytest.mark.parametrize("frozen", ["linked", "shared"])
 def test_sigkill_leaves_the_last_checkpoint(frozen, tmp_path):
     faults.kill(tmp_path, 24, frozen)
+
+
+@both_modes
+def test_a_frozen_file_is_written_again_before_it_is_a_day_old(incremental, tmp_path, monkeypatch):
+    hours = [0]
+    clock = types.SimpleNamespace(time=lambda: time.time() + 3600 * hours[0])
+    monkeypatch.setattr(frozen_files, "time", clock)
+
+    def wait(epoch):
+        hours[0] = 7 * epoch
+
+    first, second, third, fourth = run(tmp_path, [1, 2, 3, 4], after=wait, incremental=incremental)
+    assert first == third > second == fourth
+
+
+def test_an_unreadable_frozen_file_is_written_again(tmp_path, monkeypatch):
+    read = Folder._read
+
+    def read_unless_archived(self, name, start, stop):
+        if name.startswith("frozen."):
+            raise PermissionError("The operation is not valid for the object's storage class")
+        return read(self, name, start, stop)
+
+    monkeypatch.setattr(Folder, "_read", read_unless_archived)
+    first, second = run(tmp_path, [1, 2], incremental=True)
+    assert first == second
