@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 from tfdist._compat.calls import Call
 from tfdist.callbacks._parts.run_identity import seeds_advice
@@ -43,7 +44,7 @@ class InputOrder:
     def __init__(self, call: Call, directory: str) -> None:
         self._call = call
         self._directory = directory
-        self._x = call.arguments.get("x")
+        self._x: tf.data.Dataset = call.arguments.get("x")
         self._kind = kind_of_input(self._x)
         self._iterator: object = None
         self._generators: np.ndarray | None = None  # when the pass began
@@ -60,6 +61,7 @@ class InputOrder:
     def describe(self, position: TrainingPosition) -> About:
         """Returns what a checkpoint stores."""
         order = {**self._fixed, "generators": None, "last_batch": None}
+        order["is_repeatable"] = self._is_repeatable(position.epoch)
         if position.read and self._generators is not None:
             order["generators"] = base64.b64encode(self._generators.tobytes()).decode()
             order["last_batch"] = self._last_batch()
@@ -68,7 +70,7 @@ class InputOrder:
     @property
     def may_not_repeat(self) -> bool:
         """Whether a restart may need the checkpoint from the start of the epoch."""
-        return self._shares is not None or not self._fixed["is_repeatable"]
+        return self._shares is not None or not self._is_repeatable(self._call.arguments["epochs"])
 
     def why_not_repeatable(self, about: About) -> str:
         """Returns why no seed would let this job continue a checkpoint's pass; empty if none is."""
@@ -81,8 +83,8 @@ class InputOrder:
         order = about.get("order", self._fixed)
         if order["batch_size"] != self._fixed["batch_size"]:
             return "the batch size has changed"
-        if not (order["is_repeatable"] and self._fixed["is_repeatable"]):
-            return "the data is shuffled before `tfdist.distribute()`, or without it"
+        if not (order.get("is_repeatable", True) and self._is_repeatable(about["place"]["epoch"])):
+            return "the data is shuffled before `tfdist.distribute()`, or without that call"
         return ""
 
     def check_seeds(self, about: About) -> None:
@@ -167,17 +169,23 @@ class InputOrder:
         is_dataset = self._kind is Kind.DATASET and not is_per_rank(self._x)
         shuffles = shuffles_of(self._x) if is_dataset else []
         seeds = sorted([int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles)
-        if isinstance(self._call.epochs.distributed_dataset, RankDataset):
-            is_repeatable = [0, 0] not in seeds
-        elif self._kind is Kind.ARRAYS:  # Keras alone reads the data
-            is_repeatable = (
-                not self._call.arguments.get("shuffle")
-                or tf.compat.v1.get_seed(None)[0] is not None
-            )
-        else:
-            is_repeatable = not (is_dataset and reshuffles_of(self._x)) and [0, 0] not in seeds
         size = static_batch_size(self._x) if is_dataset else self._call.arguments.get("batch_size")
-        return {"batch_size": size and int(size), "is_repeatable": is_repeatable, "seeds": seeds}
+        return {"batch_size": size and int(size), "seeds": seeds}
+
+    def _is_repeatable(self, epoch: int) -> bool:
+        """Returns whether a restart with the same seeds gets the order of an epoch's pass."""
+        arguments = self._call.arguments
+        if [0, 0] in self._fixed["seeds"]:  # TensorFlow then takes them from the system
+            return False
+        if isinstance(self._call.epochs.distributed_dataset, RankDataset):
+            return True
+        # Keras alone reads the data, so earlier passes are not counted.
+        if self._kind is Kind.ARRAYS:
+            return not arguments.get("shuffle") or context.global_seed() is not None
+        if self._kind is not Kind.DATASET or not reshuffles_of(self._x):
+            return True
+        is_endless = int(self._x.cardinality()) == tf.data.INFINITE_CARDINALITY
+        return is_endless or epoch == arguments.get("initial_epoch")
 
     @property
     def _shares(self) -> list[int] | None:

@@ -268,8 +268,8 @@ def choose_checkpoint(
         )
     if first_reason:
         raise CheckpointError(
-            f"{first_reason}. No checkpoint from the start of a pass exists. Undo the change for "
-            f"the rest of this pass, or use another directory to start over. {ALLOW}",
+            f"{first_reason}. No checkpoint between two passes exists. If the script or the job "
+            f"has changed, undo that for the rest of this pass. {ALLOW}",
             directory=directory,
         )
     return None

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import os
 import secrets
 import shlex
 import weakref
 from collections.abc import Callable
 
+import tensorflow as tf
+
 from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
 from tfdist.cluster.settings import changes
-from tfdist.data.checks.summary import difference, Part, summarize
+from tfdist.data.checks.summary import difference, has_arrays, Part, summarize
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
 from tfdist.state import job_seeds
@@ -20,9 +22,11 @@ from tfdist.state.checkpoint_file import About
 from tfdist.step.runner import runner_of
 
 _ANOTHER_FIT = (
-    "Another `fit` of this process has used these checkpoints, and {}. Give each `fit` a directory "
-    "of its own. To continue that run on purpose, pass allow_changes=True."
+    "An earlier `fit` of this process has used these checkpoints, and {}. Give each `fit` a "
+    "directory of its own. To continue that run on purpose, pass allow_changes=True."
 )
+_VERSION = f"{tf.__version__} {getattr(keras, '__version__', '')}"
+_MODEL_SETTINGS = ("layers", "loss")
 
 
 @dataclasses.dataclass
@@ -52,10 +56,13 @@ class RunIdentity:
         self._fit = _Fit(
             weakref.ref(model), weakref.ref(model.optimizer), settings, call.arguments["epochs"]
         )
+        # Now, since a `PyDataset` may choose other samples after each epoch.
+        self._data = self._summarize()
 
     def describe(self) -> About:
         """Returns what a checkpoint stores."""
-        return {"id": self._id, "data": self._data, "seeds": job_seeds.first_seeds()}
+        seeds = job_seeds.first_seeds()
+        return {"id": self._id, "data": self._data, "seeds": seeds, "versions": _VERSION}
 
     def check(self, about: About, *, is_over: bool) -> None:
         """Raises `CheckpointError` unless a checkpoint is this run's.
@@ -64,22 +71,38 @@ class RunIdentity:
             about: The checkpoint's metadata.
             is_over: Whether it leaves nothing to train.
         """
-        saved = about.get("run", {}).get("data")
-        if saved is not None and self._data is not None:
-            if differing := difference(saved, self._data, in_order=bool(about["place"]["read"])):
-                raise CheckpointError(
-                    "These checkpoints are from a run on other data. For a new run, use another "
-                    f"directory. {seeds_advice(self._directory, about)} To continue on the changed "
-                    "data, pass allow_changes=True.",
-                    directory=self._directory,
-                    difference=differing,
-                )
-
         earlier = _earlier_fits.get(self._key(_id_of(about)))
-        if earlier is None:
-            return
+        differing = self._difference_of_data(about)
+        if differing and earlier is not None:
+            message = _ANOTHER_FIT.format("had other data")
+            raise CheckpointError(message, directory=self._directory, difference=differing)
+        if differing:
+            raise CheckpointError(
+                "These checkpoints are from a run on other data. For a new run, use another "
+                f"directory. {seeds_advice(self._directory, about)} To continue on the changed "
+                "data, pass allow_changes=True.",
+                directory=self._directory,
+                difference=differing,
+            )
+        if earlier is not None:
+            self._check_continues(earlier, is_over=is_over)
+        elif is_over:
+            self._check_same_training(about)
+
+    def _difference_of_data(self, about: About) -> str:
+        saved = about.get("run", {}).get("data")
+        if saved is None or self._data is None:
+            return ""
+        if differing := difference(saved, self._data, in_order=bool(about["place"]["read"])):
+            return differing
+        if not has_arrays(saved) and job_seeds.has_other_draws(about["run"]["seeds"]):
+            return "the input cannot be compared, and NumPy has drawn other numbers before `fit`"
+        return ""
+
+    def _check_continues(self, earlier: _Fit, *, is_over: bool) -> None:
         model = self._call.model
-        is_same_model = earlier.model() is model and earlier.optimizer() is model.optimizer
+        optimizer = model.optimizer
+        is_same_model = earlier.model() is model and earlier.optimizer() is optimizer
         changed = [] if is_same_model else changes(earlier.settings, self._fit.settings)
         if changed:
             message = _ANOTHER_FIT.format("had other settings")
@@ -88,6 +111,23 @@ class RunIdentity:
         if is_over and earlier.has_finished and not is_next_part:
             message = _ANOTHER_FIT.format("has finished, so this one would train nothing")
             raise CheckpointError(message, directory=self._directory)
+
+    def _check_same_training(self, about: About) -> None:
+        """Refuses to pass off the weights of a finished run as those of an edited script."""
+        if about.get("run", {}).get("versions") != _VERSION:
+            return  # the configs of layers differ between versions
+        # A script may scale its learning rate by the number of ranks.
+        has_same_size = about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
+        names = (*_MODEL_SETTINGS, "optimizer") if has_same_size else _MODEL_SETTINGS
+        changed = changes(about.get("script", self._fit.settings), self._fit.settings)
+        if changed := [change for change in changed if change.startswith(names)]:
+            raise CheckpointError(
+                "These checkpoints are from a finished run with other settings, so nothing would "
+                "be trained with the present ones. To start over, delete them or use another "
+                "directory. To load their weights anyway, pass allow_changes=True.",
+                directory=self._directory,
+                changes=changed,
+            )
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""
@@ -101,12 +141,12 @@ class RunIdentity:
     def _key(self, run: str) -> tuple[str, str]:
         return os.path.realpath(self._directory), run
 
-    @functools.cached_property
-    def _data(self) -> list[Part] | None:
-        """The summary; None for a rank's own data, which depends on the number of ranks."""
+    def _summarize(self) -> list[Part] | None:
+        """Returns None for a rank's own data, which depends on the number of ranks."""
         arguments = self._call.arguments
-        sync = runner_of(self._call.model.distribute_strategy).sync
-        if is_per_rank(arguments.get("x")) or sync.has_client_data:
+        runner = runner_of(self._call.model.distribute_strategy)
+        is_own = is_per_rank(arguments.get("x")) or runner.sync.has_client_data
+        if is_own or not runner.group.global_world.may_be_chief:
             return None
         return summarize(arguments)
 

@@ -6,6 +6,7 @@ import random
 
 import keras
 import numpy as np
+import pandas as pd
 import pytest
 import tensorflow as tf
 
@@ -20,8 +21,15 @@ from tfdist.step.runner import runner_of
 
 
 class Meter:
+    __slots__ = ("count",)
+
     def __init__(self):
         self.count = 0
+
+
+class Inner(keras.callbacks.ReduceLROnPlateau):
+    def count(self):
+        self.seen = getattr(self, "seen", 0) + 1  # Keras's progress bar has that name too
 
 
 class Busy(keras.callbacks.Callback):
@@ -32,6 +40,7 @@ class Busy(keras.callbacks.Callback):
         self.shared = shared
         self.patience = patience
         self.meters = {"steps": Meter()}
+        self.inner = Inner()
         self.pair = (np.zeros(2), io.StringIO())
         self.window = collections.deque(maxlen=3)
         self.generators = np.random.default_rng(0), random.Random(0), np.random.RandomState(0)
@@ -47,6 +56,7 @@ class Busy(keras.callbacks.Callback):
 
     def on_train_batch_end(self, batch, logs=None):
         self.steps += 1
+        self.inner.count()
         self.meters["steps"].count += 1
         self.pair[0][0] += 1
         self.window.append(sum(generator.random() for generator in self.generators))
@@ -60,7 +70,7 @@ class Busy(keras.callbacks.Callback):
     def state(self):
         plain = [self.best, self.shared, self.steps, self.meters["steps"].count, list(self.window)]
         arrays = [self.pair[0], *self.best_weights, *(one.numpy() for one in self.average)]
-        return [*plain, *arrays]
+        return [*plain, self.inner.seen, *arrays]
 
 
 def check_resumes(folder, strategy=None):
@@ -131,6 +141,19 @@ def test_subclasses_of_all_built_in_callbacks_can_be_saved(tmp_path):
     model, _ = run(tmp_path / "run", 2, *callbacks, settings={"every_steps": 1})
     _, checkpoint = newest(storage_at(tmp_path / "run"), runner_of(model.distribute_strategy).group)
     assert checkpoint.shapes["attributes"][0] < 1000  # counters, but no weights
+
+
+@pytest.mark.slow
+def test_a_table_that_grows_is_refused(tmp_path):
+    class Table(keras.callbacks.Callback):
+        def on_train_begin(self, logs=None):
+            self.table = pd.DataFrame(columns=["loss"])
+
+        def on_epoch_end(self, epoch, logs=None):
+            self.table.loc[epoch] = logs["loss"]
+
+    with refused(UnsupportedError, attribute="table", type="DataFrame"):
+        run(tmp_path, 1, Table())
 
 
 def test_backup_and_restore_is_refused(tmp_path):

@@ -14,6 +14,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import ArgumentTypeError, CheckpointError
 from tfdist.integration import saving
 from tfdist.strategy.run_folder import folder_name
@@ -66,6 +67,16 @@ def test_hosts_that_share_a_disk_write_once():
     strategy = tfdist.distribute()
     with mock.patch.object(tfdist.Topology, "num_hosts", 2):
         check_each_writer(strategy)
+
+
+@pytest.mark.every_stack
+@pytest.mark.skipif(KERAS_3, reason="only Keras 2 saves weights under a prefix")
+def test_a_prefix_may_end_in_a_slash(tmp_path):
+    with tfdist.HierarchicalStrategy().scope():
+        model = trained()
+    model.save_weights(f"{tmp_path}/weights/")
+    assert os.listdir(tmp_path) == ["weights"]
+    model.load_weights(f"{tmp_path}/weights/").assert_existing_objects_matched()
 
 
 @pytest.mark.slow

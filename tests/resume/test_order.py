@@ -189,3 +189,33 @@ def test_an_epoch_is_repeated_if_keras_alone_shuffles(tmp_path):
     strategy = tf.distribute.get_strategy()
     train(strategy, tmp_path, shuffled(1), stop=(1, 4))
     assert train(strategy, tmp_path, shuffled(1)) == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads whole epochs to get there")
+def test_an_endless_seeded_shuffle_resumes_without_our_strategy(tmp_path):
+    for stop in ((1, 4), None):
+        data = {"x": shuffled(1)["x"].repeat(), "steps_per_epoch": 6}
+        counts = train(tf.distribute.get_strategy(), tmp_path, data, stop=stop)
+    assert counts == [3] * SAMPLES
+
+
+def seeded_job():
+    os.chdir(os.environ["FOLDER"])
+    sys.argv = ["train.py"]
+    seed = int(os.environ["SEED"])
+
+    def draws():
+        return np.random.random(), list(tf.data.Dataset.range(9).shuffle(9).as_numpy_iterator())
+
+    keras.utils.set_random_seed(seed)
+    tfdist.distribute().run_folder()
+    actual = draws()
+    keras.utils.set_random_seed(seed)
+    assert actual == draws()
+
+
+@pytest.mark.slow
+def test_a_run_folder_leaves_a_script_its_own_seed(tmp_path):
+    for seed in "01":
+        run_on_ranks(seeded_job, Layout(), 240, {"FOLDER": str(tmp_path), "SEED": seed})

@@ -9,6 +9,7 @@ import tensorflow as tf
 from tests.support.callbacks.checkpoint_and_resume import as_in_a_new_process, model_of, run, sgd
 from tests.support.errors import refused
 from tests.support.training import some_data
+from tfdist._compat.inputs import py_dataset_class
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.data.checks.summary import difference, summarize
 from tfdist.errors import CheckpointError
@@ -42,7 +43,21 @@ def one_label_changed():
     return labels
 
 
+class Rows(py_dataset_class()):
+    def __init__(self, rows):
+        super().__init__()
+        self.rows = rows
+
+    def __len__(self):
+        return 10
+
+    def __getitem__(self, index):
+        return self.rows[index::10]
+
+
 OTHER = {
+    "PyDataset": lambda: (Rows(X[:4000]), Rows(X[1000:])),
+    "PyDataset of files": lambda: (Rows(NAMES[:99].tolist()), Rows(NAMES[1:100].tolist())),
     "split": lambda: (X[:4000], X[ORDER[:4000]]),
     "length": lambda: (X, X[1:]),
     "one label": lambda: (ORDER, one_label_changed()),
@@ -59,6 +74,7 @@ OTHER = {
     "order before take": lambda: (slices(X).take(9), slices(X[ORDER]).take(9)),
 }
 SAME = {
+    "PyDataset that shuffles": lambda: (Rows(X), Rows(X[ORDER])),
     "rounding": lambda: (X, np.nextafter(X, np.float32(9))),
     "dtype": lambda: (X, X.astype("float64")),
     "mount point": lambda: (files("/a"), files("/mnt/b")),
@@ -93,6 +109,23 @@ def test_the_same_samples_have_the_same_summary(name):
 def test_the_order_counts_only_within_a_pass(name):
     assert not differs(REORDERED[name], in_order=False)
     assert differs(REORDERED[name], in_order=True)
+
+
+def test_files_in_another_folder_are_other_data_if_their_contents_differ(tmp_path):
+    for folder, contents in {"fold0": "a", "mount": "a", "fold1": "b"}.items():
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "train").write_text(contents)
+
+    def pair(other):
+        return lambda: (files(tmp_path / name, ["train"]) for name in ("fold0", other))
+
+    assert differs(pair("fold1"), in_order=False)
+    assert not differs(pair("mount"), in_order=False)
+
+
+def test_the_order_of_many_files_does_not_count():
+    names = np.char.mod("%d.jpg", np.arange(300_000))
+    assert not differs(lambda: (slices(names), slices(names[::-1])), in_order=False)
 
 
 def test_the_order_decides_a_validation_split():
@@ -139,6 +172,8 @@ def test_another_fit_of_the_same_process_is_refused(tmp_path):
     with refused(CheckpointError, changes=...):
         run(tmp_path, 2, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
     as_in_a_new_process()
+    with pytest.raises(CheckpointError, match="finished run with other settings"):
+        run(tmp_path, 1, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
     assert run(tmp_path, 1)[1].history == {}
 
 

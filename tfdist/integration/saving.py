@@ -214,7 +214,7 @@ def _atomic_saved_model(save: Callable[..., object]) -> Callable[..., object]:
         strategy = next(filter(is_ours, (*strategies, tf.distribute.get_strategy())), None)
         if strategy is None:
             return save(obj, export_dir, *args, **kwargs)
-        path = str(export_dir)
+        path = os.path.abspath(export_dir)
         write_once(
             strategy,
             list({id(variable): variable for variable in variables}.values()),
@@ -258,7 +258,8 @@ def write_and_move(path: str, write: Callable[[str], object]) -> list[pathlib.Pa
     They end up at `path`, and at names with that prefix. A new folder appears as a whole; in one
     that exists, each file is replaced.
     """
-    folder, base = os.path.split(os.path.abspath(path))
+    # A final slash stays, since it is part of the prefix of a TensorFlow checkpoint.
+    folder, base = os.path.split(os.path.join(os.getcwd(), path))
     os.makedirs(folder, exist_ok=True)
     # An existing folder may be a mount point, or have a parent that cannot be written.
     scratch = path if os.path.isdir(path) else folder

@@ -108,25 +108,41 @@ _FROZEN = _record(
         "digests": _dict_of(_is(str)),
     }
 )
-_PATH = _list_of(_is(str))
+_RANDOM_STATE = "[A-Za-z0-9+/]{13366}=="  # 1,253 floats in Base64
 _NUMBERS = _list_of(_is(float))
 
 
+def _is_path(value: object) -> bool:
+    return bool(value) and _list_of(_is(str))(value)
+
+
+def _is_random_state(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(_RANDOM_STATE, value) is not None
+
+
 def _is_weight(value: object) -> bool:
-    return _COUNT(value) or _PATH(value)
+    return _COUNT(value) or _is_path(value)
 
 
 _OUTSIDE = _record(
-    {"path": _PATH, "first": _COUNT, "count": _COUNT, "trained": _optional(_list_of(_is_weight))}
+    {"path": _is_path, "first": _COUNT, "count": _COUNT, "trained": _optional(_list_of(_is_weight))}
 )
-_PART = _record({"name": _is(str), "samples": _NUMBERS, "order": _NUMBERS, "tolerance": _is(float)})
+_PART = _record(
+    {
+        "name": _is(str),
+        "samples": _NUMBERS,
+        "order": _NUMBERS,
+        "tolerance": _is(float),
+        "files": _list_of(_COUNT),
+    }
+)
 _RUN = _record({"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))})
 _ORDER = _record(
     {
         "batch_size": _optional(_COUNT),
         "is_repeatable": _is(bool),
         "seeds": _list_of(_list_of(_is(int))),
-        "generators": _optional(_is(str)),
+        "generators": _optional(_is_random_state),
         "last_batch": _optional(_NUMBERS),
     }
 )

@@ -6,6 +6,7 @@ It is stored whole, and not as a number: a script may have seeded any of its gen
 from __future__ import annotations
 
 import base64
+import dataclasses
 import os
 import random
 import secrets
@@ -18,20 +19,65 @@ from tfdist.comm.serialization import dumps, loads
 from tfdist.errors import CheckpointError, CommunicationError
 from tfdist.state.archives import Archives
 from tfdist.state.checkpoint_file import committed
-from tfdist.state.random_states import mark_as_unseeded, random_state, set_random_state
+from tfdist.state.random_states import mark_as_unseeded, numpy_part, random_state, set_random_state
 from tfdist.state.storage import storage_at, StorageError
 from tfdist.state.torch_generator import set_torch_state, torch_state
 
 VARIABLE = "TFDIST_SEEDS_FROM"
-# Process-wide, as the generators are: the seeds, and the state that they have led to.
-_first: list[tuple[str, str]] = []
+
+
+@dataclasses.dataclass
+class _Start:
+    """How the first strategy of this process began.
+
+    Attributes:
+        state: That of all generators, when the script went on.
+    """
+
+    seeds: str
+    is_numpy_seeded: bool = False
+    is_tensorflow_seeded: bool = False
+    state: str = ""
+
+
+_starts: list[_Start] = []  # at most one; process-wide, as the generators are
 
 
 def draw_seeds() -> str:
     """Returns the seeds of the run that `TFDIST_SEEDS_FROM` names, or else this process's own."""
     directory = os.environ.get(VARIABLE)
-    stored = _stored_in(directory) if directory and not _first else ""
-    return stored or own_seeds()
+    stored = _stored_in(directory) if directory and not _starts else ""
+    return _unless_seeded(stored, _now("")) if stored else own_seeds()
+
+
+def seeds_for_restart(stored: str) -> str:
+    """Returns the seeds that repeat a run from here on; empty if it is too late for that."""
+    if not _starts or _starts[0].state != _current_state() or _starts[0].is_tensorflow_seeded:
+        return ""
+    return _unless_seeded(stored, _starts[0])
+
+
+def has_other_draws(stored: str) -> bool:
+    """Returns whether the script has drawn other numbers from NumPy than the run of some seeds."""
+    if not stored or not _starts or _now("").is_numpy_seeded:
+        return False
+    then, own = (numpy_part(decode(seeds)[0]) for seeds in (stored, _starts[0].seeds))
+    has_drawn = not np.array_equal(own, numpy_part(random_state()))
+    return has_drawn and not np.array_equal(then, own)
+
+
+def _unless_seeded(stored: str, start: _Start) -> str:
+    """Lets a script that has a seed keep it, since that may have changed on purpose."""
+    numbers, seed, torch = decode(stored)
+    if start.is_numpy_seeded:
+        numbers, _, torch = decode(own_seeds())
+    return _encode((numbers, seed, torch))
+
+
+def _now(seeds: str) -> _Start:
+    # `np.random.seed` discards the seed sequence that NumPy has started with.
+    sequence = np.random.mtrand._rand._bit_generator._seed_seq  # type: ignore[attr-defined]
+    return _Start(seeds, sequence is None, context.global_seed() is not None)
 
 
 def own_seeds() -> str:
@@ -54,8 +100,10 @@ def use_seeds(seeds: str, *, is_unseeded: bool, is_restart: bool = False) -> int
         mark_as_unseeded()
     if context.global_seed() is None or is_restart:
         context.context()._rng = random.Random(seed)  # the source of seeds for ops that have none
-    if is_restart or not _first:
-        _first[:] = [(seeds, "")]
+    if not _starts:
+        _starts.append(_now(seeds))
+    elif is_restart:
+        _starts[0].seeds = seeds
     return seed
 
 
@@ -70,23 +118,17 @@ def decode(seeds: str) -> tuple[np.ndarray, int, bytes]:
 
 def set_first_seeds(seeds: str) -> None:
     """Gives a worker that joins a job the seeds with which that began."""
-    _first[:] = [(seeds, "")]
+    _starts[0].seeds = seeds
 
 
 def note_start() -> None:
     """Notes the state of all generators, before the script goes on to draw from them."""
-    if not _first[0][1]:
-        _first[0] = (_first[0][0], _current_state())
+    _starts[0].state = _starts[0].state or _current_state()
 
 
 def first_seeds() -> str:
     """Returns the seeds with which this process's first strategy began; empty without one."""
-    return _first[0][0] if _first else ""
-
-
-def is_at_start() -> bool:
-    """Returns whether the script has neither seeded nor used any generator since `note_start`."""
-    return bool(_first) and _first[0][1] == _current_state()
+    return _starts[0].seeds if _starts else ""
 
 
 def _current_state() -> str:

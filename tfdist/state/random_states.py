@@ -46,11 +46,16 @@ def random_state() -> np.ndarray:
     )
 
 
+def numpy_part(state: np.ndarray) -> np.ndarray:
+    """Returns what belongs to NumPy's generator in a result of `random_state`."""
+    return state[_PYTHON + _GAUSS :]
+
+
 def set_random_state(state: np.ndarray) -> None:
     """Loads what `random_state` returned."""
     python = state[:_PYTHON]
     gauss = state[_PYTHON]
-    rest = state[_PYTHON + _GAUSS :]
+    rest = numpy_part(state)
     random.setstate(
         (3, tuple(int(number) for number in python), None if np.isnan(gauss) else float(gauss))
     )

@@ -22,6 +22,7 @@ from tfdist.step.runner import StepRunner
 _Result = TypeVar("_Result")
 # A joining worker receives a result in one control message, which holds 16 MiB of hexadecimal.
 _MAX_REPLAYED_BYTES = 2**22
+_MAX_KEPT_BYTES = 2**26
 
 
 class ObjectCollectives:
@@ -34,6 +35,7 @@ class ObjectCollectives:
     def __init__(self, runner: StepRunner, coordinator: Coordinator) -> None:
         self._runner = runner
         self._coordinator = coordinator
+        self._kept_bytes = 0
 
     def barrier(self) -> None:
         """Waits for all ranks."""
@@ -106,15 +108,16 @@ class ObjectCollectives:
     def _share_with_joining_workers(self, messages: list[str], call: str) -> list[str]:
         """Keeps a result for workers that join later; on such a worker, returns the job's."""
         result = "\n".join([call, " ".join(messages)]).encode()
-        if len(result) > _MAX_REPLAYED_BYTES:
+        if len(result) > _MAX_REPLAYED_BYTES or self._kept_bytes > _MAX_KEPT_BYTES:
             result = b""
         result = self._runner.recovery.share(result)
+        self._kept_bytes += len(result)
         if not self._runner.group.is_joining:
             return messages
         if not result:
             raise UnsupportedError(
-                "This worker cannot join: the job keeps results of at most 3 MiB for new workers. "
-                "Pass larger values through a file.",
+                "This worker cannot join: the job keeps results of at most 3 MiB for new workers, "
+                "and 48 MiB in all. Pass larger values through a file.",
                 call=call,
             )
         kept_call, _, kept_messages = result.decode().partition("\n")

@@ -81,4 +81,4 @@ def _stored_seeds(storage: Storage) -> str:
         raise CheckpointError(
             f"Its {_FILE} is damaged: delete that file.", directory=str(storage.location)
         ) from error
-    return seeds if job_seeds.is_at_start() else ""
+    return job_seeds.seeds_for_restart(seeds)

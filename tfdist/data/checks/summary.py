@@ -6,10 +6,11 @@ compared up to rounding, which differs between processors, and some do not depen
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import TypedDict
 
 import numpy as np
@@ -24,7 +25,12 @@ from tfdist.data.randomness.iteration_count import shuffles_of
 _MAX_ELEMENTS = 2**22  # that are read of an array in memory
 _MAX_STRINGS = 2**18
 _MAX_ROWS_ON_DISK = 64
-_MAX_PATH_BYTES = 4096
+_MAX_PATH_BYTES = 1024
+_COMPARED_FILES = 16
+_COMPARED_BYTES = 4096
+_MIN_ROWS = 3  # Keras has read two batches, of which a source may keep a record
+_ARRAY = "the array of shape"
+_SCALARS = (str, int, float, np.generic, os.PathLike)
 _ROUNDING = 1e-5
 _EXACT = 1e-11
 _SELECTING = {"take": ("_count",), "skip": ("_count",), "shard": ("_num_shards", "_index")}
@@ -38,12 +44,14 @@ class Part(TypedDict):
         samples: Sums that do not depend on the order of the samples.
         order: Sums that do.
         tolerance: By how much a sum may differ.
+        files: Checksums of the paths, and of the contents, of a few files that the array names.
     """
 
     name: str
     samples: list[float]
     order: list[float]
     tolerance: float
+    files: list[int]
 
 
 def summarize(arguments: Mapping[str, object]) -> list[Part]:
@@ -52,17 +60,16 @@ def summarize(arguments: Mapping[str, object]) -> list[Part]:
     if isinstance(x, tf.data.Dataset):
         return _of_dataset(x)
     if isinstance(x, py_dataset_class()):
-        return [_exact(f"{count_batches(x)} batches")]
+        count = count_batches(x)
+        return [_exact(f"{count} batches"), *_of_attributes(x, count or 0)]
     if is_torch_loader(x):
         dataset = getattr(x, "dataset", None)
-        is_indexed = hasattr(dataset, "__len__") and not hasattr(dataset, "__iter__")
-        indices = getattr(dataset, "indices", None)  # as `random_split` returns
-        if indices is not None:
-            return [_of_array(np.asarray(indices))]
-        return [_exact(f"{len(dataset)} samples")] if is_indexed else []  # type: ignore[arg-type]
+        if not isinstance(dataset, Sized) or isinstance(dataset, Iterable):
+            return []
+        return [_exact(f"{len(dataset)} samples"), *_of_attributes(dataset, len(dataset))]
 
     parts = tf.nest.flatten([x, arguments.get("y")])
-    arrays = [_of_array(part) for part in parts if hasattr(part, "__array__") and np.ndim(part)]
+    arrays = [_of_array(part) for part in parts if _is_array(part)]
     if split := arguments.get("validation_split"):
         return [*map(_in_order, arrays), _exact(f"validation_split={split}")]
     return arrays
@@ -78,6 +85,10 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
         tolerance = first["tolerance"]
         if not are_close(first["samples"], second["samples"], tolerance):
             return f"{first['name']} has other values"
+        # Either may change alone: mount points differ, and a script may rewrite its files.
+        pairs = list(zip(first["files"], second["files"], strict=False))
+        if pairs and all(one != other for one, other in pairs):
+            return f"{first['name']} names other files, in another folder"
         if in_order and not are_close(first["order"], second["order"], tolerance):
             return f"{first['name']} is in another order"
     return ""
@@ -90,19 +101,44 @@ def are_close(first: Sequence[float], second: Sequence[float], tolerance: float)
 
 def numbers_of_samples(array: np.ndarray) -> np.ndarray:
     """Returns one number for each row of an array, which reads a bounded number of its elements."""
-    if array.dtype.kind in "OSU":
-        firsts = array[(slice(None), *[0] * (array.ndim - 1))] if array.size else ()
-        return np.array([_number_of_object(value) for value in firsts], np.float64)
     width = math.prod(array.shape[1:])
-    count = min(width, max(1, _MAX_ELEMENTS // max(1, len(array))))
-    # These begin in the middle, since the edges of images and padded texts are often constant.
-    columns = (width // 2 + np.arange(count) * width // max(1, count)) % max(1, width)
+    if not array.size:
+        return np.zeros(len(array))
+    is_text = array.dtype.kind in "OSU"
+    count = min(width, max(1, (_MAX_STRINGS if is_text else _MAX_ELEMENTS) // len(array)))
     if array.ndim > 1:
-        array = (
-            array[(slice(None), *np.unravel_index(columns, array.shape[1:]))] if count else array
-        )
+        # These begin in the middle, since the edges of images and padded texts are often constant.
+        columns = (width // 2 + np.arange(count) * width // count) % width
+        index = (slice(None), *np.unravel_index(columns, array.shape[1:]))
+        array = array[index]  # type: ignore[index]
+    if is_text:
+        array = np.fromiter(map(_number_of_object, array.flat), np.float64).reshape(array.shape)
     values = np.real(array).reshape(len(array), count).astype(np.float64)
-    return np.nan_to_num(values, posinf=0, neginf=0) @ _weights(count)
+    return np.asarray(np.nan_to_num(values, posinf=0, neginf=0) @ _weights(count))
+
+
+def _of_attributes(source: object, least: int) -> list[Part]:
+    """Summarizes the arrays and lists of samples in an object, which may shuffle them itself."""
+    parts = []
+    for name, value in sorted(getattr(source, "__dict__", {}).items()):
+        is_flat = isinstance(value, list) and all(isinstance(one, _SCALARS) for one in value)
+        if is_flat:
+            value = np.array(
+                [os.fspath(one) if isinstance(one, os.PathLike) else one for one in value], object
+            )
+        if _is_array(value) and value.shape[0] >= max(least, _MIN_ROWS):
+            part = _of_array(value)
+            parts.append(part | {"name": f"{part['name']} in `{name}`", "order": []})
+    return parts
+
+
+def _is_array(value: object) -> bool:
+    return hasattr(value, "__array__") and bool(len(getattr(value, "shape", ())))
+
+
+def has_arrays(summary: Sequence[Part]) -> bool:
+    """Returns whether a summary covers any samples, and not only their number."""
+    return any(part["name"].startswith(_ARRAY) for part in summary)
 
 
 def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
@@ -112,7 +148,7 @@ def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
     # A `take` after a reshuffle limits an epoch, but does not set samples aside.
     splitting = [one for one in selecting if not any(map(_reshuffles, shuffles_of(one)))]
     ordered = {id(source) for one in splitting for source in sources(one)}
-    parts = []
+    parts: list[Part] = []
     for source in chain:
         arrays = list(map(_of_array, _arrays_of(source)))
         parts += map(_in_order, arrays) if id(source) in ordered else arrays
@@ -147,36 +183,56 @@ def _integers_of(source: tf.data.Dataset) -> list[int]:
     return sorted({int(tf.get_static_value(scalar)) for scalar in scalars})
 
 
-def _of_array(array: object) -> Part:
-    shape = tuple(np.shape(array))
+def _of_array(array: np.ndarray | tf.Tensor) -> Part:
+    shape = tuple(map(int, array.shape))
     is_on_disk = isinstance(array, np.memmap) or not (
         isinstance(array, np.ndarray | tf.Tensor) or hasattr(array, "iloc")
     )
-    limit = _MAX_ROWS_ON_DISK if is_on_disk else _MAX_ELEMENTS
-    if not is_on_disk and np.asarray(array[:1]).dtype.kind in "OSU":  # type: ignore[index]
-        limit = _MAX_STRINGS
-    stride = max(1, -(-shape[0] // limit))
-    rows = np.asarray(array if stride == 1 else array[::stride])  # type: ignore[index]
+    stride = max(1, -(-shape[0] // (_MAX_ROWS_ON_DISK if is_on_disk else _MAX_ELEMENTS)))
+    if isinstance(array, tf.Tensor) and array.dtype == tf.string:  # they may be whole images
+        array = tf.strings.substr(array, 0, _MAX_PATH_BYTES)
+    rows = np.asarray(array if stride == 1 else array[::stride])
     numbers = numbers_of_samples(rows)
     size = float(np.abs(numbers).sum())
     # The second sum tells apart samples that have the same total, and has the scale of the first.
     sums = [numbers.sum(), np.abs(numbers - numbers.mean()).sum() if len(numbers) else 0]
     return Part(
-        name=f"the array of shape {shape}",
+        name=f"{_ARRAY} {shape}",
         samples=list(map(float, sums)),
+        files=_of_files(rows[np.argsort(numbers)[:_COMPARED_FILES]])
+        if rows.ndim == 1 and rows.dtype.kind in "OSU"
+        else [],
         order=[float(numbers @ (_weights(len(numbers)) - 1))],
-        tolerance=size * (_EXACT if rows.dtype.kind in "biuOSU" else _ROUNDING),
+        tolerance=size
+        * (
+            _EXACT
+            if rows.dtype.kind in "biuSU" or isinstance(rows.flat[0] if rows.size else 0, bytes)
+            else _ROUNDING
+        ),
     )
+
+
+def _of_files(names: np.ndarray) -> list[int]:
+    """Returns the checksums of `Part.files`; none unless the strings are paths or URLs."""
+    paths = sorted(os.fsencode(name) for name in names if isinstance(name, str | bytes))
+    contents = []
+    for path in paths:
+        if b"://" in path:  # it has no mount point, and reading it would be slow
+            contents.append(zlib.crc32(path))
+        elif os.path.isfile(path):
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                contents.append(zlib.crc32(file.read(_COMPARED_BYTES)) + os.path.getsize(path))
+    return [zlib.crc32(b"\0".join(paths)), sum(contents)] if contents else []
 
 
 def _number_of_object(value: object) -> float:
     """Hashes a string. Of a file only the name counts, since hosts may have other folders."""
-    if isinstance(value, int | float):
+    if isinstance(value, int | float | np.integer | np.floating):
         return float(value) if math.isfinite(value) else 0.0
     data = value.encode(errors="replace") if isinstance(value, str) else value
     if not isinstance(data, bytes):
         return 0.0
-    return zlib.crc32(os.path.basename(data[:_MAX_PATH_BYTES])) / 2**32
+    return zlib.crc32(data[:_MAX_PATH_BYTES].rpartition(b"/")[2]) / 2**32
 
 
 def _weights(count: int) -> np.ndarray:
@@ -190,5 +246,9 @@ def _in_order(part: Part) -> Part:
 
 def _exact(name: str, *numbers: int) -> Part:
     return Part(
-        name=name, samples=[float(zlib.crc32(repr(numbers).encode()))], order=[], tolerance=0.0
+        name=name,
+        samples=[float(zlib.crc32(repr(numbers).encode()))],
+        order=[],
+        tolerance=0.0,
+        files=[],
     )

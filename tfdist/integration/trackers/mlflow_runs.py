@@ -4,6 +4,8 @@ They go to a temporary store, so that a script can read back its run or model on
 Everything else, such as experiments and earlier runs, is read from the user's store.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import importlib
@@ -16,10 +18,15 @@ import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator
+from typing import cast, TYPE_CHECKING
 
 from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.notice import notice
 from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
+
+if TYPE_CHECKING:
+    from mlflow.entities import Metric, Run
+    from mlflow.store.tracking.abstract_store import AbstractStore
 
 _log = logging.getLogger(__name__)
 _ALLOW_FILE_STORE = "MLFLOW_ALLOW_FILE_STORE"
@@ -185,10 +192,10 @@ class _RoutedStore:
         return created
 
 
-def _copy_run(run_id: str, temporary: _TemporaryStore, store: object) -> str:
+def _copy_run(run_id: str, temporary: _TemporaryStore, store: AbstractStore) -> str:
     """Creates a run with all that this rank has logged so far, and returns its id."""
     entities = importlib.import_module("mlflow.entities")
-    run = temporary.call("get_run", run_id)
+    run = cast("Run", temporary.call("get_run", run_id))
     state = random.getstate()  # as in `_create`
     copy = store.create_run(
         experiment_id=run.info.experiment_id,
@@ -202,7 +209,7 @@ def _copy_run(run_id: str, temporary: _TemporaryStore, store: object) -> str:
     for name, value in run.data.params.items():
         store.log_param(copy_id, entities.Param(name, value))
     for name in run.data.metrics:
-        history = temporary.call("get_metric_history", run_id, name)
+        history = cast("list[Metric]", temporary.call("get_metric_history", run_id, name))
         metrics = [entities.Metric(one.key, one.value, one.timestamp, one.step) for one in history]
         for start in range(0, len(metrics), _METRICS_PER_BATCH):
             store.log_batch(copy_id, metrics[start : start + _METRICS_PER_BATCH], [], [])

@@ -99,11 +99,12 @@ class OutsideState:
     def at(cls, model: keras.Model, paths: Iterable[Sequence[str]]) -> OutsideState:
         """Follows the paths that another process has found, and leaves out those that end early."""
         state = cls()
-        for root, *steps in paths:
+        for path in paths:
+            root, *steps = path
             start = GENERATORS[root](model, True) if root in GENERATORS else model
             value = follow(start, steps)
             if is_variable(value) or is_optimizer(value):
-                state.holders[(root, *steps)] = value
+                state.holders[tuple(path)] = value
         return state
 
     def without(self, excluded: Iterable[tf.Variable]) -> OutsideState:
@@ -154,7 +155,7 @@ def _listed_variables(model: keras.Model) -> list[tf.Variable]:
 
 
 def _handle_ids(variables: Iterable[tf.Variable]) -> set[int]:
-    ids = set()
+    ids: set[int] = set()
     for variable in variables:
         buffers = [*all_copies(variable), *placement_of(variable).other_buffers()]
         ids.update(id(buffer._handle) for buffer in buffers)

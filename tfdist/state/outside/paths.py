@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import os
 import sys
 import sysconfig
 import types
@@ -26,7 +27,8 @@ _MAX_KEY = 2**24
 # These depend on what has run so far.
 _SKIPPED_ATTRIBUTES = frozenset({"_inbound_nodes", "_outbound_nodes", "_tracker", "history"})
 _OPAQUE = (tf.Tensor, tf.Graph, tf.Operation, tf.data.Dataset, tf.distribute.Strategy)
-_INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib") + os.sep
+_PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
 def reachable(roots: Mapping[str, object]) -> Iterator[tuple[Path, object]]:
@@ -55,7 +57,9 @@ def is_script_code(module: str) -> bool:
     file = getattr(sys.modules.get(module), "__file__", None)
     if module in ("__main__", "__mp_main__") or module not in sys.modules:
         return True
-    return file is not None and not file.startswith(_INSTALLED) and not is_library_module(module)
+    if file is None or file.startswith(_STANDARD_LIBRARY) or is_library_module(module):
+        return False
+    return _PACKAGE_FOLDERS.isdisjoint(file.split(os.sep))
 
 
 def _children(value: object) -> Iterator[tuple[str, object]]:
