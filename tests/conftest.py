@@ -14,6 +14,7 @@ from tests.levels.markers import MARKERS, resolve_markers
 from tests.levels.recording import Recorder
 from tests.support.rank import ALLOWED_WARNINGS, collect_seldom
 from tests.support.references import FOLDER
+from tests.support.restarts import treat_each_fit_as_a_restart
 
 # Only then does a failed `assert` in a shared check show its values.
 pytest.register_assert_rewrite(
@@ -46,6 +47,7 @@ def pytest_runtest_setup():
 
 def pytest_configure(config):
     collect_seldom()
+    treat_each_fit_as_a_restart()
     # Otherwise the log of a test, and of the processes that it starts, would depend on its speed.
     os.environ["TFDIST_PROGRESS_AFTER_S"] = "0"
     # What a script starts with `&` ignores Ctrl-C, and so would the ranks that tests send it to.

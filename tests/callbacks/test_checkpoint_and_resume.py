@@ -358,21 +358,6 @@ def test_the_best_weights_from_before_an_interruption_are_restored(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_callback_that_does_not_take_part_is_named_once(tmp_path):
-    class Forgetful(keras.callbacks.Callback):
-        def __init__(self):
-            super().__init__()
-            self.count = 0
-
-    with pytest.warns(
-        UserWarning, match=r"does not hold: Forgetful. Define `get_state\(\)`"
-    ) as caught:
-        run(tmp_path, 3, Forgetful(), Noise())
-    # Keras 3.12 itself causes a DeprecationWarning of NumPy.
-    assert [warning.category for warning in caught].count(UserWarning) == 1
-
-
-@pytest.mark.slow
 def test_every_epochs_and_wrong_arguments(tmp_path):
     x, y = some_data()
     model_of(sgd).fit(

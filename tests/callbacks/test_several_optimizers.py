@@ -120,7 +120,7 @@ def test_all_roll_back(every_steps, good_samples):
 
 
 @pytest.mark.slow
-def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
+def test_an_optimizer_of_an_excluded_variable_is_refused(tmp_path):
     outside = tf.Variable(1.0, name="temperature")
 
     class Tempered(Pair):
@@ -131,4 +131,8 @@ def test_a_variable_that_no_file_would_hold_is_refused(tmp_path):
             return self.halves[0].trainable_weights, [outside]
 
     with refused(UnsupportedError, optimizer="Adagrad"):
-        train(tf.distribute.get_strategy(), CheckpointAndResume(tmp_path), kind=Tempered)
+        train(
+            tf.distribute.get_strategy(),
+            CheckpointAndResume(tmp_path, exclude=outside),
+            kind=Tempered,
+        )

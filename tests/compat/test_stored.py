@@ -104,8 +104,8 @@ def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
     assert_resumes("formats/4", "dgc", strategy, pathlib.Path(f"4-{strategy.rank}"))
     for number in range(5, FORMAT + 1):
         folder = unpack(f"formats/{number}", f"{number}-{strategy.rank}")
-        for name in format_cases.INCREMENTAL:
-            actual = format_cases.train(name, strategy, folder / name, resumes=True)
+        for name, train in format_cases.trainings(number).items():
+            actual = train(strategy, folder / name, resumes=True)
             assert_close(actual, json.loads((folder / f"{name}.json").read_text()), name)
 
 

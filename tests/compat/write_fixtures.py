@@ -102,12 +102,12 @@ def write_format(out):
     from tfdist.state.checkpoint_file import FORMAT
 
     strategy = tfdist.HierarchicalStrategy()
-    for name in format_cases.INCREMENTAL:
-        format_cases.train(name, strategy, out / name, resumes=False)
+    for name, train in format_cases.trainings(FORMAT).items():
+        train(strategy, out / name, resumes=False)
         copy = out.parent / "resumed" / name
         if strategy.is_chief:
             shutil.copytree(out / name, copy)
-        outcome = format_cases.train(name, strategy, copy, resumes=True)
+        outcome = train(strategy, copy, resumes=True)
         if strategy.is_chief:
             (out / f"{name}.json").write_text(json.dumps(outcome))
     if strategy.is_chief:

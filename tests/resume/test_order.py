@@ -13,7 +13,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.support.callbacks.checkpoint_and_resume import as_in_a_new_process, Stop
+from tests.support.callbacks.checkpoint_and_resume import Stop
 from tests.support.harness import Layout, on_ranks, run_on_ranks
 from tfdist._compat.inputs import py_dataset_class
 from tfdist._compat.keras_version import KERAS_3
@@ -121,6 +121,7 @@ def unseeded_job():
     """One start of an unseeded script; the test passes its arguments in the environment."""
     os.chdir(os.environ["FOLDER"])
     sys.argv = ["train.py"]
+    np.random.set_state(np.random.RandomState().get_state())  # ranks are forks of one process
     strategy = tfdist.HierarchicalStrategy()
     run = strategy.run_folder("runs") if os.environ["START"].endswith("run folder") else "."
     data = {name: make() for name, make in UNSEEDED.items() if KERAS_3 or name != "generator"}
@@ -180,7 +181,6 @@ def test_an_epoch_is_repeated_if_its_order_depends_on_the_ranks():
 def test_an_epoch_is_repeated_with_another_batch_size(tmp_path):
     strategy = tfdist.HierarchicalStrategy()
     train(strategy, tmp_path, arrays(8), stop=(1, 1))
-    as_in_a_new_process()
     assert train(strategy, tmp_path, arrays(12)) == [3] * SAMPLES
 
 

@@ -6,8 +6,9 @@ import pandas as pd
 import pytest
 import tensorflow as tf
 
-from tests.support.callbacks.checkpoint_and_resume import as_in_a_new_process, model_of, run, sgd
+from tests.support.callbacks.checkpoint_and_resume import crashed, model_of, run, sgd
 from tests.support.errors import refused
+from tests.support.restarts import in_one_process
 from tests.support.training import some_data
 from tfdist._compat.inputs import py_dataset_class
 from tfdist.callbacks import CheckpointAndResume
@@ -155,7 +156,6 @@ def other_data():
 @pytest.mark.every_stack
 def test_other_data_is_refused_until_it_is_allowed(tmp_path):
     run(tmp_path, 1)
-    as_in_a_new_process()
     before = {file: file.read_bytes() for file in tmp_path.iterdir()}
     with refused(CheckpointError, difference="the array of shape (48, 6) has other values"):
         run(tmp_path, 2, data=other_data)
@@ -166,12 +166,14 @@ def test_other_data_is_refused_until_it_is_allowed(tmp_path):
 
 @pytest.mark.slow
 def test_another_fit_of_the_same_process_is_refused(tmp_path):
-    run(tmp_path, 1)
-    with pytest.raises(CheckpointError, match="would train nothing"):
-        run(tmp_path, 1)  # the next member of an ensemble
-    with refused(CheckpointError, changes=...):
-        run(tmp_path, 2, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
-    as_in_a_new_process()
+    with in_one_process():
+        run(tmp_path, 1)
+        with pytest.raises(CheckpointError, match="would train nothing"):
+            run(tmp_path, 1)  # the next member of an ensemble
+        with pytest.raises(CheckpointError, match="had other settings"):
+            run(tmp_path, 2, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
+        with pytest.raises(CheckpointError, match="had other data"):
+            run(tmp_path, 2, data=other_data)
     with pytest.raises(CheckpointError, match="finished run with other settings"):
         run(tmp_path, 1, optimizer=lambda: keras.optimizers.SGD(0.2, momentum=0.9))
     assert run(tmp_path, 1)[1].history == {}
@@ -179,8 +181,8 @@ def test_another_fit_of_the_same_process_is_refused(tmp_path):
 
 @pytest.mark.slow
 def test_a_script_that_calls_fit_for_each_epoch_resumes(tmp_path):
+    @in_one_process()
     def script(epochs):
-        as_in_a_new_process()
         model = model_of(sgd)
         for epoch in range(epochs):
             arguments = {"initial_epoch": epoch, "epochs": epoch + 1, "verbose": 0}
@@ -188,3 +190,9 @@ def test_a_script_that_calls_fit_for_each_epoch_resumes(tmp_path):
         return int(model.optimizer.iterations.numpy())
 
     assert [script(3), script(4)] == [12, 16]
+
+
+@pytest.mark.slow
+def test_a_script_that_retries_after_an_error_resumes(tmp_path):
+    with in_one_process():
+        assert crashed(tmp_path, 3, [(1, 2)], list)[1].epoch == [1, 2]

@@ -118,10 +118,10 @@ def test_by_default_a_checkpoint_is_the_files_with_its_name(tmp_path):
         assert_holds(copy_of(folder, f"{stem}.tfdist", f"{stem}.*.shard"), epoch)
 
 
-def test_by_default_replicated_state_stays_one_file_of_format_4(tmp_path):
+def test_by_default_replicated_state_stays_one_file(tmp_path):
     run(tmp_path, [1, 2], ranks=1)
     assert sorted(os.listdir(tmp_path)) == ["epoch-000001.tfdist", "epoch-000002.tfdist"]
-    assert load(tmp_path)[0]["format"] == 4
+    assert "frozen" not in load(tmp_path)[0]
 
 
 @both_modes
@@ -217,7 +217,7 @@ def test_a_bucket_shares_files_only_on_request():
     pytest.importorskip("moto")
     with faults.s3_server():
         assert copies(run("s3://runs/whole", [1, 2])) == [1, 1]
-        assert load("s3://runs/whole")[0]["format"] == 4
+        assert "frozen" not in load("s3://runs/whole")[0]
         for epochs, expected in (([1, 2, 3], [1, 0, 0]), ([4], [0])):
             assert copies(run("s3://runs/shared", epochs, incremental=True)) == expected
         assert copies([sum(storage_at("s3://runs/shared").sizes().values())]) == [1]

@@ -63,10 +63,12 @@ def supervise(socket: str, folder: pathlib.Path, module: str, function: str) -> 
 def work() -> None:
     """Runs the function and writes its error, which is empty if it passed."""
     from tests.levels.step_modes import recording_modes
+    from tests.support.restarts import treat_each_fit_as_a_restart
 
     folder, module, function = sys.argv[1:]
     error = ""
     collect_seldom()
+    treat_each_fit_as_a_restart()
     try:
         test = getattr(importlib.import_module(module), function)
         set_logical_cpus(int(os.environ["TFDIST_TEST_DEVICES"]))

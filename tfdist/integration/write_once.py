@@ -66,7 +66,8 @@ def write_once(
     @functools.cache
     def contents() -> str:
         values = (variable.numpy() for variable in variables if variable.dtype != tf.string)
-        return _digest(f"{description} {checksums_of_values(values)}")
+        # Keras lists the variables of an export in the order of a set.
+        return _digest(f"{description} {sorted(checksums_of_values(values))}")
 
     if all(getattr(placement_of(variable), "is_whole", True) for variable in variables):
         contents()  # before the lock, so that the ranks compute it concurrently

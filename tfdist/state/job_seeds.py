@@ -47,14 +47,17 @@ def draw_seeds() -> str:
     """Returns the seeds of the run that `TFDIST_SEEDS_FROM` names, or else this process's own."""
     directory = os.environ.get(VARIABLE)
     stored = _stored_in(directory) if directory and not _starts else ""
-    return _unless_seeded(stored, _now("")) if stored else own_seeds()
+    return stored or own_seeds()
 
 
 def seeds_for_restart(stored: str) -> str:
     """Returns the seeds that repeat a run from here on; empty if it is too late for that."""
     if not _starts or _starts[0].state != _current_state() or _starts[0].is_tensorflow_seeded:
         return ""
-    return _unless_seeded(stored, _starts[0])
+    numbers, seed, torch = decode(stored)
+    if _starts[0].is_numpy_seeded:  # the script keeps its seed, which may have changed on purpose
+        numbers, _, torch = decode(own_seeds())
+    return _encode((numbers, seed, torch))
 
 
 def has_other_draws(stored: str) -> bool:
@@ -64,14 +67,6 @@ def has_other_draws(stored: str) -> bool:
     then, own = (numpy_part(decode(seeds)[0]) for seeds in (stored, _starts[0].seeds))
     has_drawn = not np.array_equal(own, numpy_part(random_state()))
     return has_drawn and not np.array_equal(then, own)
-
-
-def _unless_seeded(stored: str, start: _Start) -> str:
-    """Lets a script that has a seed keep it, since that may have changed on purpose."""
-    numbers, seed, torch = decode(stored)
-    if start.is_numpy_seeded:
-        numbers, _, torch = decode(own_seeds())
-    return _encode((numbers, seed, torch))
 
 
 def _now(seeds: str) -> _Start:

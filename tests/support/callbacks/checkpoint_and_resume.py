@@ -13,7 +13,6 @@ from tfdist import HierarchicalStrategy
 from tfdist.callbacks import (
     CheckpointAndResume,
 )
-from tfdist.callbacks._parts import run_identity
 
 
 class Noise(keras.callbacks.Callback):
@@ -107,8 +106,3 @@ def crashed(folder, epochs, positions, make, **kwargs):
 def shared_folder(strategy, name):
     """A folder that all ranks know."""
     return pathlib.Path(os.getcwd()) / name
-
-
-def as_in_a_new_process():
-    """Lets the next `fit` pass for the restart of a script, and not for another `fit` in it."""
-    run_identity._earlier_fits.clear()
