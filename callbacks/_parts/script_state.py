@@ -46,14 +46,14 @@ class ScriptState:
 
     def check_step(self) -> None:
         """Refuses a step whose state cannot be saved, before more work depends on that."""
-        self._outside.new_paths()
+        self._outside.paths()
 
     def save(self) -> tuple[dict[str, Shard], About]:
         """Returns this rank's shards, and the metadata. This is a collective."""
         group = self._runner.group
         paths, attributes, refusal = [], b"", None
         try:
-            paths = self._outside.new_paths()
+            paths = self._outside.paths()
             attributes = b"" if group.rank else callback_attributes.save(self._callbacks)
         except UnsupportedError as error:
             refusal = error.description, error.received

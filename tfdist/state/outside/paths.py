@@ -33,7 +33,7 @@ _PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 def reachable(roots: Mapping[str, object]) -> Iterator[tuple[Path, object]]:
     """Yields each object that the roots lead to, with its shortest path; the nearest first."""
-    queue = collections.deque(((name,), root) for name, root in roots.items())
+    queue = collections.deque[tuple[Path, object]](((name,), root) for name, root in roots.items())
     visited = {id(root): root for root in roots.values()}
     while queue:
         path, value = queue.popleft()

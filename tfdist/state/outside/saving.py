@@ -57,8 +57,8 @@ class SavedOutside:
         """The variables that were saved or loaded so far."""
         return self._state.variables
 
-    def new_paths(self) -> list[Path]:
-        """Returns what this rank's steps use that no checkpoint has held; refuses what none can."""
+    def paths(self) -> list[Path]:
+        """Returns what this rank has saved, loaded or used; refuses what cannot be saved."""
         used = OutsideState.of_steps(self._model).without(self._excluded_variables())
         if used.lost:
             raise UnsupportedError(
@@ -83,11 +83,13 @@ class SavedOutside:
                 f"its values in a variable. {_EXCLUDE}",
                 model=type(self._model).__name__,
             )
-        return list(new.holders)
+        return [*self._state.holders, *new.holders]
 
     def add(self, paths: Iterable[Sequence[str]]) -> None:
-        """Adds the `new_paths` of all ranks, whose steps may use different variables."""
-        self._state.holders |= OutsideState.at(self._model, paths).holders
+        """Adds the `paths` of a rank, whose steps may use other variables than this one's."""
+        new = [path for path in paths if tuple(path) not in self._state.holders]
+        holders = self._state.holders | OutsideState.at(self._model, new).holders
+        self._state.holders = {path: holders[path] for path in sorted(holders)}
 
     def save(self, group: ProcessGroup) -> tuple[dict[str, Shard], About]:
         """Returns this rank's shards, and the metadata. This is a collective."""
