@@ -99,7 +99,9 @@ def test_the_next_callback_finds_the_file_of_a_model_checkpoint():
     strategy = tfdist.distribute()
     found = []
     callbacks = [
-        keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: time.sleep(0.3 * strategy.is_chief)),
+        keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda epoch, logs: time.sleep(0.3 * strategy.is_chief)
+        ),
         keras.callbacks.ModelCheckpoint("epoch{epoch}.keras"),
         keras.callbacks.LambdaCallback(
             on_epoch_end=lambda epoch, logs: found.append(os.path.exists(f"epoch{epoch + 1}.keras"))

@@ -29,7 +29,9 @@ def train(strategy, program, folder):
         model, behaviors = built(program)
     checkpoint = CheckpointAndResume(folder, keep=99, every_steps=1, restore_history=True)
     steps = []
-    counter = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: steps.append(1))
+    counter = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: steps.append(batch)
+    )
     x, y = X[: program.samples], Y[: program.samples]
     history = model.fit(x, y, program.batch_size, 2, verbose=0, callbacks=[checkpoint, counter])
     state = [variable.numpy() for one in behaviors for variable in (one.count, one.value)]

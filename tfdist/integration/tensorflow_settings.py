@@ -73,7 +73,7 @@ def _base_config() -> config_pb2.ConfigProto:
 
 
 def synchronize_process_settings(
-    world: World, control: ControlPlane, coordinator: Coordinator
+    world: World, control: ControlPlane, coordinator: Coordinator, *, is_joining: bool = False
 ) -> None:
     """Makes arithmetic, shuffling and random state consistent across ranks.
 
@@ -92,7 +92,7 @@ def synchronize_process_settings(
     # A script may split its data at random: each rank would train on samples that another one
     # validates on.
     seeds = job_seeds.draw_seeds() if control.rank == 0 else job_seeds.own_seeds()
-    if world.has_peers:
+    if world.has_peers and not is_joining:  # such a worker gets the job's state later
         seeds = control.broadcast_bytes(seeds.encode()).decode()
     adopt_seeds(seeds, is_unseeded=is_unseeded, has_peers=world.has_peers)
 

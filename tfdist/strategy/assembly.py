@@ -150,7 +150,7 @@ def assemble(options: Options) -> Assembly:
         runner.state.register(
             "background sync", StageState(policy, runner.group) if options.pipelined > 1 else policy
         )
-    synchronize_process_settings(world, control, coordinator)
+    synchronize_process_settings(world, control, coordinator, is_joining=runner.group.is_joining)
     use_rank_files(runner.group)
     if world.has_peers:
         redirect_cached_reads()
