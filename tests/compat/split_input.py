@@ -18,10 +18,13 @@ from tests.support.data.counting import counting_model, features, fit, Interrupt
 SAMPLES = 48
 
 
-def train(folder, stop=99):
+def train(folder, stop=99, **options):
     keras.utils.set_random_seed(1)
     data = tf.data.Dataset.range(SAMPLES).shuffle(SAMPLES).map(features).batch(6)
-    callbacks = [tfdist.callbacks.CheckpointAndResume(folder, every_steps=3), Interrupt(stop)]
+    callbacks = [
+        tfdist.callbacks.CheckpointAndResume(folder, every_steps=3, **options),
+        Interrupt(stop),
+    ]
     model = counting_model()
     return model, fit(model, data, callbacks, epochs=2)
 

@@ -3,6 +3,7 @@ import tensorflow as tf
 
 from tests.support.errors import refused
 from tfdist.data.analysis.chain import ramp_of, static_batch_size, unseeded_shuffle
+from tfdist.data.randomness.one_process import patch_shuffle_seeds
 from tfdist.data.transformations import rampable, steps_of
 from tfdist.errors import InvalidArgumentError
 
@@ -53,6 +54,7 @@ def test_static_batch_size_and_unseeded_shuffle():
     assert static_batch_size(dataset.batch(4).rebatch([3, 2])) is None
     assert static_batch_size(dataset) is None
     tf.random.set_seed(None)
+    patch_shuffle_seeds.undo()  # as before the first strategy
     assert unseeded_shuffle(dataset.shuffle(4).batch(2))
     assert not unseeded_shuffle(dataset.shuffle(4, seed=1).batch(2))
     tf.random.set_seed(1)

@@ -18,7 +18,7 @@ from typing import TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.variables import is_variable
-from tfdist.graph.user_code import is_library_module
+from tfdist.graph.user_code import is_library_module, Owner, owner_of_file
 
 Path: TypeAlias = tuple[str, ...]
 ATOMS = frozenset({bool, bytes, complex, float, int, str, type(None)})
@@ -126,4 +126,13 @@ def _attributes(value: object) -> Iterator[tuple[str, object]]:
         return
     for name in sorted(attributes, key=lambda name: str(name).startswith("_")):
         if name not in _SKIPPED_ATTRIBUTES and not str(name).startswith("tfdist_"):
-            yield f".{name}", attributes[name]
+            yield f".{name}", _without_patch(attributes[name])
+
+
+def _without_patch(value: object) -> object:
+    """Looks through tfdist's wrappers of a user's methods; some exist only after the first step."""
+    while type(value) is types.FunctionType and hasattr(value, "__wrapped__"):
+        if owner_of_file(value.__code__.co_filename) is not Owner.TFDIST:
+            break
+        value = value.__wrapped__
+    return value

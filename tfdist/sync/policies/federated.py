@@ -14,7 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
-from tfdist._compat.variables import extra_optimizers, first_copy, unwrap
+from tfdist._compat.variables import extra_optimizers, first_copy, internal, unwrap
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import Feature
 from tfdist.data.analysis.chain import without_read_ahead
@@ -386,9 +386,10 @@ class FederatedRounds(WeightAveraging):
         if self._sync.proximal:
             for weight, value in zip(trained, self._start, strict=False):
                 if id(weight) not in self._anchors:
-                    self._anchors[id(weight)] = without_strategy(
+                    anchor = without_strategy(
                         functools.partial(tf.Variable, value, trainable=False)
                     )
+                    self._anchors[id(weight)] = internal(anchor)
                 self._anchors[id(weight)].assign(value)
 
     def _reset_client(self) -> None:
