@@ -134,8 +134,9 @@ def training_variables_of(model: keras.Model) -> list[tf.Variable]:
 
 
 def settings_of(model: keras.Model) -> list[tf.Variable]:
-    """Returns the variables in which Keras 2 keeps arguments, and counts the steps of a `fit`."""
-    values = [vars(model).get(name) for name in ("_steps_per_execution", "_train_counter")]
+    """Returns the variables in which Keras 2 keeps arguments, and counts the steps of its methods."""
+    names = ("_steps_per_execution", "_train_counter", "_test_counter", "_predict_counter")
+    values = [vars(model).get(name) for name in names]
     for optimizer in optimizers_of(model):
         for inner in nested(optimizer):
             values += vars(inner).get("_hyper", {}).values()
