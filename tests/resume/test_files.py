@@ -50,7 +50,7 @@ def check_each_writer(strategy):
             with mock.patch.object(saving, "write_and_move", wraps=saving.write_and_move) as write:
                 save(f"out/{name}")
             np.testing.assert_allclose(load(f"out/{name}")(X), model(X), atol=1e-6)
-            assert sum(strategy.all_gather_object(write.call_count)) == 1, name
+            assert sum(strategy.all_gather_object(write.called)) == 1, name
     assert sorted(os.listdir("out")) == sorted(writers)
 
 

@@ -67,10 +67,11 @@ def py_dataset(permute=np.random.permutation):
             return 6
 
         def __getitem__(self, index):
-            return IDS[self.rows[index]], TARGETS[self.rows[index]]
+            rows = self.rows[8 * index : 8 * (index + 1)]
+            return IDS[rows], TARGETS[rows]
 
         def on_epoch_end(self):
-            self.rows = permute(SAMPLES).reshape(6, 8)
+            self.rows = permute(SAMPLES)
 
     return {"x": Shuffling()}
 
@@ -121,7 +122,7 @@ def unseeded_job():
     """One start of an unseeded script; the test passes its arguments in the environment."""
     os.chdir(os.environ["FOLDER"])
     sys.argv = ["train.py"]
-    np.random.set_state(np.random.RandomState().get_state())  # ranks are forks of one process
+    np.random.set_bit_generator(np.random.MT19937())  # ranks are forks of one process
     strategy = tfdist.HierarchicalStrategy()
     run = strategy.run_folder("runs") if os.environ["START"].endswith("run folder") else "."
     data = {name: make() for name, make in UNSEEDED.items() if KERAS_3 or name != "generator"}

@@ -134,7 +134,7 @@ def training_variables_of(model: keras.Model) -> list[tf.Variable]:
 
 
 def settings_of(model: keras.Model) -> list[tf.Variable]:
-    """Returns the variables in which Keras 2 keeps arguments, and counts the steps of its methods."""
+    """Returns the variables in which Keras 2 keeps arguments, and counts steps."""
     names = ("_steps_per_execution", "_train_counter", "_test_counter", "_predict_counter")
     values = [vars(model).get(name) for name in names]
     for optimizer in optimizers_of(model):

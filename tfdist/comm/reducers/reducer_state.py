@@ -11,6 +11,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
+from tfdist._compat.variables import internal
 from tfdist.xla.placement import short_name
 
 VARIABLE_NAME = "tfdist_reducer_state"
@@ -69,7 +70,7 @@ class ReducerState:
                 # A strategy expects the same variables on all ranks.
                 variable_class = ResourceVariable if is_local(name) else tf.Variable
                 variable = variable_class(initial, trainable=False, name=VARIABLE_NAME)
-            self.variables[name] = _Variable(variable, is_residual)
+            self.variables[name] = _Variable(internal(variable), is_residual)
         return self.variables[name].value
 
     def renumber_saved(self, number: int) -> None:
