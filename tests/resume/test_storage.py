@@ -1,7 +1,6 @@
 """A disk that ranks share, and a directory that two runs share."""
 
 import shutil
-import types
 from unittest import mock
 
 import keras
@@ -15,24 +14,21 @@ from tfdist.state.storage import storage_at
 
 
 @pytest.mark.parametrize("is_staggered", [False, True])
-def test_the_ranks_of_a_host_take_half_of_the_free_space_together(is_staggered, monkeypatch):
-    free = [1400]
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=free[0]))
+def test_the_ranks_of_a_host_take_half_of_the_free_space_together(is_staggered):
+    free = 1400
     budgets = [ScratchBudget(7) for _ in range(7)]
     for index in np.arange(7 * 200) // 200 if is_staggered else np.arange(7 * 200) % 7:
         try:
-            budgets[index].take(1)
-            free[0] -= 1
+            budgets[index].take(1, free)
+            free -= 1
         except OSError:
             continue
-    assert 700 <= free[0] < 900
+    assert 700 <= free < 900
 
 
 def test_a_missing_tmpdir_is_not_replaced_by_another(monkeypatch, tmp_path):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
     assert scratch_folder() == str(tmp_path / "missing")
-    with pytest.raises(FileNotFoundError):
-        ScratchBudget().take(1)
 
 
 @pytest.mark.parametrize("name", ["epoch-000001.tfdist", "epoch-000002.tfdist"])

@@ -7,6 +7,7 @@ import io
 import itertools
 import logging
 import os
+import shutil
 import struct
 import tempfile
 import weakref
@@ -252,7 +253,7 @@ class _BlockCache:
         if not os.environ.get("TMPDIR") and self._size + len(data) > _DEFAULT_CACHE_BYTES:
             raise OSError(f"the default limit is {_DEFAULT_CACHE_BYTES // 2**20} MiB per rank")
 
-        self._budget.take(len(data))
+        self._budget.take(len(data), shutil.disk_usage(scratch_folder()).free)
         if self._descriptor < 0:
             self._descriptor, path = tempfile.mkstemp(prefix="tfdist-", dir=scratch_folder())
             weakref.finalize(self, os.close, self._descriptor)

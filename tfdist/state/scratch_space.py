@@ -1,7 +1,6 @@
 """The part of the temporary folder that the ranks of a host may fill."""
 
 import os
-import shutil
 import tempfile
 
 
@@ -22,9 +21,8 @@ class ScratchBudget:
         self._half: int | None = None
         self._taken = 0
 
-    def take(self, size: int) -> None:
-        """Books some bytes, or raises `OSError`."""
-        free = shutil.disk_usage(scratch_folder()).free
+    def take(self, size: int, free: int) -> None:
+        """Books some bytes, given those that are free now, or raises `OSError`."""
         if self._half is None:
             self._half = free // 2
         # The script may need the disk too, for example to download the values that it loads.

@@ -6,6 +6,7 @@ import collections
 import functools
 import logging
 import os
+import shutil
 import tempfile
 import threading
 import weakref
@@ -93,7 +94,7 @@ class _File:
     def _allocate(self, size: int) -> int:
         if self._free_offsets[size]:
             return self._free_offsets[size].pop()
-        self._budget.take(size)
+        self._budget.take(size, shutil.disk_usage(scratch_folder()).free)
         self._size += size
         return self._size - size
 

@@ -188,8 +188,11 @@ def _build(
             [str(name) if isinstance(name, int) else "".join(name) for name in missing]
         )
     build_with(optimizer, found, model.distribute_strategy)
-    if variable_keys(optimizer) != list(map(optimizer._var_key, found)):
-        keys = set(variable_keys(optimizer)) ^ set(map(optimizer._var_key, found))
+    saved = list(map(optimizer._var_key, found))
+    keys = set(variable_keys(optimizer)) ^ set(saved)
+    if saved and optimizer is model.optimizer and type(model).train_step is keras.Model.train_step:
+        keys |= set(map(optimizer._var_key, model.trainable_variables)) - set(saved)
+    if keys or variable_keys(optimizer) != saved:
         raise CheckpointError(
             "The optimizer trains other weights than when it was saved, so its state does not "
             "belong to them. Freeze the same layers as then, or use another directory.",
