@@ -125,6 +125,8 @@ PROGRAMS = {
 
 
 def train(strategy, program, folder, *others, seed=0, epochs=3, **options):
+    if KERAS_3:  # Keras 3.8 draws a seed for its global generator only once in a process
+        keras.random.normal((1,))
     keras.utils.set_random_seed(seed)
     with strategy.scope():
         model, callbacks, outside = program()

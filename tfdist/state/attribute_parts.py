@@ -42,7 +42,7 @@ _OF_KERAS = {
     "BaseLogger": "seen totals",
     "Callback": "_model model params validation_data",
     "CSVLogger": "append_header csv_file keys writer",
-    "EarlyStopping": "best_weights",  # a checkpoint holds them as arrays of their own
+    "EarlyStopping": "best_weights min_delta monitor_op",  # the weights are saved apart
     "History": "epoch history",
     "ModelCheckpoint": "_current_epoch _write_filepath",
     "MonitorCallback": "min_delta monitor_op",

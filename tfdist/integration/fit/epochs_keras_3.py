@@ -16,12 +16,14 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.lazy_slots import saving_all_slots
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of
+from tfdist.data.analysis.chain import sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.elastic.elastic_input import for_elastic_steps
 from tfdist.data.python.batch_order import BatchOrder
 from tfdist.data.python.torch_loaders import TorchInput
+from tfdist.data.randomness.unseeded import draws_by_pass
 from tfdist.data.read_once.source import ReadOnceDataset
 from tfdist.data.route import Route
 from tfdist.integration.fit.inputs import prepare_input, SplitPyDataset
@@ -184,6 +186,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             is_unread
             and isinstance(self.data_adapter, ArrayDataAdapter)
             and isinstance(self._distributed_dataset, RankDataset)
+            and not any(map(draws_by_pass, sources(self._distributed_dataset._dataset)))
         ):
             self._distributed_dataset.iterators_made += 1  # checkpoints count it
             return ()
