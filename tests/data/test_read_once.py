@@ -206,7 +206,9 @@ def test_input_that_the_script_splits_by_rank_is_refused_or_stated():
     own = ALL_IDS[this_rank() :: 2]  # as from an environment variable
     with tfdist.HierarchicalStrategy().scope():
         model = counting_model()
-    with pytest.raises(UnsupportedError, match="(?s)samples that rank 0's lacks.*" + remedies):
+    with pytest.raises(
+        UnsupportedError, match="(?s)none of another rank's first samples.*" + remedies
+    ):
         fit(model, Shuffled(own))
     with tfdist.HierarchicalStrategy().scope():
         model = counting_model()
@@ -228,16 +230,45 @@ def test_input_that_the_script_splits_by_rank_is_refused_or_stated():
     assert fit(model, stated, steps_per_epoch=STEPS // 2).samples(0) == ALL_IDS
 
 
+def augmented(ids, labels=None):
+    """Yields batches without end, with noise that no seed reaches."""
+    rng = np.random.default_rng()
+    for rows in itertools.cycle(np.reshape(ids, (-1, BATCH))):
+        x, y = numpy_features(rows, rng.integers(1, 2**20, size=BATCH))
+        yield x, y if labels is None else y * labels[rows, None]
+
+
+LABELS = {
+    "equal": None,
+    "sorted": np.arange(IDS) // 16 + 1.0,
+    "taking turns": np.arange(IDS) % 4 + 1.0,
+    "shuffled": np.random.default_rng(0).integers(1, 5, IDS).astype("float32"),
+}
+
+
 @on_ranks(TWO)
-def test_a_generator_that_is_split_by_an_environment_variable_is_refused():
+def test_input_that_is_split_by_an_environment_variable_is_refused_in_its_first_epoch():
     tfdist.distribute()
-    own = ALL_IDS[this_rank() :: 2]
-    endless = (batch for _ in itertools.count() for batch in batches_of(own))
-    for data, steps in ((endless, STEPS // 2), (as_dataset(lambda: batches_of(own)).repeat(), 4)):
-        with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
-            fit(counting_model(), data, epochs=10, steps_per_epoch=steps)
-    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
-        counting_model().predict(batches_of(own), verbose=0)
+    steps = STEPS // 2
+    model = counting_model()
+    refusal = "none of another rank's first samples"
+    for own in (ALL_IDS[this_rank() :: 2], np.split(np.arange(IDS), 2)[this_rank()]):
+        inputs = [
+            lambda own=own: batches_of(own),
+            lambda own=own: as_dataset(lambda: batches_of(own)).repeat(),
+            *(lambda own=own, y=labels: augmented(own, y) for labels in LABELS.values()),
+        ]
+        for make in inputs:
+            before = int(model.optimizer.iterations.numpy())
+            with pytest.raises(UnsupportedError, match=refusal):
+                fit(model, make(), epochs=3, steps_per_epoch=steps)
+            assert int(model.optimizer.iterations.numpy()) - before < steps
+        with pytest.raises(UnsupportedError, match=refusal):
+            model.predict(batches_of(own), verbose=0)
+        with pytest.raises(UnsupportedError, match=refusal):
+            model.evaluate(augmented(own), steps=2, verbose=0)
+        with pytest.raises(UnsupportedError, match=refusal):
+            fit(model, Shuffled(), validation_data=augmented(own), validation_steps=2)
 
 
 @on_ranks(TWO)
@@ -264,12 +295,8 @@ def test_a_generator_may_refill_one_buffer_and_outlive_an_error():
 @on_ranks(TWO)
 def test_unseeded_augmentation_is_not_taken_for_a_split():
     tfdist.distribute()
-    rng = np.random.default_rng()
-    batches = (
-        numpy_features(ids, rng.integers(2**20, size=BATCH))
-        for ids in itertools.cycle(np.reshape(ALL_IDS, (-1, BATCH)))
-    )
-    seen = fit(counting_model(), batches, epochs=10, steps_per_epoch=STEPS)
+    data = augmented(ALL_IDS, LABELS["shuffled"])
+    seen = fit(counting_model(), data, epochs=10, steps_per_epoch=STEPS)
     assert seen.samples(9) == ALL_IDS
 
 
@@ -283,7 +310,7 @@ def test_a_script_that_knows_its_rank_may_continue_a_seeded_generator():
     for _ in range(2):
         seen = fit(model, data, epochs=3, steps_per_epoch=STEPS, **validation)
         assert sum(seen.sizes(2)) == IDS
-    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+    with pytest.raises(UnsupportedError, match="none of another rank's first samples"):
         fit(model, batches_of(ALL_IDS[this_rank() :: 2]), steps_per_epoch=STEPS // 2)
 
 

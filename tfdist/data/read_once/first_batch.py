@@ -1,14 +1,12 @@
 """Finds input that the script has split by rank, of which rank 0 would read only a part.
 
 Ranks also have different first batches if the input shuffles or augments without a seed, which is
-harmless when rank 0 reads for all. So a difference is judged by what else is known:
+harmless when rank 0 reads for all. A script that knows its rank is refused at once. Any other must
+show within its first epoch that the ranks have the same data, in one of two ways:
 
 ```
-the script knows its rank    refused at once; a later training input after its first epoch
-any input                    refused once rank 0's first samples have recurred, without any sample
-                             of another rank's first batch
-evaluate and predict         also at the end of the input
-a PyDataset                  also after one pass, unless its samples change with each read
+shuffled     rank 0 reads one of the other rank's first samples
+augmented    a tensor, such as the labels, has the same irregular sequence on both ranks
 ```
 """
 
@@ -16,23 +14,19 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 from collections.abc import Sequence
-from typing import cast, NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.inputs import count_batches, py_dataset_class
 from tfdist.comm.coordinator import Coordinator
 from tfdist.data.read_once.reading import Pass
 from tfdist.errors import UnsupportedError
 
 _PURPOSE = "compare the first batch"
-# A coin that is tossed for a whole batch rarely falls alike this often.
-_NUM_REREADS = 8
-# If all ranks have the same data, a sample that is found is as likely to be another rank's.
-_MIN_RECURRENCES = 20
-_NUM_SAMPLES = 64
+# An epoch that covers 5% of shuffled data misses all of these once in 500,000 times.
+_NUM_SAMPLES = 256
 _MAX_VALUES = 1024  # of each sample
 _NUM_PROJECTIONS = 3
 _TOLERANCE = 1e-4  # hosts may round differently
@@ -64,97 +58,100 @@ def may_be_split_error(ranks: Sequence[int]) -> UnsupportedError:
     )
 
 
-class Wanted(NamedTuple):
-    """The first samples of a rank whose batch differs from rank 0's.
-
-    Attributes:
-        samples: Their projections.
-        part: Which tensor of a batch they are from.
-        num_batches: Within how many batches rank 0 must read one; 0 if that is unknown.
-    """
-
-    rank: int
-    samples: list[list[float]]
-    part: int = 0
-    num_batches: int = 0
-
-
 class Search:
-    """Looks in rank 0's batches for another rank's samples, and refuses input without any.
+    """Looks in rank 0's batches for a sign that another rank has the same data.
 
     Args:
-        first: This rank's first batch.
-        wanted: The samples to find.
-        is_one_pass: Whether one must be found before the input ends, since none can recur.
+        wanted: That rank's first samples, from `samples_of`.
+        rank: Its number.
+        num_batches: After how many batches, if not at the end, input without a sign is refused.
     """
 
-    def __init__(self, first: object, wanted: Wanted, *, is_one_pass: bool) -> None:
+    def __init__(self, wanted: np.ndarray, rank: int, num_batches: int | None) -> None:
         self._wanted = wanted
-        self._is_one_pass = is_one_pass
-        self._own = samples_of(first, wanted.part)[:_NUM_SAMPLES]
-        self._others = np.array(wanted.samples[:_NUM_SAMPLES])
-        self._num_read = 0
-        self._recurrences = np.full(len(self._own), -1)  # the first batch is shown too
-        self._is_over = not len(self._own) or not len(self._others)
+        self._rank = rank
+        self._num_left = num_batches or math.inf
+        self._own = wanted[:0]
+        self._is_over = not len(wanted)
 
     def __call__(self, batch: object) -> None:
-        if self._is_over or (batch is None and not self._is_one_pass):
+        if self._is_over:
             return
-        rows = samples_of(batch, self._wanted.part)
-        if _are_close(rows, self._others[:, None]).any():
+        self._num_left -= 1
+        samples = samples_of(batch)
+        if samples.shape[1:] == self._wanted.shape[1:]:
+            self._own = np.concatenate([self._own, samples])[: len(self._wanted)]
+            self._is_over = bool(_are_close(samples, self._wanted[:, None]).all(axis=2).any())
+        is_last = batch is None or self._num_left <= 0
+        if is_last and not self._is_over:
             self._is_over = True
-            return
-        self._num_read += 1
-        self._recurrences += _are_close(rows, self._own[:, None]).any(axis=1)
-        has_cycled = self._recurrences.min() > 0 and self._recurrences.sum() >= _MIN_RECURRENCES
-        if batch is None or has_cycled or self._num_read == self._wanted.num_batches:
-            self._is_over = True
-            raise UnsupportedError(
-                "Another rank's input has samples that rank 0's lacks, so they have been missed. "
-                f"{_REMEDIES}",
-                rank=self._wanted.rank,
-            )
+            if not _have_same_order(self._own, self._wanted[: len(self._own)]):
+                raise UnsupportedError(
+                    "Rank 0 has read none of another rank's first samples, so the script may have "
+                    f"split the data. {_REMEDIES}",
+                    rank=self._rank,
+                )
 
 
-def samples_of(batch: object, part: int = 0) -> np.ndarray:
-    """Returns the projections by which the samples of one tensor of a batch are recognized."""
-    parts = _parts(batch)
-    return _project(parts[part] if part < len(parts) else ())
+def _have_same_order(own: np.ndarray, other: np.ndarray) -> bool:
+    """Returns whether a tensor is equal in both sequences of samples, as it is in no split."""
+    are_equal = _are_close(own, other).all(axis=0)
+    return any(_is_irregular(own[:, part]) for part in np.flatnonzero(are_equal))
 
 
-def read_samples(batches: Pass, x: object, spec: object, rank: int) -> Wanted:
-    """Reads enough samples that an unseeded split shares some with that of another rank."""
-    length = count_batches(x) if isinstance(x, py_dataset_class()) else None
-    part = _fixed_part(cast(Sequence[object], x), length, spec) if length else None
-    samples: list[list[float]] = []
+def _is_irregular(values: np.ndarray) -> bool:
+    """Labels that are sorted, or that take turns, can be the same in each part of a split."""
+    distinct, numbers = np.unique(values, axis=0, return_inverse=True)
+    numbers = numbers.ravel()
+    is_sorted = np.count_nonzero(np.diff(numbers)) < len(distinct) < len(numbers)
+    periods = range(1, len(numbers) // 2 + 1)
+    is_periodic = any(np.array_equal(numbers[step:], numbers[:-step]) for step in periods)
+    return len(distinct) > 1 and not is_sorted and not is_periodic
+
+
+def samples_of(batch: object) -> np.ndarray:
+    """Returns the projections by which samples are recognized, by sample and tensor."""
+    parts = [_project(part) for part in _parts(batch)]
+    parts = [part for part in parts if len(part) == len(parts[0])]
+    return np.stack(parts, axis=1) if parts else np.zeros((0, 0, _NUM_PROJECTIONS))
+
+
+def read_samples(batches: Pass) -> np.ndarray:
+    """Reads enough samples that a shuffle, or a split without a seed, has some of them."""
+    samples = samples_of(batches.peek())[:0]
     while max(len(samples), batches.position) < _NUM_SAMPLES and batches.peek() is not None:
-        samples += samples_of(batches.read(), part or 0).tolist()
-    if part is None or length is None:
-        return Wanted(rank, samples)
-    return Wanted(rank, samples, part, length)
-
-
-def _fixed_part(dataset: Sequence[object], length: int, spec: object) -> int | None:
-    """Returns the first tensor of a batch that is neither augmented at random nor padded."""
-    specs = [one for one in tf.nest.flatten(spec) if not isinstance(one, tf.OptionalSpec)]
-    if not all(isinstance(one, tf.TensorSpec) for one in specs):
-        return None
-    indices = {0, length // 2, length - 1}
-    shapes = [[np.asarray(one).shape[1:] for one in _parts(dataset[index])] for index in indices]
-    reads = [list(map(_project, _parts(dataset[0]))) for _ in range(1 + _NUM_REREADS)]
-    for part, (first, *others) in enumerate(zip(*reads, strict=False)):
-        is_padded = len({tuple(of_batch[part : part + 1]) for of_batch in shapes}) > 1
-        if not is_padded and all(np.array_equal(first, again) for again in others):
-            return part
-    return None
+        more = samples_of(batches.read())
+        if more.shape[1:] == samples.shape[1:]:
+            samples = np.concatenate([samples, more])
+    return samples[:_NUM_SAMPLES]
 
 
 def _parts(batch: object) -> list[object]:
-    return list(filter(_has_values, tf.nest.flatten(batch, expand_composites=True)))
+    """Returns the tensors of a batch, each with a row for each sample."""
+    parts: list[object] = []
+    for part in tf.nest.flatten(batch):
+        if isinstance(part, tf.RaggedTensor):
+            parts.append(part.to_tensor())
+        elif isinstance(part, tf.SparseTensor):  # its dense form may be huge
+            rows, *others = part.indices.numpy().T
+            values = _as_numbers(part.values) * np.cos(sum(others))
+            parts.append(np.bincount(rows, values.real, int(part.dense_shape[0])))
+        else:
+            parts += filter(_has_values, tf.nest.flatten(part, expand_composites=True))
+    return parts
 
 
 def _has_values(part: object) -> bool:
     return part is not None and not (isinstance(part, tf.Tensor) and part.dtype == tf.variant)
+
+
+def _as_numbers(tensor: object) -> np.ndarray:
+    array = np.atleast_1d(np.asarray(tensor))
+    if array.dtype.kind not in "OSU":
+        return array
+    # Empty strings count as zero, so that padding does not change a sample.
+    hashes = tf.strings.to_hash_bucket_fast(array, 2**31)
+    return tf.where(tf.strings.length(array) > 0, hashes, 0).numpy()
 
 
 def _summarize(batch: object) -> list[list[float]]:
@@ -171,9 +168,7 @@ def _are_alike(one: list[list[float]], other: list[list[float]]) -> bool:
 
 def _project(samples: object) -> np.ndarray:
     """Returns random projections of each sample, from evenly spaced values."""
-    array = np.atleast_1d(np.asarray(samples))
-    if array.dtype.kind in "OSU":
-        array = tf.strings.to_hash_bucket_fast(array, 2**31).numpy()
+    array = _as_numbers(samples)
     rows = array.reshape(len(array), array[:1].size)
     values = rows[:, :: 1 + rows.shape[1] // _MAX_VALUES].real.astype(np.float64)
     return np.nan_to_num(values, posinf=0, neginf=0) @ _weights()[: values.shape[1]]

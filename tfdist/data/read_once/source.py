@@ -29,6 +29,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.calls import (
+    Call,
     current_call,
     forbids_reading_ahead,
     has_checkpoints,
@@ -176,10 +177,7 @@ class ReadOnceDataset(RankDataset):
         self._checks = strategy.check_input != "off"
         self.checksum = zlib.crc32(json.dumps(source.facts).encode()) if self._checks else 0
         self._has_compared = False
-        call = current_call()
-        self._is_one_pass = call is not None and call.method != "fit"
-        self._is_trained_on = is_trained_on(call)
-        self._steps_per_epoch = call.arguments.get("steps_per_epoch") if call else None
+        self._num_steps = _steps_of(current_call())
         self._search: first_batch.Search | None = None
         self._follows_rank_0 = self._group.run_setup(self._connect, default=True)
 
@@ -210,40 +208,36 @@ class ReadOnceDataset(RankDataset):
         This is a collective: every rank must call it before the first read of each pass.
         """
         coordinator = self._strategy._coordinator
-        is_first = is_at_start and self._checks and not self._has_compared
-        self._has_compared = True
         inputs = inputs_of(self._strategy)
         x = self._source.x
         # Once rank 0 has read more than the others, even a seeded generator is ahead of theirs.
-        suspects_split = inputs.knows_rank and inputs.read_once.get(id(x)) is not x
+        is_new = not self._has_compared and inputs.read_once.get(id(x)) is not x
+        is_first = is_at_start and self._checks and is_new
+        self._has_compared = True
         # A worker that has joined may be the only one that has not compared yet.
-        states = coordinator.gather("read input", is_first and 1 + suspects_split)
+        states = coordinator.gather("read input", is_first and 1 + inputs.knows_rank)
         if all(states) and (ranks := first_batch.differing_ranks(batches.peek(), coordinator)):
             if max(states) == 2 and not inputs.has_read_once:
                 raise first_batch.may_be_split_error(ranks)
             wanted = self._samples_of_rank(ranks[0], batches)
-            is_one_pass = self._is_one_pass
-            if max(states) == 2 and self._is_trained_on:  # one must be found in the first epoch
-                wanted = wanted._replace(num_batches=self._steps_per_epoch or wanted.num_batches)
-                is_one_pass = True
-            self._search = first_batch.Search(batches.peek(), wanted, is_one_pass=is_one_pass)
+            length = cast(int | None, self._source.facts["elements"])
+            limits = [limit for limit in (self._num_steps, length) if limit and limit > 0]
+            self._search = first_batch.Search(wanted, ranks[0], min(limits, default=None))
         inputs.has_read_once = True
         with contextlib.suppress(TypeError):  # Keras 2 takes iterators without weak references
             inputs.read_once[id(x)] = x
         if self._search is not None and self._search not in batches.watchers:
             batches.watchers.append(self._search)
 
-    def _samples_of_rank(self, other: int, batches: Pass) -> first_batch.Wanted:
+    def _samples_of_rank(self, other: int, batches: Pass) -> np.ndarray:
         """Returns the first samples of a rank. This is a collective: every rank must call it."""
         text = ""
         if self._source.world.rank == other:
             if self._source.world.is_elastic:  # its ranks may take over with their copy
-                wanted = first_batch.Wanted(other, first_batch.samples_of(batches.peek()).tolist())
+                text = json.dumps(first_batch.samples_of(batches.peek()).tolist())
             else:
-                wanted = first_batch.read_samples(batches, self._source.x, self._source.spec, other)
-            text = json.dumps(wanted)
-        text = self._strategy._coordinator.first_text("read input", text)
-        return first_batch.Wanted(*json.loads(text))
+                text = json.dumps(first_batch.read_samples(batches).tolist())
+        return np.array(json.loads(self._strategy._coordinator.first_text("read input", text)))
 
     def share_generators(self) -> None:
         """Brings the random generators that were in step to where the input has left rank 0's.
@@ -253,6 +247,14 @@ class ReadOnceDataset(RankDataset):
         state = self._group.broadcast_bytes(get_seed_state())
         if self._follows_rank_0 and self._group.global_world.rank:
             set_seed_state(state)
+
+
+def _steps_of(call: Call | None) -> int | None:
+    """Returns the number of steps that a call has been given for the input that it is preparing."""
+    if call is None:
+        return None
+    of_fit = "steps_per_epoch" if is_trained_on(call) else "validation_steps"
+    return call.arguments.get(of_fit if call.method == "fit" else "steps")
 
 
 class _Stream:
