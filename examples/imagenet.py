@@ -36,16 +36,10 @@ def main() -> None:
         with strategy.chief_first():
             generate_images(options.data)
 
-    samples = read_samples(options.data, "train", "train-*")
-    if samples.cardinality() < 0:  # the schedule needs the length of an epoch
-        samples = samples.apply(tf.data.experimental.assert_cardinality(options.records))
+    samples = read_samples(options.data, "train", "train-*", shuffle=True)
     train = training_batches(samples, options.size, options.batch_size)
-    validation = (
-        read_samples(options.data, "val", "validation-*")
-        .map(lambda jpeg, label: (center_crop(jpeg, options.size), label), AUTOTUNE)
-        .batch(options.batch_size)
-        .prefetch(2)
-    )
+    samples = read_samples(options.data, "val", "validation-*", shuffle=False)
+    validation = validation_batches(samples, options.size, options.batch_size)
 
     model = build_model(options.size, is_small=options.small)
     model.compile(
@@ -75,7 +69,6 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--batch-size", type=int, default=8192, help="of all GPUs together")
     parser.add_argument("--epochs", type=int, default=90)
     parser.add_argument("--out", default="results/imagenet", help="for checkpoints and the model")
-    parser.add_argument("--records", type=int, default=1_281_167, help="images in train-*")
     parser.add_argument("--size", type=int, default=224, help="side of a crop")
     parser.add_argument("--small", action="store_true", help="a quick run; `data` is optional")
     if parser.parse_args().small:
@@ -85,16 +78,14 @@ def read_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def read_samples(data: str, folder: str, records: str) -> tf.data.Dataset:
-    """Returns shuffled pairs of an encoded JPEG and its label."""
-    files = sorted(tf.io.gfile.glob(f"{data}/{records}"))
-    if files:
-        names = tf.data.Dataset.from_tensor_slices(files).shuffle(len(files))
-        examples = names.interleave(tf.data.TFRecordDataset, 16, num_parallel_calls=AUTOTUNE)
-        return examples.shuffle(10_000).map(parse_record)
+def read_samples(data: str, folder: str, pattern: str, *, shuffle: bool) -> tf.data.Dataset:
+    """Returns pairs of an encoded JPEG and its label."""
+    if files := sorted(tf.io.gfile.glob(f"{data}/{pattern}")):
+        return tfdist.data.records(files, shuffle=shuffle).map(parse_record, AUTOTUNE)
 
-    files, labels = list_images(data, folder)
-    names = tf.data.Dataset.from_tensor_slices((files, labels)).shuffle(len(files))
+    names = tf.data.Dataset.from_tensor_slices(list_images(data, folder))
+    if shuffle:
+        names = names.shuffle(len(names))
     return names.map(lambda file, label: (tf.io.read_file(file), label), AUTOTUNE)
 
 
@@ -119,6 +110,11 @@ def parse_record(record):
 def training_batches(samples: tf.data.Dataset, size: int, batch_size: int) -> tf.data.Dataset:
     images = samples.map(lambda jpeg, label: (random_crop_and_flip(jpeg, size), label), AUTOTUNE)
     return images.batch(batch_size, drop_remainder=True).prefetch(2)
+
+
+def validation_batches(samples: tf.data.Dataset, size: int, batch_size: int) -> tf.data.Dataset:
+    images = samples.map(lambda jpeg, label: (center_crop(jpeg, size), label), AUTOTUNE)
+    return images.batch(batch_size).prefetch(2)
 
 
 def random_crop_and_flip(jpeg, size: int):

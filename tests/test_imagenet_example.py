@@ -48,7 +48,7 @@ def test_it_trains_on_jpegs_and_resumes_on_records():
     if strategy.is_chief:
         write_records(imagenet, f"{out}/images", f"{out}/records")
     strategy.barrier()
-    second = run(f"{out}/records", "--records", "256", "--epochs", "3")
+    second = run(f"{out}/records", "--epochs", "3")
     if strategy.is_chief:
         assert first.count("images_per_s") == first.count("val_accuracy") == 2
         assert "Epoch 3/3" in second

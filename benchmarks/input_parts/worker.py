@@ -46,7 +46,7 @@ def usage() -> np.ndarray:
 
 def train_example(turns: Turns, epochs: int) -> None:
     example = importlib.import_module("imagenet")
-    samples = example.read_samples("example", "train", "train-*")
+    samples = example.read_samples("example", "train", "train-*", shuffle=True)
     batches = example.training_batches(samples, EXAMPLE_SIZE, EXAMPLE_BATCH)
     model = example.build_model(EXAMPLE_SIZE, is_small=True)
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)

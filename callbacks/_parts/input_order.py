@@ -78,7 +78,8 @@ class InputOrder:
             return ""
         if about.get("input_shares") != self._shares:
             return "`shard_input` or its number of ranks has changed"
-        if "input_seed" not in about and (self._shares is not None or self._draws_by_pass):
+        is_older = "input_seed" not in about and (self._shares is not None or self._draws_by_pass)
+        if is_older or (about["format"] < 6 and self._has_groups_of_readers):
             return "the version of tfdist that wrote it read this input in another order"
         order = about.get("order", self._fixed)
         if order["batch_size"] != self._fixed["batch_size"]:
@@ -192,6 +193,14 @@ class InputOrder:
         """The devices of each rank, if the order of the training data depends on them."""
         data = self._call.epochs.distributed_dataset
         return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
+
+    @property
+    def _has_groups_of_readers(self) -> bool:
+        """Whether some ranks share their files, but not all; before format 6, other ranks did."""
+        data = self._call.epochs.distributed_dataset
+        if not isinstance(data, SplitDataset):
+            return False
+        return 1 < data._source.share.readers_per_file < data._source.world.size
 
     @property
     def _draws_by_pass(self) -> bool:

@@ -169,8 +169,15 @@ class Coordinator:
 
         This is a collective: every rank must call it.
         """
+        return self.gather_arrays(purpose, np.array([value], np.int64)).tolist()
+
+    def gather_arrays(self, purpose: str, array: np.ndarray) -> np.ndarray:
+        """Runs a barrier, and returns the arrays of all ranks, of any lengths, joined by rank.
+
+        This is a collective: every rank must call it.
+        """
         self.barrier(purpose)
-        return self._communicate(np.array([value], np.int64), purpose).tolist()
+        return self._communicate(array, purpose)
 
     def all_to_all(self, purpose: str, messages: Mapping[int, bytes]) -> dict[int, bytes]:
         """Runs a barrier, and then `ControlPlane.all_to_all`.

@@ -9,11 +9,14 @@ read_once    rank 0 runs Python input, and sends the shards
 split        each rank reads only its share, under `shard_input`
 python       sources that load by index, and what keeps PyTorch's loaders in step
 elastic      the same for ranks that may change
+tfrecords    `records`, a source of which a rank can read any part
 ```
 
 `analysis`, `randomness`, `caches` and `checks` serve these routes.
 """
 
+from tfdist.data.tfrecords.dataset import records as records
 from tfdist.data.transformations import augment as augment
 from tfdist.data.transformations import cache as cache
+from tfdist.data.transformations import per_shard as per_shard
 from tfdist.data.transformations import rampable as rampable

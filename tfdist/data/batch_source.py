@@ -9,6 +9,7 @@ from typing import Literal, Protocol
 import tensorflow as tf
 
 from tfdist.data.batches import Padding
+from tfdist.data.datasets.skipping import Skippable
 
 Elements = Literal["shards", "fingerprinted shards", "replica batches", "whole batches"]
 """What an element of a source's dataset is.
@@ -75,6 +76,10 @@ class BatchSource(Protocol):
     @abc.abstractmethod
     def skip(self, steps: int) -> BatchSource:
         """Returns this source without its first steps, to resume within an epoch."""
+
+    def skippable(self) -> Skippable | None:
+        """Returns a version of `dataset` that can drop its first steps without decoding them."""
+        return None
 
     def check_shards(self, shards: Sequence[object]) -> None:
         """Sees the shards of each batch that is read eagerly. It may be a collective."""

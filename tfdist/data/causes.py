@@ -23,13 +23,25 @@ class Unsharded(Cause):
         "The function of `map` {}",
         "Pass `num_parallel_calls`, or put the layer into the model",
     )
+    DRAWS_ALIKE = (
+        "The function of `map` draws random numbers, which must be those of one process here",
+        "Use `tfdist.data.augment`, or put the layer into the model",
+    )
     FUNCTION = "The function of `map` {}", ""
     COMBINES_SAMPLES = (
         "The function of `map` {}",
-        "Map before `batch`, or put the layer into the model",
+        "Map before `batch`; or, if it may combine the samples of each shard alone, as MixUp may, "
+        "wrap it in `tfdist.data.per_shard`",
     )
     FILTERS = "`filter` needs all samples", "Filter before `map`"
-    READS = "`{}` needs all samples", "Map after it"
+    FILTERS_RECORDS = (
+        "`filter` needs all records",
+        "Use `distribute(shard_input=True)` with `shuffle=True`, or write filtered files",
+    )
+    READS = (
+        "`{}` needs all samples",
+        "Map after it, or read TFRecord files with `tfdist.data.records`",
+    )
     OTHER = "`{}` needs all samples", ""
     CACHE_FILE = "`cache` writes all samples to a file", "Use `distribute(shard_input=True)`"
     CACHE_VARIES = (
@@ -109,7 +121,8 @@ class Unsplit(Cause):
     )
     FEW_FILES = (
         "A rank's own files would not mix as well, and ranks may not get the same records from one",
-        "Write more files, or move shuffles and Python code out of the function that reads them",
+        "Use `tfdist.data.records`, write more files, or move shuffles and Python code out of the "
+        "function that reads them",
     )
     EQUAL_NAMES = (
         "The inputs of `{}` vary in order, and no file name or number is known to tell them apart",
@@ -124,7 +137,8 @@ class Unsplit(Cause):
     RAMPED_BATCHES = "What follows `rampable` needs whole batches", "Map before `rampable`"
     SHORT_BATCHES = (
         "What follows `batch` needs whole batches, and each rank's last one would be short",
-        "Repeat after `batch`, and keep the remainder",
+        "Wrap a `map` that mixes samples in `tfdist.data.per_shard`; or repeat after `batch`, and "
+        "keep the remainder",
     )
     BUCKET_REMAINDERS = (
         "Each rank would drop the remainder of each bucket of `bucket_by_sequence_length`",

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of
-from tfdist.data.analysis.chain import kind_of, sources
+from tfdist.data.analysis.chain import kind_of, reads_tfrecord_files, sources
 from tfdist.data.causes import Reason, Unsplit
 from tfdist.data.route import choose_route, describe, Facts, Kind, Route
 from tfdist.data.routing import facts_of_call, global_input, kind_of_input, with_dataset
@@ -89,6 +89,8 @@ def explain_split(dataset: tf.data.Dataset, world: World) -> str:
             f" Each file is read by {share.readers_per_file} ranks, which split its records, since "
             "a rank's own files would not mix as well."
         )
+        if reads_tfrecord_files(dataset):
+            line += " With `tfdist.data.records`, each reads only its own."
     if repeated:
         line += f" All ranks run {', '.join(dict.fromkeys(reversed(repeated)))} in full."
     return line

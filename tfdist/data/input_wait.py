@@ -52,6 +52,7 @@ class InputWait:
             notice(
                 _log,
                 "Training spends %.0f%% of its time waiting for input, which a rank reads in "
-                "full. With tfdist.distribute(shard_input=True), each reads only its share.",
+                "full. With tfdist.distribute(shard_input=True), or tfdist.data.records for "
+                "TFRecord files, each reads only its share.",
                 100 * share,
             )

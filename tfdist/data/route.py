@@ -40,6 +40,7 @@ class Facts:
     Attributes:
         policy: The name of a dataset's `AutoShardPolicy`.
         is_opaque: Whether it runs code of which ranks might get other results, such as Python.
+        has_sharded_records: Whether it reads `records`, and a rank maps only its own by default.
         why_unsent: What in the input keeps rank 0 from reading it for all.
         why_unsplit: Why an attempt to split it has failed.
         method: The running Keras method; empty in a custom loop.
@@ -54,6 +55,7 @@ class Facts:
     kind: Kind = Kind.DATASET
     policy: str = "AUTO"
     is_opaque: bool = False
+    has_sharded_records: bool = False
     why_unsent: Reason | None = None
     why_unsplit: Reason | None = None
     method: str = ""
@@ -66,6 +68,7 @@ class Facts:
     has_sync: bool = False
     is_of_clients: bool = False
     is_undivided: bool = False
+    global_randomness: bool = False
     needs_global_batches: bool = False
 
 
@@ -120,8 +123,9 @@ def _may_load_by_index(facts: Facts) -> bool:
 
 
 def _may_split(facts: Facts) -> bool:
-    # A rank gathers only its own rows of arrays anyway, and `predict` needs the order.
-    is_asked = facts.shard_input and facts.kind is not Kind.ARRAYS and facts.policy != "DATA"
+    if facts.kind is Kind.ARRAYS or facts.has_sharded_records:
+        return False  # a rank reads only its own samples anyway, in the order of one process
+    is_asked = facts.shard_input and facts.policy != "DATA"
     is_allowed = facts.method in ("fit", "evaluate") and facts.why_unsplit is None
     return is_asked and is_allowed and facts.num_ranks > 1
 

@@ -23,10 +23,11 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.analysis.chain import calls_stateful_python, kind_of, read_chain, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.batch_source import BatchSource
 from tfdist.data.causes import Reason, Unsent
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.global_input import GlobalInput
+from tfdist.data.datasets.global_input import GlobalInput, has_global_work
 from tfdist.data.datasets.per_rank import is_per_rank, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
 from tfdist.data.elastic.sent_batches import ElasticReadOnceDataset
@@ -73,6 +74,7 @@ def facts_of_call(kind: Kind, call: Call | None, strategy: tf.distribute.Strateg
         is_elastic=inputs.shards_may_change,
         has_transport=inputs.scatter is not None and inputs.scatter.is_available,
         shard_input=inputs.options.shard_input,
+        global_randomness=inputs.options.global_randomness,
         has_sync=inputs.sync is not None,
         is_of_clients=bool(inputs.sync and inputs.sync.has_client_data and is_trained_on(call)),
         is_undivided=inputs.is_undivided(call),
@@ -91,7 +93,19 @@ def with_dataset(facts: Facts, dataset: tf.data.Dataset) -> Facts:
     ):
         why_unsent = Reason(Unsent.CACHED_ORDER)
     policy = dataset.options().experimental_distribute.auto_shard_policy.name
-    return dataclasses.replace(facts, policy=policy, is_opaque=is_opaque, why_unsent=why_unsent)
+    return dataclasses.replace(
+        facts,
+        policy=policy,
+        is_opaque=is_opaque,
+        has_sharded_records=_has_sharded_records(dataset, may_draw=not facts.global_randomness),
+        why_unsent=why_unsent,
+    )
+
+
+def _has_sharded_records(dataset: tf.data.Dataset, *, may_draw: bool) -> bool:
+    if not any(map(DatasetInfo.index.is_set, sources(dataset))):
+        return False
+    return not has_global_work(plan_sharding(read_chain(dataset, may_draw=may_draw)))
 
 
 def _draws_differently(dataset: tf.data.Dataset) -> bool:
@@ -166,7 +180,7 @@ def global_input(
         shards_maps=facts.policy != "DATA",
         check=strategy.check_input,
         is_whole=facts.needs_global_batches,
-        global_randomness=inputs_of(strategy).options.global_randomness,
+        global_randomness=facts.global_randomness,
     )
 
 

@@ -40,6 +40,8 @@ class Node:
     element_bytes: int | None = 0
     # The `tf.data.Dataset` that it creates; this module does not import TensorFlow.
     dataset: Any = None
+    # Whether it is the last of those that `records` consists of.
+    reads_records: bool = False
 
     def walk(self) -> Iterator[Node]:
         """Yields this node and all upstream of it."""
@@ -84,6 +86,11 @@ class ShardingPlan:
     def has_global_map(self) -> bool:
         """Whether some `map` is applied to all samples."""
         return any(node.kind == "map" for last in self.global_nodes() for node in last.walk())
+
+
+def plan_samples(dataset: Node) -> ShardingPlan:
+    """Finds the maps that can wait until some samples of an unbatched dataset have been chosen."""
+    return _of_samples(dataset)
 
 
 def plan_sharding(dataset: Node) -> ShardingPlan:
@@ -139,6 +146,8 @@ def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
 
     `has_fixed_shards` means that they are batched in this order, so a rank can cache its shards.
     """
+    if node.reads_records:
+        return ShardingPlan(node, "local", (ShardingPlan(node.inputs[0], "global"),))
     reason = _why_global(node)
     if reason:
         return ShardingPlan(node, "global", reason=reason)
@@ -174,6 +183,8 @@ def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPla
 def _why_global(node: Node) -> Reason | None:
     if node.kind == "shuffle":
         return None  # see `_of_shuffle`
+    if node.kind == "filter" and any(upstream.reads_records for upstream in node.walk()):
+        return Reason(Unsharded.FILTERS_RECORDS)
     if cause := _NEEDS_ALL_SAMPLES.get(shard_of(node.kind)):
         return Reason(cause, name_of(node.kind)) if node.inputs else None
     return node.why_global()
@@ -201,15 +212,19 @@ def explain_plan(plan: ShardingPlan, size: int) -> str:
         "unmapped": "all, before they are mapped",
         "local": f"its own, 1 of {size}",
     }
-    lines = [("", "samples per rank")]
-    for subplan in plan.walk():
+
+    def lines_of(subplan: ShardingPlan) -> Iterator[tuple[str, str]]:
+        node = subplan.node
         description = scopes[subplan.scope]
         if subplan.reason:
             description += f". {subplan.reason.with_remedy()}"
-        lines.append((name_of(subplan.node.kind), description))
-        if not subplan.inputs:
-            lines += [
-                (name_of(node.kind), "all") for last in subplan.node.inputs for node in last.walk()
-            ]
+        if node.reads_records:
+            yield "records", description
+            return
+        yield name_of(node.kind), description
+        for upstream in subplan.inputs or [ShardingPlan(one, "global") for one in node.inputs]:
+            yield from lines_of(upstream)
+
+    lines = [("", "samples per rank"), *lines_of(plan)]
     width = max(len(kind) for kind, _ in lines)
     return "\n".join(f"{kind:<{width}}  {text}" for kind, text in lines)

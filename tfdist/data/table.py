@@ -56,6 +56,7 @@ TRANSFORMATIONS = {
     "csv": Transformation(Shard.ALL, Split.SOURCE, "CsvDataset"),
     "random": Transformation(Shard.ALL, Split.SOURCE),
     "tensor": Transformation(Shard.ALL, Split.SOURCE, "from_tensors"),
+    "permutation": Transformation(Shard.ALL, Split.SOURCE, "records"),
     "map": Transformation(Shard.MAP, Split.ONE_TO_ONE),
     "cache": Transformation(Shard.CACHE, Split.ONE_TO_ONE),
     "prefetch": Transformation(Shard.FIXED_ORDER, Split.ONE_TO_ONE),

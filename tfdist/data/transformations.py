@@ -1,4 +1,4 @@
-"""Public dataset transformations: a changing batch size, reproducible augmentation, and caches."""
+"""Public dataset transformations: a changing batch size, augmentation, and caches."""
 
 import os
 from collections.abc import Callable
@@ -9,6 +9,7 @@ from tfdist.arguments import check_number
 from tfdist.comm.tensors import host_variable
 from tfdist.data.analysis.chain import sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
+from tfdist.data.analysis.per_shard import PerShard
 from tfdist.data.analysis.ramp import Ramp
 from tfdist.data.caches.cache_files import stating_path
 from tfdist.errors import ArgumentTypeError
@@ -87,6 +88,37 @@ def augment(
         return tf.data.Dataset.zip((dataset, draws)).map(call, tf.data.AUTOTUNE)
 
     return apply
+
+
+def per_shard(function: Callable[..., object]) -> Callable[..., object]:
+    """States that a function for a `map` after `batch` may run on each shard of a batch.
+
+    A function that combines samples, as MixUp and CutMix do, otherwise makes every rank decode the
+    whole global batch. With this, it combines only samples of one rank, with that rank's own random
+    numbers, so the result depends on the number of ranks. In one process, nothing changes.
+
+    Args:
+        function: Takes a batch of any size, as `map` passes it, and returns as many samples. The
+            shard of a short last batch may be empty.
+
+    Returns:
+        The argument for `dataset.map`.
+
+    Raises:
+        TypeError: If `function` cannot be called.
+
+    Example:
+        >>> def mix(images, labels):
+        ...     return 0.8 * images + 0.2 * images[::-1], 0.8 * labels + 0.2 * labels[::-1]
+        >>> images = tf.data.Dataset.from_tensor_slices((np.ones((4, 8, 8, 3)), np.eye(4)))
+        >>> batches = images.batch(2).map(per_shard(mix), tf.data.AUTOTUNE)
+    """
+    if not callable(function):
+        raise ArgumentTypeError(
+            "`per_shard` takes the function of a `map`: write `batches.map(per_shard(function))`.",
+            function=type(function).__name__,
+        )
+    return PerShard(function)
 
 
 def cache(

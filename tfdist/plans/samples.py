@@ -3,7 +3,7 @@
 import bisect
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -73,6 +73,63 @@ def file_groups(num_files: int | None, num_ranks: int) -> list[int]:
         if groups <= num_files
         and math.ceil(num_files / groups) * groups <= _MAX_IMBALANCE * num_files
     ]
+
+
+class Skip(NamedTuple):
+    """Where the ranks are after some steps.
+
+    Attributes:
+        num_passes: The passes that have ended.
+        taken: How many samples each rank has taken of its share in the next one.
+    """
+
+    steps: int
+    num_passes: int
+    taken: list[int]
+
+
+def plan_skip(
+    counts: Sequence[int],
+    sizes_of: Callable[[int], Sequence[int]],
+    size: int,
+    steps: int,
+    *,
+    num_passes: int = 1,
+    joins_passes: bool = False,
+    drops_remainder: bool = False,
+) -> Skip:
+    """Finds the last of some steps after which no rank has run out of its share in that pass.
+
+    Args:
+        counts: The samples of each rank in a pass.
+        sizes_of: Returns each rank's part of a batch of some size.
+        size: The global batch size.
+        steps: The number of steps to skip.
+        num_passes: How many there are; negative if they do not end.
+        joins_passes: Whether the rest of a pass joins the first batch of the next.
+        drops_remainder: Whether that rest is dropped otherwise.
+
+    Example:
+        >>> plan_skip([7, 5], lambda total: [total - total // 2, total // 2], 4, 3)
+        Skip(steps=2, num_passes=0, taken=[4, 4])
+    """
+    total = sum(counts)
+    sizes = sizes_of(size)
+    steps_per_pass = total // size if drops_remainder else -(-total // size)
+    can_skip = min(counts) > 0 and (joins_passes or steps_per_pass > 0)
+    for step in range(steps if can_skip else 0, 0, -1):
+        if joins_passes:
+            passes = step * size // total
+            first_step, num_joined = divmod(passes * total, size)
+        else:
+            passes = step // steps_per_pass
+            first_step, num_joined = passes * steps_per_pass, 0
+        joined = sizes_of(num_joined)
+        taken = [(step - first_step) * own - rest for own, rest in zip(sizes, joined, strict=True)]
+        has_pass = num_passes < 0 or passes < num_passes
+        if has_pass and all(own < count for own, count in zip(taken, counts, strict=True)):
+            return Skip(step, passes, taken)
+    return Skip(0, 0, [0] * len(counts))
 
 
 def plan_ordered_transfers(available: Sequence[int], wanted: Sequence[int]) -> list[Transfer]:

@@ -21,6 +21,7 @@ from tfdist.data.caches.cache_files import use_rank_files
 from tfdist.data.checks.diagnosis import explain_difference
 from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.input_wait import InputWait
+from tfdist.data.tfrecords.index import index_together
 from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
 from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
@@ -152,6 +153,7 @@ def assemble(options: Options) -> Assembly:
         )
     synchronize_process_settings(world, control, coordinator, is_joining=runner.group.is_joining)
     use_rank_files(runner.group)
+    index_together(runner.group, coordinator)
     if world.has_peers:
         redirect_cached_reads()
     if isinstance(runner.recovery, ElasticRecovery):

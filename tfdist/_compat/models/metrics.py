@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 
@@ -23,6 +24,15 @@ def build_metrics(model: keras.Model, batch: tuple[object, object, object]) -> N
         model.compiled_metrics.build(
             outputs, model.compiled_metrics._conform_to_outputs(outputs, batch[1])
         )
+
+
+def declared_metrics(model: keras.Model) -> list[object]:
+    """Returns the names, functions and objects that `compile` was given as metrics."""
+    compiled = model._compile_metrics if KERAS_3 else model.compiled_metrics
+    if compiled is None:
+        return []
+    metrics = tf.nest.flatten([compiled._user_metrics, compiled._user_weighted_metrics])
+    return [metric for metric in metrics if metric is not None]
 
 
 def metric_results(model: keras.Model) -> dict[str, float]:

@@ -16,6 +16,7 @@ from tensorflow.python.framework import config
 
 from tfdist.data.analysis.dataset_info import DatasetInfo, FunctionInfo
 from tfdist.data.analysis.map_analysis import Effect, impurities, why_not_per_sample
+from tfdist.data.analysis.per_shard import PerShard
 from tfdist.data.analysis.ramp import Ramp
 from tfdist.data.analysis.resources import graph_of, original_of, resource_of
 from tfdist.data.batches import with_unknown_batch_size
@@ -112,9 +113,23 @@ def calls_python(dataset: tf.data.Dataset) -> bool:
     return any("PyFunc" in op.type for source in sources(dataset) for op in operations(source))
 
 
+def reads_tfrecord_files(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline reads whole TFRecord files."""
+    others = [source for source in sources(dataset) if not DatasetInfo(source).reads_records]
+    return any(
+        kind_of(source) == "tfrecord" or any("TFRecord" in op.type for op in operations(source))
+        for source in others
+    )
+
+
 def is_random_map(dataset: tf.data.Dataset) -> bool:
     """Returns whether the last transformation is a `map` that draws random numbers."""
     return kind_of(dataset) == "map" and has_draws(traced(dataset._map_func).graph)
+
+
+def is_per_shard(dataset: tf.data.Dataset) -> bool:
+    """Returns whether the script has stated that the function of a `map` may run on shards."""
+    return isinstance(dataset._map_func._func, PerShard)
 
 
 def is_parallel(dataset: tf.data.Dataset) -> bool:
@@ -136,6 +151,8 @@ def source_arrays(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     arrays: list[tf.Tensor] = []
     for source in sources(dataset):
         arrays.extend(tensor for tensor in getattr(source, "_tensors", []) if tensor.shape.rank)
+        if DatasetInfo.index.is_set(source):
+            arrays.append(tf.constant(DatasetInfo(source).index.paths))
     return arrays
 
 
@@ -253,6 +270,7 @@ def read_chain(
         lambda: _why_global(kind, dataset, is_batched, may_draw),
         _element_bytes(dataset.element_spec),
         dataset,
+        DatasetInfo(dataset).reads_records,
     )
 
 
@@ -271,9 +289,14 @@ def _why_global(
     kind: str, dataset: tf.data.Dataset, is_batched: bool, may_draw: bool
 ) -> Reason | None:
     if kind == "map":
-        may_draw = may_draw and not has_reproducible_draws(dataset)
         why_not = why_not_for_shards if is_batched else _why_impure
-        return why_not(dataset, may_draw=may_draw)
+        if not may_draw:
+            reason = why_not(dataset, may_draw=False)
+            only_draws = reason and not why_not(dataset, may_draw=True)
+            return Reason(Unsharded.DRAWS_ALIKE) if only_draws else reason
+        return why_not(
+            dataset, may_draw=is_per_shard(dataset) or not has_reproducible_draws(dataset)
+        )
     if kind == "cache" and dataset._filename.numpy():
         return Reason(Unsharded.CACHE_FILE)
     if kind == "cache" and not is_repeatable(dataset):
@@ -325,6 +348,8 @@ def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | 
     if retraced is not dataset and DatasetInfo(retraced).has_changed:
         detail = "uses Python values that have changed since `map` was called"
         return Reason(Unsharded.FUNCTION, detail)
+    if is_per_shard(dataset):
+        return None
     detail = why_not_per_sample(traced(retraced._map_func).graph, may_draw=may_draw)
     return Reason(Unsharded.COMBINES_SAMPLES, detail) if detail else None
 

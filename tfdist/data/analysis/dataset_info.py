@@ -7,6 +7,7 @@ import tensorflow as tf
 from tfdist.attached import Field, Record
 from tfdist.cluster.world import World
 from tfdist.data.analysis.ramp import Ramp
+from tfdist.data.tfrecords.files import Index
 
 
 class DatasetInfo(Record):
@@ -14,6 +15,10 @@ class DatasetInfo(Record):
 
     ramp = Field[Ramp]()
     """The variable batch size of a `rampable` dataset."""
+    index = Field[Index]()
+    """The files and offsets of the `records` that begin with this source."""
+    reads_records = Field[bool](False)
+    """Whether this is the `map` with which `records` ends."""
     original = Field[tf.data.Dataset]()
     """The user's dataset that it replaces."""
     resource = Field[tf.Tensor]()

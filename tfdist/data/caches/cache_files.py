@@ -51,6 +51,11 @@ def taking_turns() -> Iterator[None]:
         _takes_turns.reset(token)
 
 
+def is_taking_turns() -> bool:
+    """Returns whether the other ranks are waiting, and so cannot take part in a collective."""
+    return _takes_turns.get()
+
+
 @contextlib.contextmanager
 def creating_shards() -> Iterator[None]:
     """Declares that the caches created in here hold one rank's part of the data."""

@@ -19,6 +19,7 @@ import tensorflow as tf
 from tfdist._compat.calls import is_torch_loader
 from tfdist._compat.inputs import count_batches, py_dataset_class
 from tfdist.data.analysis.chain import kind_of, operations, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.analysis.resources import original_of
 from tfdist.data.randomness.iteration_count import shuffles_of
 
@@ -156,6 +157,9 @@ def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
         if any(source is one for one in splitting):
             numbers = (str(int(getattr(source, name))) for name in _SELECTING[kind])
             parts.append(_exact(f"{kind}({', '.join(numbers)})"))
+        elif DatasetInfo.index.is_set(source):
+            index = DatasetInfo(source).index
+            parts.append(_exact(f"{index.num_records} records of {index.bounds[-1]} bytes"))
         elif kind == "range":
             parts.append(_exact(f"range({int(source._start)}, {int(source._stop)})"))
         elif kind == "filter":
@@ -174,6 +178,8 @@ def _arrays_of(source: tf.data.Dataset) -> Iterator[tf.Tensor]:
         if isinstance(tensor, tf.Tensor) and tensor.dtype not in (tf.variant, tf.resource):
             if tensor.shape.rank or tensor.dtype == tf.string:
                 yield tensor if tensor.shape.rank else tf.reshape(tensor, [1])
+    if DatasetInfo.index.is_set(source):
+        yield tf.constant(DatasetInfo(source).index.paths)
 
 
 def _integers_of(source: tf.data.Dataset) -> list[int]:

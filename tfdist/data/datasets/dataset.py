@@ -12,6 +12,7 @@ from tensorflow.python.distribute import input_lib
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import Padding
 from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIteratorSpec
+from tfdist.data.datasets.skipping import Skippable, Skipper
 from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.randomness.unseeded import distributed_passes, number_in_order
 from tfdist.data.tracker import inputs_of
@@ -43,6 +44,8 @@ class RankDataset(input_lib.DistributedDataset):
         # `fast_forward` may run twice, since a worker may resume and then join.
         self.epochs_replayed = 0
         self.has_replayed_pass = False
+        self._skippable: Skippable | None = None
+        self._num_skipped = 0
 
     @property
     def has_own_length(self) -> bool:
@@ -51,6 +54,20 @@ class RankDataset(input_lib.DistributedDataset):
 
     def skip(self, count: int) -> RankDataset:
         return type(self)(self._source.skip(count), self._strategy)
+
+    def prepare_to_skip(self, steps: int = 0) -> bool:
+        """Lets new iterators skip without decoding, until one has; returns whether they can.
+
+        If so, they begin after `steps`.
+        """
+        with tf.device("CPU:0"):
+            self._skippable = self._source.skippable()
+        self._num_skipped = steps
+        return self._skippable is not None
+
+    def _skip_undecoded(self, skipper: Skipper, steps: int) -> None:
+        self._skippable = None
+        skipper.drop(self._num_skipped + steps)
 
     def batch_like(self, *, may_read: bool) -> object:
         return self._source.batch_like(may_read=may_read)
@@ -77,8 +94,14 @@ class RankDataset(input_lib.DistributedDataset):
     def _create_iterator(self) -> RankIterator:
         source = self._source
         dataset = source.dataset  # federated clients change from round to round
+        if self._skippable is not None:
+            dataset = self._skippable.dataset
         iterator = RankIterator(iter(dataset), self._strategy, source.elements, source.padding)
         iterator.check = source.check_shards
+        if self._skippable is not None:
+            iterator.skipper = self._skippable.skipper
+            iterator.skipper.drop(self._num_skipped)
+            iterator.skip_undecoded = functools.partial(self._skip_undecoded, iterator.skipper)
         return iterator
 
     @property

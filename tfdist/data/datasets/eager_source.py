@@ -13,7 +13,7 @@ from tfdist.cluster.world import World
 from tfdist.data.analysis.dataset_info import IteratorInfo
 from tfdist.data.batch_source import Elements
 from tfdist.data.batches import local_batch_size, Padding, with_unknown_batch_size
-from tfdist.data.datasets.iterator import RankIterator
+from tfdist.data.datasets.iterator import Position, RankIterator
 
 
 class CurrentIterator:
@@ -77,7 +77,7 @@ class EagerIterator(RankIterator):
         with tf.device("CPU:0"):
             return tf.constant(np.array(element[0])), element[1]
 
-    def position(self) -> tuple[tf.Tensor, None]:
+    def position(self) -> Position:
         raise tf.errors.UnimplementedError(None, None, "This input cannot be rewound.")
 
 

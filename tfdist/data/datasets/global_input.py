@@ -25,6 +25,7 @@ from tfdist.data.checks.fingerprint import Coverage
 from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.rebuild import Batching
 from tfdist.data.datasets.sharded_map import ShardedMap
+from tfdist.data.datasets.skipping import can_skip, Skippable, Skipper
 from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import (
     BATCHES,
@@ -99,7 +100,8 @@ class GlobalInput(BatchSource):
         if not self.shards_maps:
             return ShardingPlan(Node("as written", dataset=dataset), "global")
         if self.is_whole:
-            return plan_sharding(with_global_caches(read_chain(dataset)))
+            may_draw = not self.global_randomness and self.world.is_elastic
+            return plan_sharding(with_global_caches(read_chain(dataset, may_draw=may_draw)))
         may_draw = not self.global_randomness and not self.world.is_elastic
         return plan_sharding(read_chain(dataset, may_draw=may_draw))
 
@@ -132,8 +134,28 @@ class GlobalInput(BatchSource):
                 self.world,
             )
         sharded = ShardedMap(self.world, self.check, self.coverage).build(self.origin, self.plan)
-        sharded = in_order(sharded.with_options(self.common_dataset.options()))
-        return sharded.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else sharded
+        return self.finished(sharded)
+
+    def finished(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        """Gives a rebuilt pipeline the user's options, and reads ahead."""
+        dataset = in_order(dataset.with_options(self.common_dataset.options()))
+        return dataset.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else dataset
+
+    def skippable(self) -> Skippable | None:
+        if self.is_whole or not self.shards_maps:
+            return None
+        # A rank that is alone keeps the random numbers of its maps.
+        plan = self.plan if self._is_compared else plan_sharding(read_chain(self.common_dataset))
+        if not can_skip(plan):
+            return None
+        skipper = Skipper()
+        builder = ShardedMap(self.world, self.check, self.coverage)
+        dataset = builder.build_skipping(self.origin, plan, skipper)
+        if not self._is_compared:
+            dataset = fast_map(dataset, lambda pair: pair[1])
+        if dataset.element_spec != self.dataset.element_spec:
+            return None
+        return Skippable.of(self.finished(dataset), skipper)
 
     @property
     def coverage(self) -> Coverage:
@@ -171,9 +193,13 @@ class GlobalInput(BatchSource):
     @functools.cached_property
     def repeats_work(self) -> bool:
         """Whether every rank reads files or runs functions for all samples."""
-        repeated = [data for node in self.plan.global_nodes() for data in sources(node.dataset)]
-        has_work = any(data._functions() or hasattr(data, "_filenames") for data in repeated)
-        return self.shards_maps and has_work
+        return self.shards_maps and has_global_work(self.plan)
+
+
+def has_global_work(plan: ShardingPlan) -> bool:
+    """Returns whether a plan leaves files to be read, or functions to be run, for all samples."""
+    repeated = [data for node in plan.global_nodes() for data in sources(node.dataset)]
+    return any(data._functions() or hasattr(data, "_filenames") for data in repeated)
 
 
 def specs_or_first_batch(spec: object, dataset: tf.data.Dataset, *, may_read: bool) -> object:

@@ -17,12 +17,15 @@ from tfdist.data.batch_source import Elements
 from tfdist.data.batches import empty_like, pad_to_longest, Padding, with_unknown_batch_size
 from tfdist.data.datasets.eager_reads import dense_reader
 from tfdist.data.datasets.iterator_cleanup import destroy_in_background, destroy_when_collected
+from tfdist.data.datasets.skipping import Skipper
 from tfdist.data.dummy_samples import can_copy
 from tfdist.data.tracker import inputs_of
 from tfdist.errors import UsageError
 from tfdist.graph.read_order import read_in_order
 
 _Element = TypeVar("_Element")
+# The state of tf.data, the batch that was read ahead, and how many batches are yet to be skipped.
+Position = tuple[tf.Tensor, Future[object] | None, int]
 # TensorFlow keeps these in host memory even for a GPU.
 _STAY_ON_HOST = (tf.string, tf.variant, tf.int32)
 
@@ -48,6 +51,9 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         # A checkpoint remembers the batch before its position.
         self.keeps_last_shard = False
         self.last_shard: object = None
+        # These are set for a resumed run, if its input can skip before it decodes.
+        self.skipper: Skipper | None = None
+        self.skip_undecoded: Callable[[int], None] | None = None
 
     def __iter__(self) -> RankIterator:
         return self
@@ -99,6 +105,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
     def skip(self, steps: int) -> None:
         """Drops the next batches, which a resumed run or a joining worker has missed."""
+        skip_undecoded, self.skip_undecoded = self.skip_undecoded, None
+        if skip_undecoded is not None:
+            skip_undecoded(steps)
+            return
         for _ in range(steps):
             next(self)
 
@@ -169,7 +179,7 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             return element
         return self._optional(element.has_value(), element.get_value)
 
-    def position(self) -> tuple[tf.Tensor, Future[object] | None]:
+    def position(self) -> Position:
         """Returns the iterator's state, including shuffle buffers.
 
         Datasets that call Python cannot be serialized.
@@ -178,17 +188,19 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         state = tf.raw_ops.SerializeIterator(
             resource_handle=self._iterator._iterator_resource, external_state_policy=1
         )
-        return state, pending
+        return state, pending, int(self.skipper.left) if self.skipper else 0
 
-    def seek(self, position: tuple[tf.Tensor, Future[object] | None]) -> None:
+    def seek(self, position: Position) -> None:
         """Restores a state that `position` returned."""
-        state, pending = position
+        state, pending, num_to_skip = position
         if self._reader.ahead:
             self._reader.ahead.settle()
             self._reader.ahead.pending = pending
         tf.raw_ops.DeserializeIterator(
             resource_handle=self._iterator._iterator_resource, serialized=state
         )
+        if self.skipper:
+            self.skipper.left.assign(num_to_skip)
 
     @property
     def element_spec(self) -> object:

@@ -165,6 +165,10 @@ def _restructure(node: Node, target: Target) -> tf.data.Dataset:
     return type(node.dataset)(target.first, node.dataset.element_spec)
 
 
+def _permutation(node: Node, target: Target) -> tf.data.Dataset:
+    return type(node.dataset)(target.first, node.dataset.length)
+
+
 def _prefetch(node: Node, target: Target) -> tf.data.Dataset:
     # Older versions of TensorFlow do not take the size as a tensor.
     return target.first.prefetch(int(node.dataset._buffer_size))
@@ -209,6 +213,7 @@ _APPLY: dict[str, Callable[[Node, Target], tf.data.Dataset]] = {
     "options": _options,
     "padded_batch": _batch,
     "parallel_interleave": _read,
+    "permutation": _permutation,
     "prefetch": _prefetch,
     "ragged_batch": _batch,
     "repeat": _repeat,

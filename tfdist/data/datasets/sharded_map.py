@@ -36,7 +36,9 @@ from tfdist.data.datasets.array_rows import compared_rows, gather_rows, indices_
 from tfdist.data.datasets.fast_map import fast_map, fast_scan
 from tfdist.data.datasets.reapply import reapply
 from tfdist.data.datasets.rebuild import Batching, no_autograph, remap
+from tfdist.data.datasets.skipping import repeat_despite_empty_passes, Skipper
 from tfdist.data.sharding_plan import BATCHES, Node, ShardingPlan
+from tfdist.data.tfrecords.positions import global_batches
 
 _Built = TypeVar("_Built")
 # The fingerprint of a global batch, and the shard of each local replica.
@@ -85,14 +87,36 @@ class ShardedMap:
             self,
         )
 
+    def build_skipping(self, origin: int, plan: ShardingPlan, skipper: Skipper) -> tf.data.Dataset:
+        """Builds the same without the batches that a skipper drops; `can_skip` must hold."""
+
+        def count(before: tf.Tensor, pair: _Element) -> tuple[tf.Tensor, object]:
+            initial = (origin << NUMBER_BITS) + skipper.total % 2**NUMBER_BITS
+            return accumulate(tf.where(before < 0, initial, before), *pair, self.check)
+
+        return fast_scan(self._skipping(plan, skipper), tf.constant(-1, tf.int64), count)
+
+    def _skipping(self, plan: ShardingPlan, skipper: Skipper) -> tf.data.Dataset:
+        node = plan.node
+        if plan.scope == "global":
+            return self._shards_of(skipper.apply(node.dataset))
+        if node.kind in BATCHES:
+            samples = unmapped(self.world.rank, plan.inputs[0])
+            return self._map_local_samples(Batching(node), samples, skipper)
+        upstream = self._skipping(plan.inputs[0], skipper)
+        if node.kind == "repeat":
+            return repeat_despite_empty_passes(upstream, int(node.dataset._count))
+        return self._apply(node, [upstream])
+
+    def _shards_of(self, batches: tf.data.Dataset) -> tf.data.Dataset:
+        return fast_map(batches, lambda batch: self._take(batch, may_be_scalar=True), "take", self)
+
     @cached_on_dataset
     def _elements(self, plan: ShardingPlan) -> tf.data.Dataset:
         """Returns a dataset of `_Element`."""
         node = plan.node
         if plan.scope == "global":
-            return fast_map(
-                node.dataset, lambda batch: self._take(batch, may_be_scalar=True), "take", self
-            )
+            return self._shards_of(node.dataset)
         if node.kind in BATCHES:
             samples = unmapped(self.world.rank, plan.inputs[0])
             batching = Batching(node)
@@ -104,7 +128,10 @@ class ShardedMap:
             return samples.cached(
                 shards, ("batches", self, batching.size, batching.drops_remainder)
             )
-        inputs = [self._elements(subplan) for subplan in plan.inputs]
+        return self._apply(node, [self._elements(subplan) for subplan in plan.inputs])
+
+    def _apply(self, node: Node, inputs: list[tf.data.Dataset]) -> tf.data.Dataset:
+        """Applies a transformation of batches to datasets of `_Element`."""
         if node.kind == "zip":
             return fast_map(
                 tf.data.Dataset.zip(tuple(inputs)), lambda elements: _zip(node.dataset, elements)
@@ -147,7 +174,9 @@ class ShardedMap:
             return fingerprint % EVEN
         return with_evenness(fingerprint, divides_evenly(batch, self.world.num_replicas))
 
-    def _map_local_samples(self, batching: Batching, samples: Unmapped) -> tf.data.Dataset:
+    def _map_local_samples(
+        self, batching: Batching, samples: Unmapped, skipper: Skipper | None = None
+    ) -> tf.data.Dataset:
         """Selects this rank's samples of each global batch, maps them, and batches them again.
 
         Each sample carries a tag: the size of its global batch, since the last may be short, and
@@ -189,7 +218,10 @@ class ShardedMap:
                 start = start + end - first
             return tags[0, 1], tuple(shards)
 
-        local = fast_map(batching.global_batches(samples.dataset), select, "select", self).unbatch()
+        batches = global_batches(batching, samples.dataset)
+        if skipper is not None:
+            batches = skipper.apply(batches)
+        local = fast_map(batches, select, "select", self).unbatch()
         mapped = samples.map_tagged(
             local, ("samples", self, batching.size, batching.drops_remainder)
         )
@@ -266,7 +298,9 @@ class Unmapped(NamedTuple):
         return self._mapped(self.stages[self.cached_stages :], cached)
 
     def _mapped(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
-        for _, group in itertools.groupby(stages, lambda stage: stage.draws_in_order):
+        # Reads keep their own parallelism, which hides latency.
+        kinds = itertools.groupby(stages, lambda one: (one.draws_in_order, one.node.reads_records))
+        for _, group in kinds:
             pairs = self._fused(group, pairs)
         return pairs
 

@@ -28,11 +28,12 @@ from tfdist.data.checks.diagnosis import NUMBER_BITS
 from tfdist.data.checks.fingerprint import accumulate, Coverage, fingerprint_of, numbered, with_norm
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.fast_map import fast_scan
-from tfdist.data.datasets.global_input import GlobalInput, in_order, READ_AHEAD_STEPS
+from tfdist.data.datasets.global_input import GlobalInput, in_order
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 from tfdist.data.datasets.sharded_map import cached_on_dataset
+from tfdist.data.datasets.skipping import Skippable, Skipper
 from tfdist.data.elastic.elastic_map import unmapped_batches
 from tfdist.data.elastic.local_shards import layout_of, PendingBatch
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
@@ -160,22 +161,26 @@ class _Pipeline:
                 (tf.data.Dataset.from_tensors((fingerprint, *tagged)), shard(*tagged))
             )
 
-        tagged = fast_scan(self.batches.dataset, tf.constant(origin << NUMBER_BITS, tf.int64), tag)
-        maps = [
-            subplan.node.dataset
+        self._read = read
+        initial = tf.constant(origin << NUMBER_BITS, tf.int64)
+        self.tagged = fast_scan(self.batches.dataset, initial, tag)
+        self._is_parallel = any(
+            getattr(subplan.node.dataset, "_num_parallel_calls", None) is not None
             for subplan in plan.walk()
             if subplan.node.kind == "map" and subplan.scope == "local"
-        ]
-        if any(getattr(mapped, "_num_parallel_calls", None) is not None for mapped in maps):
-            self.dataset = tagged.interleave(
-                read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True
-            )
-        else:
-            self.dataset = tagged.flat_map(read)
+        )
+        self.dataset = self.mapped(self.tagged)
         self.map_again = tf.function(
             lambda *tagged: shard(*tagged).get_single_element(),
             autograph=False,
             reduce_retracing=True,
+        )
+
+    def mapped(self, tagged: tf.data.Dataset) -> tf.data.Dataset:
+        if not self._is_parallel:
+            return tagged.flat_map(self._read)
+        return tagged.interleave(
+            self._read, _BATCHES_AT_ONCE, num_parallel_calls=_BATCHES_AT_ONCE, deterministic=True
         )
 
 
@@ -191,8 +196,12 @@ class _MappedInput(_ElasticInput):
         self._pipeline = cached_on_dataset(_Pipeline)(
             num_local, source.check, source.coverage, source.origin, source.plan
         )
-        dataset = in_order(self._pipeline.dataset.with_options(source.common_dataset.options()))
-        self._dataset = dataset.prefetch(READ_AHEAD_STEPS) if source.reads_ahead else dataset
+        self._dataset = source.finished(self._pipeline.dataset)
+
+    def skippable(self) -> Skippable:
+        skipper = Skipper()
+        dataset = self._pipeline.mapped(skipper.apply(self._pipeline.tagged))
+        return Skippable.of(self._input.finished(dataset), skipper)
 
     @property
     def dataset(self) -> tf.data.Dataset:

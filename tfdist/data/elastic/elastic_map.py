@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import zlib
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -14,6 +17,7 @@ from tfdist.data.datasets.fast_map import fast_map
 from tfdist.data.datasets.rebuild import Batching, no_autograph, on_element, remap
 from tfdist.data.datasets.sharded_map import cached_on_dataset, reorder, Unmapped, unmapped
 from tfdist.data.sharding_plan import BATCHES, ShardingPlan
+from tfdist.data.tfrecords.positions import global_batches
 
 
 class UnmappedBatches(NamedTuple):
@@ -34,7 +38,7 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
     if plan.scope == "global":
         return UnmappedBatches(node.dataset, _take)
     if node.kind in BATCHES:
-        return _of_samples(Batching(node), unmapped(None, plan.inputs[0]))
+        return _of_samples(Batching(node), unmapped(_stream(), plan.inputs[0]))
     inputs = [unmapped_batches(input_plan) for input_plan in plan.inputs]
     if node.kind == "zip":
 
@@ -61,9 +65,16 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
         return upstream._replace(dataset=reorder(node, upstream.dataset))
     mapped = retraced_for_shards(node.dataset)
     call = no_autograph(
-        lambda *shards: tuple(call_mapped(mapped, local_shard) for local_shard in shards)
+        lambda *shards: tuple(
+            call_mapped(mapped, one, stream) for stream, one in enumerate(shards, _stream())
+        )
     )
     return upstream._replace(shard=lambda *arguments: upstream.shard(*arguments).map(call))
+
+
+def _stream() -> int:
+    """Returns the random stream of this process. Its rank would not do: ranks are renumbered."""
+    return zlib.crc32(f"{socket.gethostname()} {os.getpid()}".encode())
 
 
 def _take(
@@ -102,4 +113,4 @@ def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
             ),
         )
 
-    return UnmappedBatches(batching.global_batches(samples.dataset), shard)
+    return UnmappedBatches(global_batches(batching, samples.dataset), shard)

@@ -24,7 +24,7 @@ from tfdist.comm.scatter import Message, Scatter
 from tfdist.comm.serialization import dumps, loads
 from tfdist.data.batches import take_shard
 from tfdist.data.checks.fingerprint import numbered_checksum
-from tfdist.data.datasets.iterator import RankIterator
+from tfdist.data.datasets.iterator import Position, RankIterator
 from tfdist.data.elastic.local_shards import PendingBatch, SentBatch
 from tfdist.data.python.torch_loaders import GeneratorStates, load_states, save_states
 from tfdist.data.randomness.iteration_count import first_unshuffled
@@ -114,7 +114,7 @@ class _SentIterator(RankIterator):
     def skip(self, steps: int) -> None:
         self.stream.skip(steps)
 
-    def position(self) -> tuple[tf.Tensor, None]:
+    def position(self) -> Position:
         raise tf.errors.UnimplementedError(None, None, "This input cannot be rewound.")
 
 

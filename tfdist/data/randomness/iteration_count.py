@@ -97,6 +97,12 @@ def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
 
 def first_unshuffled(dataset: tf.data.Dataset) -> object:
     """Reads the first element of an unshuffled copy, which leaves the dataset's order unchanged."""
+    with tf.device("CPU:0"):
+        return next(iter(unshuffled(dataset)))
+
+
+def unshuffled(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Returns a copy without shuffles, which can be read without changing the dataset's order."""
     graph = graph_of(dataset)
     # The copy shares the dataset's caches, and could fill them in the wrong order.
     caches_order = any(
@@ -115,4 +121,4 @@ def first_unshuffled(dataset: tf.data.Dataset) -> object:
             node.input[index] = name
     with tf.device("CPU:0"):
         variant = tf.raw_ops.DatasetFromGraph(graph_def=graph.SerializeToString())
-        return next(iter(tf.data.experimental.from_variant(variant, dataset.element_spec)))
+        return tf.data.experimental.from_variant(variant, dataset.element_spec)

@@ -7,7 +7,7 @@ import functools
 import itertools
 import json
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -29,9 +29,12 @@ from tfdist.data.datasets.eager_source import (
 )
 from tfdist.data.datasets.global_input import in_order, READ_AHEAD_STEPS, specs_or_first_batch
 from tfdist.data.datasets.iterator import are_gpus, copy_to, RankIterator
+from tfdist.data.datasets.skipping import repeat_despite_empty_passes, Skippable
 from tfdist.data.randomness.unseeded import number_in_order
+from tfdist.data.split.resuming import skip_undecoded, skippable_share, SkippableShare
 from tfdist.data.split.share import Share
 from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
+from tfdist.data.tfrecords.dataset import check_files
 from tfdist.data.tracker import inputs_of
 from tfdist.errors import RankMismatchError
 
@@ -42,6 +45,15 @@ class _Step(NamedTuple):
     shards: Shards
     upcoming: Shards | None
     pass_number: int
+
+
+@dataclasses.dataclass
+class Resumed:
+    """The pipeline of a resumed run, and how many steps it skips once it is read."""
+
+    dataset: tf.data.Dataset
+    share: SkippableShare
+    steps: int = 0
 
 
 @dataclasses.dataclass(eq=False)
@@ -88,9 +100,22 @@ class SplitInput(BatchSource):
     @functools.cached_property
     def undecoded(self) -> tf.data.Dataset:
         """This rank's elements, as `Passes` reads them."""
-        dataset = tf.data.Dataset.zip((tf.data.Dataset.range(tf.int64.max), self.share.dataset))
+        return self._passes_over(self.share.dataset, tf.data.Dataset.repeat)
+
+    def resumed(self) -> Resumed | None:
+        """Returns a version of `undecoded` that can drop its first steps without decoding them."""
+        share = skippable_share(self.share, self.common_dataset, self.world.rank)
+        if share is None:
+            return None
+        dataset = self._passes_over(share.dataset, repeat_despite_empty_passes)
+        return Resumed(Skippable.of(dataset, share.skipper).dataset, share)
+
+    def _passes_over(
+        self, share: tf.data.Dataset, repeat: Callable[[tf.data.Dataset, int], tf.data.Dataset]
+    ) -> tf.data.Dataset:
+        dataset = tf.data.Dataset.zip((tf.data.Dataset.range(tf.int64.max), share))
         if self.share.layout.repeats:
-            dataset = dataset.repeat(self.share.layout.num_passes)
+            dataset = repeat(dataset, self.share.layout.num_passes)
         dataset = in_order(dataset.with_options(self.common_dataset.options()))
         return dataset.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else dataset
 
@@ -102,19 +127,29 @@ class SplitInput(BatchSource):
     def _spec(self) -> object:
         return tf.nest.map_structure(of_any_size, self.share.dataset.element_spec)
 
-    def read(self, iterator: tf.data.Iterator, peers: Peers, name: int) -> Iterator[_Step]:
+    def read(
+        self, iterator: tf.data.Iterator, peers: Peers, name: int, resumed: Resumed | None = None
+    ) -> Iterator[_Step]:
         """Yields what each step gets."""
         layout = self.share.layout
         passes = Passes(iterator)
         arguments = passes, self._spec, layout, self.world, peers, name
+        num_left = self.num_skipped
         stream: Stream
         if layout.batch_size is None:
             stream = BatchStream(*arguments)
             steps = stream.steps(may_mix=self.may_mix)
         else:
             stream = SampleStream(*arguments)
-            steps = stream.steps(layout.batch_size(), int(self.common_dataset.cardinality()))
-        for shards in itertools.islice(steps, self.num_skipped, None):
+            size = layout.batch_size()
+            skipped = 0, 0
+            if resumed is not None:
+                skipped = skip_undecoded(
+                    resumed.share, layout, size, resumed.steps, self.world, peers
+                )
+                num_left += resumed.steps - skipped[0]
+            steps = stream.steps(size, int(self.common_dataset.cardinality()), *skipped)
+        for shards in itertools.islice(steps, num_left, None):
             yield _Step(shards, stream.upcoming, passes.number)
 
 
@@ -122,6 +157,18 @@ class SplitDataset(RankDataset):
     """The distributed dataset of a `SplitInput`."""
 
     _source: SplitInput
+    _resumed: Resumed | None = None
+
+    def prepare_to_skip(self, steps: int = 0) -> bool:
+        with tf.device("CPU:0"):
+            self._resumed = self._source.resumed()
+        if self._resumed is not None:
+            self._resumed.steps = steps
+        return self._resumed is not None
+
+    def _skip_more(self, resumed: Resumed, steps: int) -> None:
+        self._resumed = None
+        resumed.steps += steps
 
     @property
     def has_own_length(self) -> bool:
@@ -129,14 +176,21 @@ class SplitDataset(RankDataset):
 
     def _create_iterator(self) -> RankIterator:
         source = self._source
-        pipeline = iter(source.undecoded)
+        resumed = self._resumed
+        check_files(source.common_dataset)
+        pipeline = iter(resumed.dataset if resumed else source.undecoded)
         name = next(inputs_of(self._strategy).iterator_names)
-        steps = source.read(pipeline, self._strategy._coordinator, name)
+        steps = source.read(pipeline, self._strategy._coordinator, name, resumed)
         elements = _Elements(steps, source.share, self._strategy)
         in_graph = source.current.replace(elements, pipeline)
         # Without the second source, the step that finds the pipeline's end would destroy it.
         sources = (elements, pipeline)
-        return _SplitIterator(in_graph, sources, self._strategy, source.elements, source.padding)
+        iterator = _SplitIterator(
+            in_graph, sources, self._strategy, source.elements, source.padding
+        )
+        if resumed is not None:
+            iterator.skip_undecoded = functools.partial(self._skip_more, resumed)
+        return iterator
 
 
 class _Elements:

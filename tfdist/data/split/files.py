@@ -74,14 +74,17 @@ class FileSplitter:
             cycle = os.cpu_count() or 1
         # Without a shuffle, a rank makes whole batches, from as many files as one process.
         min_files = cycle * (2 if selection.buffered and cycle > 1 else 1)
+        min_records = 2 * selection.buffered
+        if not selection.mixes:
+            min_files, min_records = 1, 0
         num_files = nodes.count_files(node.inputs[0])
         # If the ranks list other files, the first step says so.
-        if math.isinf(selection.buffered) or len(set(self._of_ranks(num_files or 0))) > 1:
+        if math.isinf(min_records) or len(set(self._of_ranks(num_files or 0))) > 1:
             return 1
         for groups in file_groups(num_files, len(selection.runs)):
             files = self._files_of_group(node, selection, groups).dataset
             has_enough = _has_at_least(files, min_files) and _has_at_least(
-                self._records_of(node, files, None), int(2 * selection.buffered)
+                self._records_of(node, files, None), int(min_records)
             )
             if all(self._of_ranks(int(has_enough))):
                 return groups
@@ -96,9 +99,10 @@ class FileSplitter:
         # Consecutive files mix as in one process. A shuffle of the files makes the choice random.
         sizes = map(len, np.array_split(np.arange(count), groups)) if count else (1,) * groups
         of_files = Selection(
-            selection.index % groups,
+            selection.index // (len(selection.runs) // groups),
             tuple(sizes),
             is_free=True,
+            mixes=selection.mixes,
             shuffles=not count,
             buffered=0 if count else selection.buffered,
             may_fail=selection.may_fail,
@@ -108,7 +112,8 @@ class FileSplitter:
     def _read_group(self, node: Node, selection: Selection, groups: int) -> Part:
         files = self._files_of_group(node, selection, groups)
         readers = len(selection.runs) // groups
-        of_records = Selection(selection.index // groups, (1,) * readers, shuffles=True)
+        # The readers of a file are consecutive ranks, so that they share a host's page cache.
+        of_records = Selection(selection.index % readers, (1,) * readers, shuffles=True)
         return files._replace(
             dataset=self._records_of(node, files.dataset, of_records if readers > 1 else None),
             is_exact=False,

@@ -18,7 +18,7 @@ def split_of(node: Node) -> Split:
 
 def is_shuffled(node: Node) -> bool:
     """Returns whether elements come from a shuffle, through what neither groups nor counts them."""
-    if node.kind == "shuffle" and buffer_size(node) > 1:
+    if node.kind == "permutation" or (node.kind == "shuffle" and buffer_size(node) > 1):
         return True
     inputs = without_seeds(node) if node.kind == "zip" else node.inputs
     is_passed = split_of(node) in (Split.ONE_TO_ONE, Split.ANY_SHARE) or undoes_batch(node)

@@ -29,6 +29,7 @@ import tensorflow as tf
 from tfdist.cluster.world import World
 from tfdist.data.analysis.chain import (
     call_mapped,
+    is_per_shard,
     is_repeatable,
     read_chain,
     retraced_for_shards,
@@ -54,12 +55,16 @@ _KEEP_BATCHES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
 
 
 def split_pipeline(
-    dataset: tf.data.Dataset, world: World, gather: caches.Gather | None = None
+    dataset: tf.data.Dataset,
+    world: World,
+    gather: caches.Gather | None = None,
+    *,
+    may_regroup: bool = False,
 ) -> Share:
     """Returns this rank's share of a dataset of global batches.
 
     With `gather`, this is a collective: every rank must call it. Without, the rank decides alone,
-    and changes no file.
+    and changes no file. `may_regroup` means that it cannot matter which samples share a batch.
 
     Raises:
         CannotSplitError: If the batches might be worse than those of one process.
@@ -69,7 +74,7 @@ def split_pipeline(
         raise CannotSplitError(Unsplit.UNBATCHED)
     chain = read_chain(dataset)
     safety.check_known(chain)
-    return _Splitter(chain, world, gather).share()
+    return _Splitter(chain, world, gather, may_regroup).share()
 
 
 class _Splitter:
@@ -81,7 +86,9 @@ class _Splitter:
     that transformation's output, and every rank computes all that precedes it.
     """
 
-    def __init__(self, chain: Node, world: World, gather: caches.Gather | None) -> None:
+    def __init__(
+        self, chain: Node, world: World, gather: caches.Gather | None, may_regroup: bool
+    ) -> None:
         self._world = world
         self._gather = gather
         self._of_batches = [chain]  # from the end to the transformation that batches
@@ -97,6 +104,13 @@ class _Splitter:
         self._makes_shards = self._can_make_shards()
         if not (self._makes_shards or self._repeat in self._of_batches):
             self._repeat = None  # a whole batch may span two passes
+        self._has_free_samples = may_regroup and self._makes_shards and self._keeps_batches()
+
+    def _keeps_batches(self) -> bool:
+        """Returns whether each sample reaches the model as if it were alone in its batch."""
+        maps = [node.dataset for node in self._of_batches if node.kind == "map"]
+        is_padded = self._batching is not None and self._batching.padding
+        return not is_padded and not any(map(is_per_shard, maps))
 
     def share(self) -> Share:
         chain = self._of_batches[0]
@@ -173,14 +187,17 @@ class _Splitter:
         return parts[key]
 
     def _key(self, node: Node, selection: Selection) -> str:
-        makes_shards = self._makes_shards if node in self._of_batches else None
-        return repr((self._world.rank, self._world.topology.devices, selection, makes_shards))
+        mode = (self._makes_shards, self._has_free_samples) if node in self._of_batches else None
+        return repr((self._world.rank, self._world.topology.devices, selection, mode))
 
     def _build(self, node: Node, selection: Selection) -> Part:
         if hasattr(node.dataset, "_impl"):  # a reader of files, which wraps a `flat_map`
             implementation = read_chain(node.dataset._impl, is_batched=False)
             safety.check_known(implementation)
             return self._split(implementation, selection)
+        if node.kind == "permutation" and not selection.is_positional:
+            numbers = read_chain(node.dataset.as_shuffled_range(), is_batched=False)
+            return self._split(numbers, selection)
         safety.check_functions(node, is_batched=node in self._of_batches[:-1])
         split = nodes.split_of(node)
         # These keep track of positions, so any selection passes through them.
@@ -287,6 +304,8 @@ class _Splitter:
             start=selection.start * size,
             stop=None if selection.stop is None else selection.stop * size,
         )
+        if self._has_free_samples and not selection.is_positional:
+            of_samples = dataclasses.replace(of_samples, is_free=True, mixes=False)
         samples = self._split(node.inputs[0], of_samples)
         if self._makes_shards:
             return samples._replace(dataset=self._shards(batching, samples.dataset))

@@ -22,6 +22,7 @@ class Selection:
 
     Attributes:
         is_free: Whether their order may change, because they are shuffled later.
+        mixes: Whether a rank's elements must be as well mixed as those of one process.
         shuffles: Whether ranks take their turns in a random order.
         buffered: How many elements the later shuffles hold at a time; it may be infinite.
         is_positional: Whether the positions `start` to `stop` matter, even if they are shuffled.
@@ -32,6 +33,7 @@ class Selection:
     index: int
     runs: tuple[int, ...]
     is_free: bool = False
+    mixes: bool = True
     shuffles: bool = False
     buffered: float = 0
     is_positional: bool = False

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 from typing import cast
 
 import tensorflow as tf
@@ -14,12 +16,13 @@ from tfdist._compat.calls import (
     is_torch_loader,
     is_trained_on,
 )
-from tfdist._compat.keras_version import keras
+from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.data.analysis.chain import (
     calls_python,
     calls_stateful_python,
     operations,
+    reads_tfrecord_files,
     without_read_ahead,
 )
 from tfdist.data.batches import count_samples
@@ -29,11 +32,12 @@ from tfdist.data.datasets.global_input import GlobalInput
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.split.dataset import SplitDataset, SplitInput
 from tfdist.data.split.generators import common_seed, seeded, seeded_by_rank
+from tfdist.data.split.models import evaluates_any_batches, is_per_sample
 from tfdist.data.split.pipeline import split_pipeline
 from tfdist.data.split.share import CannotSplitError, InputLayout, Share
-from tfdist.data.tracker import inputs_of
-from tfdist.spmd.rules.keras_layers import is_per_sample_model
-from tfdist.spmd.rules.keras_losses import is_per_sample_function, is_per_sample_loss
+from tfdist.data.tracker import inputs_of, InputTracker
+
+_log = logging.getLogger(__name__)
 
 
 def check_reads_all(call: Call, num_batches: int | None) -> None:
@@ -72,8 +76,10 @@ def split_dataset(
         share = _share_of(dataset, python_layout, call, strategy)
     layout = share.layout
     may_mix = layout.batch_size is None and layout.is_shuffled and is_trained_on(call)
-    may_mix = may_mix and _is_per_sample(call.model)
+    may_mix = may_mix and is_per_sample(call.model)
     world = group_of(strategy).world
+    if world.rank == 0:
+        _report_shared_files(share, dataset, inputs_of(strategy))
     return SplitDataset(SplitInput(dataset, share, world, may_mix, reads_ahead), strategy)
 
 
@@ -87,7 +93,24 @@ def _share_of(
         has_samples = on_element(lambda batch: count_samples(batch) > 0, dataset)
         return Share(dataset.filter(has_samples), python_layout)
 
-    share = split_pipeline(dataset, group_of(strategy).world, strategy._coordinator.gather)
+    split = functools.partial(
+        split_pipeline, dataset, group_of(strategy).world, strategy._coordinator.gather
+    )
+    if not is_trained_on(call) and _has_one_shape(dataset) and evaluates_any_batches(call.model):
+        with contextlib.suppress(CannotSplitError):
+            return _checked(split(may_regroup=True), dataset, call)
+    return _checked(split(), dataset, call)
+
+
+def _has_one_shape(dataset: tf.data.Dataset) -> bool:
+    return all(
+        isinstance(spec, tf.TensorSpec) and spec.shape[1:].is_fully_defined()
+        for spec in tf.nest.flatten(dataset.element_spec)
+    )
+
+
+def _checked(share: Share, dataset: tf.data.Dataset, call: Call) -> Share:
+    """Raises `CannotSplitError` if a Keras method needs an order that a share does not keep."""
     layout = share.layout
     check_order(call, keeps_order=layout.keeps_order)
     if layout.keeps_order:
@@ -101,13 +124,15 @@ def _share_of(
     return share
 
 
-def _is_per_sample(model: keras.Model) -> bool:
-    """Returns whether it cannot matter to a model which samples share a batch."""
-    for loss in filter(None, tf.nest.flatten(getattr(model, "loss", None))):
-        function = keras.losses.get(loss)
-        if not is_per_sample_function(function) and not is_per_sample_loss(function, None):
-            return False
-    return is_per_sample_model(model)
+def _report_shared_files(share: Share, dataset: tf.data.Dataset, inputs: InputTracker) -> None:
+    """Recommends `records` where it would save reads."""
+    line = (
+        f"With `shard_input`, each file is read by {share.readers_per_file} ranks. With "
+        "`tfdist.data.records`, each reads only its own records. See docs/training/records.md."
+    )
+    if share.readers_per_file > 1 and reads_tfrecord_files(dataset) and line not in inputs.notices:
+        inputs.notices.add(line)
+        notice(_log, "%s", line)
 
 
 def input_seeds(dataset: object, call: Call | None) -> contextlib.AbstractContextManager[None]:

@@ -132,11 +132,23 @@ class SampleStream(Stream):
     ```
     """
 
-    def steps(self, size: int, num_steps: int) -> Iterator[Shards]:
-        """Yields the shards of batches of one size; `num_steps` is negative if unknown."""
+    def steps(
+        self, size: int, num_steps: int, num_skipped: int = 0, num_taken: int = 0
+    ) -> Iterator[Shards]:
+        """Yields the shards of batches of one size.
+
+        Args:
+            size: The global batch size.
+            num_steps: How many steps there are; negative if that is unknown.
+            num_skipped: Those whose samples were dropped before they were decoded.
+            num_taken: The samples of the first element that belong to these steps.
+        """
         queue = RowQueue(self._layout.padding)
+        if num_taken:
+            self._fill(queue, num_taken)
+            queue.pop(num_taken)
         local_size = sizes_by_rank(size, self._world)[self._world.rank]
-        for step in itertools.count(1):
+        for step in itertools.count(num_skipped + 1):
             if self._is_agreed():
                 shards = self.upcoming
                 queue.pop(local_size)

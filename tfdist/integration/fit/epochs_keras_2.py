@@ -13,6 +13,7 @@ from tfdist._compat.calls import record_epoch_iterator
 from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
+from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.fast_forward import fast_forward
 from tfdist.data.python.torch_loaders import TorchInput
 from tfdist.data.route import Route
@@ -137,9 +138,9 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             for _ in range(position.epoch - self._initial_epoch):  # users reshuffle in this hook
                 self._adapter.on_epoch_end()
         if not self._adapter.should_recreate_iterator():
-            self._dataset = self._dataset.skip(
-                (position.epoch - self._initial_epoch) * self._inferred_steps
-            )
+            steps = (position.epoch - self._initial_epoch) * self._inferred_steps
+            if not self._prepare_to_skip(steps):
+                self._dataset = self._dataset.skip(steps)
             position = position._replace(iterators=0)
         elif position.iterators and not self.iterators_made(1):
             # Keras creates an iterator before that of the first epoch, and never reads it.
@@ -147,6 +148,11 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             self.iterator = iter(())
             self._is_open = True
         fast_forward(self._dataset, running_fit(), position.epoch, position.iterators)
+        if position.read and self._adapter.should_recreate_iterator():
+            self._prepare_to_skip(0)
+
+    def _prepare_to_skip(self, steps: int) -> bool:
+        return isinstance(self._dataset, RankDataset) and self._dataset.prepare_to_skip(steps)
 
     @property
     def distributed_dataset(self) -> object:

@@ -156,6 +156,8 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         if self.torch_input.is_loader and hasattr(self.data_adapter, "_epoch"):
             self.data_adapter._epoch += epochs  # for a sampler's `set_epoch`
         fast_forward(self._distributed_dataset, running_fit(), position.epoch, position.iterators)
+        if position.read and isinstance(self._distributed_dataset, RankDataset):
+            self._distributed_dataset.prepare_to_skip()
 
     @property
     def distributed_dataset(self) -> object:

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import user_classes
+from tfdist._compat.models.metrics import declared_metrics
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import group_of, is_ours
@@ -90,8 +91,7 @@ def _may_defer(model: keras.Model) -> bool:
     if any(_METRIC_METHODS & vars(owner).keys() for owner in (model, *user_classes(model))):
         return False
 
-    metrics = tf.nest.flatten([compiled._user_metrics, compiled._user_weighted_metrics])
-    parts = [*metrics, *model.metrics, model.optimizer, *leaves(model.optimizer)]
+    parts = [*declared_metrics(model), *model.metrics, model.optimizer, *leaves(model.optimizer)]
     parts += [getattr(part, name, None) for part in parts for name in ("_fn", "_learning_rate")]
     return all(map(_is_builtin, parts))
 

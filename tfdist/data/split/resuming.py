@@ -1,0 +1,106 @@
+"""Finds where a rank's share continues in a resumed run, without decoding what precedes it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tfdist.cluster.world import World
+from tfdist.data.analysis.chain import (
+    calls_python,
+    has_reproducible_draws,
+    has_state,
+    kind_of,
+    read_chain,
+    sources,
+)
+from tfdist.data.datasets.reapply import reapply
+from tfdist.data.datasets.rebuild import no_autograph, on_element, remap
+from tfdist.data.datasets.sharded_map import unmapped
+from tfdist.data.datasets.skipping import Skipper
+from tfdist.data.randomness.iteration_count import unshuffled
+from tfdist.data.sharding_plan import BATCHES, plan_samples
+from tfdist.data.split.share import InputLayout, Share, sizes_by_rank
+from tfdist.data.split.streams import Peers
+from tfdist.plans.samples import plan_skip
+
+_PURPOSE = "count the samples before the checkpoint"
+_COUNTED_AT_ONCE = 4096
+
+
+class SkippableShare(NamedTuple):
+    """One pass over a rank's shards, with a filter that drops samples before their maps.
+
+    Attributes:
+        samples: What that filter gets.
+    """
+
+    dataset: tf.data.Dataset
+    samples: tf.data.Dataset
+    skipper: Skipper
+
+
+def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> SkippableShare | None:
+    """Rebuilds a share; returns None if skipping a map could change what follows."""
+    is_stateful = calls_python(original) or any(map(has_reproducible_draws, sources(original)))
+    is_cached = any(kind_of(source) == "cache" for source in sources(original))
+    if share.layout.batch_size is None or is_stateful or is_cached:
+        return None
+
+    last = []
+    node = read_chain(share.dataset, may_draw=True)
+    while node.kind in ("map", "prefetch") or (node.kind in BATCHES and node.kind != "rampable"):
+        last.append(node)
+        (node,) = node.inputs
+    if sum(one.kind in BATCHES for one in last) != 1:
+        return None
+    samples = unmapped(rank, plan_samples(node))
+    if has_state(samples.dataset):  # the number of samples may differ between passes
+        return None
+
+    skipper = Skipper()
+    dataset = skipper.apply(samples.dataset)
+    for stage in samples.stages:
+        dataset = remap([stage.node], on_element(stage.apply, dataset), dataset)
+    for node in reversed(last):
+        dataset = reapply(node, dataset, stream=rank)
+    return SkippableShare(dataset, samples.dataset, skipper)
+
+
+def skip_undecoded(
+    share: SkippableShare, layout: InputLayout, size: int, steps: int, world: World, peers: Peers
+) -> tuple[int, int]:
+    """Drops the whole shards of up to some steps. This is a collective: every rank must call it.
+
+    Returns:
+        The number of steps, and that of the samples which they took from the first shard that is
+        left. Shards keep their bounds, since these decide which samples ranks send each other.
+    """
+    sizes = sizes_by_rank(size, world)
+    # Within the first pass, it is enough to know that all ranks have more.
+    counts = peers.gather(_PURPOSE, _count(share.samples, steps * sizes[world.rank] + 1))
+    if any(count <= steps * own for count, own in zip(counts, sizes, strict=True)):
+        counts = peers.gather(_PURPOSE, _count(share.samples, -1))
+    skip = plan_skip(
+        counts,
+        lambda total: sizes_by_rank(total, world),
+        size,
+        steps,
+        num_passes=layout.num_passes if layout.repeats else 1,
+        joins_passes=layout.repeats == "samples",
+        drops_remainder=layout.drops_remainder,
+    )
+    num_taken = skip.taken[world.rank]
+    num_left = num_taken % sizes[world.rank]
+    share.skipper.drop(skip.num_passes * counts[world.rank] + num_taken - num_left)
+    return skip.steps, num_left
+
+
+def _count(samples: tf.data.Dataset, limit: int) -> int:
+    """Counts the samples of a pass without changing their order; -1 is no limit."""
+    length = int(samples.take(limit).cardinality())
+    if length >= 0:
+        return length
+    marks = unshuffled(samples).take(limit).map(no_autograph(lambda *_: True))
+    return sum(map(len, marks.batch(_COUNTED_AT_ONCE)))

@@ -1,0 +1,161 @@
+"""Lists TFRecord files and finds their records, from the headers alone.
+
+```
+a record   length (8 bytes), its checksum (4), the data, its checksum (4)
+```
+"""
+
+from __future__ import annotations
+
+import array
+import glob
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UnsupportedError
+
+Path = str | bytes | os.PathLike[str]
+FRAMING_BYTES = 16
+MAX_RECORDS = 10**8
+_LENGTH_BYTES = 8
+_GZIP = b"\x1f\x8b\x08"
+_ZLIB = (b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
+
+
+class File(NamedTuple):
+    """A file as it was when it was listed."""
+
+    path: str
+    size: int
+    modified_ns: int
+
+    @classmethod
+    def of(cls, path: str) -> File:
+        try:
+            status = os.stat(path)
+        except OSError as error:
+            raise _unreadable(path, error) from None
+        if not stat.S_ISREG(status.st_mode):
+            raise InvalidArgumentError(
+                'This is no file. For those in a folder, pass a pattern such as "data/train-*".',
+                file=path,
+            )
+        return cls(path, status.st_size, status.st_mtime_ns)
+
+    def check_unchanged(self) -> None:
+        if File.of(self.path) != self:
+            raise InvalidArgumentError(
+                "A file has changed since `records` indexed it. Finish writing it first, or call "
+                "`records` again.",
+                file=self.path,
+            )
+
+
+class Index(NamedTuple):
+    """Where the records are, as if the files were joined in their order.
+
+    Attributes:
+        file_starts: The offset of each file.
+        bounds: The offset of each record, followed by the size of all.
+        watched: The files that this rank has indexed, and checks for changes.
+    """
+
+    paths: Sequence[str]
+    file_starts: np.ndarray
+    bounds: np.ndarray
+    watched: Sequence[File]
+
+    @property
+    def num_records(self) -> int:
+        return len(self.bounds) - 1
+
+
+def list_paths(files: Path | Iterable[Path]) -> list[str]:
+    """Returns the sorted matches of a pattern, or the paths of a list in their order."""
+    if isinstance(files, str | bytes | os.PathLike):
+        pattern = _as_path(files)
+        paths = [pattern] if os.path.lexists(pattern) else sorted(glob.glob(pattern))
+    elif isinstance(files, Iterable):
+        # The order of a set differs between processes.
+        paths = (sorted if isinstance(files, set | frozenset) else list)(map(_as_path, files))
+    else:
+        paths = [_as_path(files)]
+    if not paths:
+        raise InvalidArgumentError(
+            "`records` has found no file. Check the pattern and the working directory.",
+            files=files,
+            directory=os.getcwd(),
+        )
+    return list(map(os.path.abspath, paths))
+
+
+def _as_path(value: object) -> str:
+    if not isinstance(value, str | bytes | os.PathLike):
+        raise ArgumentTypeError(
+            "`files` must be a pattern or a list of paths.", files=type(value).__name__
+        )
+    path = os.fsdecode(value)
+    if "://" in path:
+        raise UnsupportedError(
+            "`records` needs files in a file system, since TensorFlow fetches many megabytes for "
+            "each read from a bucket. Mount the bucket, or read whole files with TFRecordDataset "
+            "and shard_input=True.",
+            file=path,
+        )
+    return path
+
+
+def record_bounds(file: File) -> np.ndarray:
+    """Returns the offset of each record, followed by the size of the file."""
+    bounds = array.array("q", [0])
+    try:
+        with open(file.path, "rb", buffering=0) as stream:
+            while (offset := bounds[-1]) < file.size:
+                header = os.pread(stream.fileno(), _LENGTH_BYTES, offset)
+                end = offset + int.from_bytes(header, "little") + FRAMING_BYTES
+                if end > file.size:
+                    raise _malformed(file, offset, stream.read(len(_GZIP)))
+                if len(bounds) > MAX_RECORDS:
+                    raise too_many_records()
+                bounds.append(end)
+    except OSError as error:
+        raise _unreadable(file.path, error) from None
+    return np.frombuffer(bounds, np.int64)
+
+
+def too_many_records() -> InvalidArgumentError:
+    """Returns the error for an index that would take over 800 MB on each rank."""
+    return InvalidArgumentError(
+        "There are too many records for an index. Read whole files, with TFRecordDataset and "
+        "shard_input=True.",
+        max_records=MAX_RECORDS,
+    )
+
+
+def _malformed(file: File, offset: int, start: bytes) -> InvalidArgumentError:
+    # The length of a first record may begin with the same bytes, so they count only now.
+    if start.startswith((_GZIP, *_ZLIB)):
+        return InvalidArgumentError(
+            "A file is compressed, so its records cannot be read by offset. Write it without "
+            "compression, or read it with TFRecordDataset and shard_input=True.",
+            file=file.path,
+        )
+    return InvalidArgumentError(
+        "A file is truncated, or is no TFRecord file: a record goes beyond its end. Close its "
+        "writer, copy it again, or leave it out.",
+        file=file.path,
+        offset=offset,
+        size=file.size,
+    )
+
+
+def _unreadable(path: str, error: OSError) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        "`records` cannot read a file. Check its path and permissions; a list takes no patterns.",
+        file=path,
+        cause=error.strerror,
+    )
