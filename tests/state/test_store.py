@@ -1,4 +1,6 @@
-"""The state store, in one process."""
+"""The state store."""
+
+from types import SimpleNamespace
 
 import keras
 import numpy as np
@@ -6,7 +8,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.support.harness import Layout, on_ranks
 from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.random_states import random_state
+from tfdist.state.shard_layout import ShardLayout
+from tfdist.state.store import StateStore
 from tfdist.step.runner import runner_of
 
 
@@ -80,6 +86,38 @@ def test_weights_and_random_generators_are_saved_and_loaded(store, model):
     store.load_state_dict(model, stored(state))
     np.testing.assert_equal(model.get_weights(), weights)
     assert np.random.random() == drawn
+
+
+def test_rank_0_alone_holds_and_writes_the_random_states_of_2048_simulated_ranks(monkeypatch):
+    monkeypatch.setattr("tfdist.state.store.save_variables", lambda model, group: {})
+    shape = (2048, len(random_state()))
+
+    def shard_of(rank):
+        rows = np.zeros((0 if rank else 2048, shape[1]))
+        group = SimpleNamespace(rank=rank, size=2048, gather_to_chief=lambda array: rows)
+        return StateStore(group).state_dict(None)["random"]
+
+    shards = list(map(shard_of, range(2048)))
+    assert {(shard.shape, shard.dtype.name) for shard in shards} == {(shape, "float64")}
+    spans = np.array([[(shard.span.start, shard.span.stop)] for shard in shards])
+    layout = ShardLayout({"random": shape}, spans)
+    assert layout.writers == [0]
+    assert layout.spans_of(0) == {"random": range(2048 * shape[1])}
+    assert not any(shard.span for shard in shards[1:])
+
+
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "mpi"), Layout(3, 1, "tensorflow"))
+def test_the_random_states_of_all_ranks_reach_rank_0():
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+    np.random.seed(strategy.rank)
+    expected = strategy.extended.group.all_gather_stacked(random_state())
+    shard = runner_of(strategy).state.state_dict(model)["random"]
+    assert shard.shape == expected.shape
+    np.testing.assert_array_equal(shard.flat(), [] if strategy.rank else expected.ravel())
 
 
 def test_a_snapshot_restores_all_variables_of_the_scope_repeatedly(strategy, store):

@@ -506,6 +506,15 @@ class ProcessGroup:
         """
         return self._control.send_to_chief(array, source)
 
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        """Returns the arrays of all ranks, stacked by rank, on rank 0; elsewhere, none of them.
+
+        This is a collective: every rank must call it. In an elastic job, call it within
+        `StepRunner.commit`.
+        """
+        self.barrier(lambda: f"send an array of {array.shape} to rank 0")
+        return self._control.gather_to_chief(array)
+
     def broadcast_bytes(self, message: bytes) -> bytes:
         """Returns the message of rank 0.
 

@@ -63,6 +63,11 @@ class ElasticControlPlane(ControlPlane):
         self.plain.all_reduce_array(np.zeros(1, np.int64))
         return received
 
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        # A rank that has finished cannot give the result to the successor of a lost chief, so the
+        # caller retries its whole transaction.
+        return self.plain.gather_to_chief(array)
+
     def late_ranks(self) -> list[int]:
         return self.plain.late_ranks()
 

@@ -171,14 +171,17 @@ class StateStore:
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Returns the state of a model, its optimizers, all providers and the random generators.
 
-        This is a collective: every rank must call it.
+        This is a collective: every rank must call it, in an elastic job within `StepRunner.commit`.
         """
         state = save_variables(model, self._group)
         for key in sorted(self._providers):
             provided = self._providers[key].state_dict(model)
             for name, value in provided.items():
                 state[name] = value if isinstance(value, Shard) else Shard.whole(np.asarray(value))
-        return state | {"random": Shard.whole(self._group.all_gather_stacked(random_state()))}
+        # Only rank 0 holds them, so they go to its file. As rows, they would need a file per rank.
+        stacked = self._group.gather_to_chief(random_state())
+        shape = (self._group.size, stacked.shape[1])
+        return state | {"random": Shard(stacked, shape, range(stacked.size))}
 
     def load_state_dict(self, model: keras.Model, checkpoint: Checkpoint) -> StateDict:
         """Continues from a saved `state_dict`, on any number of ranks and with built optimizers.

@@ -59,6 +59,14 @@ class ControlPlane(abc.ABC):
         """
         return self.broadcast_array(array, source)
 
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        """Returns the arrays of all ranks, stacked by rank, on rank 0; elsewhere, none of them.
+
+        All ranks pass one shape and dtype. Without point-to-point messages, this is an all-gather.
+        """
+        stacked = self.all_gather_array(array[None])
+        return stacked[:0] if self.rank else stacked
+
     def all_to_all(self, messages: Mapping[int, bytes]) -> dict[int, bytes]:
         """Sends non-empty messages to other ranks, and returns those for this one, by source."""
         own = [[self.rank, destination, len(data)] for destination, data in messages.items()]

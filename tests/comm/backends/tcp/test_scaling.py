@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -45,6 +46,34 @@ def test_an_all_gather_needs_logarithmically_many_messages_and_connections(size)
         assert control.all_gather_array(np.empty((1, 0))).shape == (size, 0)
 
     assert run_ranks(addresses(size), work, timeout_s=60) == [None] * size
+
+
+@pytest.mark.parametrize("size", [1, 2, 7])
+def test_only_rank_0_has_the_result_of_a_gather(size):
+    def work(mesh):
+        control = TcpControlPlane(TcpTransport(mesh))
+        return control.gather_to_chief(np.array([mesh.rank, 0.5])).tolist()
+
+    chief, *others = run_ranks(addresses(size), work)
+    assert chief == [[rank, 0.5] for rank in range(size)]
+    assert others == [[]] * (size - 1)
+
+
+def test_a_gather_of_2048_simulated_ranks_moves_few_rows():
+    received = []
+    for rank in range(2048):
+        rows = []
+        transport = SimpleNamespace(
+            rank=rank,
+            size=2048,
+            receive=lambda array, source, rows=rows: rows.append(len(array)),
+            send=lambda array, destination: None,
+            wait_all=lambda requests: None,
+        )
+        TcpControlPlane(transport).gather_to_chief(np.zeros(3))
+        received.append(sum(rows))
+    assert received[0] == 2047
+    assert sum(received) == 11_264  # an all-gather moves 2048 * 2047
 
 
 def test_a_rank_that_dies_before_its_first_message_is_named_by_lower_and_higher_ranks():

@@ -83,6 +83,11 @@ class HorovodControlPlane(ControlPlane):
             return self._tcp.send_to_chief(array, source)
         return super().send_to_chief(array, source)
 
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        if self._tcp is not None:
+            return self._tcp.gather_to_chief(array)
+        return super().gather_to_chief(array)
+
     def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
         if self._tcp is not None:
             self._tcp._deliver(routes, outgoing, incoming)

@@ -72,6 +72,15 @@ class MpiControlPlane(ControlPlane):
                 wait_until(self._comm.Irecv(part, source).Test, self._interrupt)
         return array
 
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        if self.size * array.nbytes > limits.MAX_BYTES:
+            return super().gather_to_chief(array)
+        stacked = np.empty((0 if self.rank else self.size, *array.shape), array.dtype)
+        own = as_bytes(np.ascontiguousarray(array))
+        request = self._comm.Igather(own, None if self.rank else as_bytes(stacked))
+        wait_until(request.Test, self._interrupt)
+        return stacked
+
     def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
         requests = []
         for source, array in incoming.items():

@@ -10,6 +10,7 @@ from tfdist.comm.backends.p2p.transport import as_bytes, DEFAULT_CHUNK_BYTES
 from tfdist.comm.backends.tcp.mailbox import TcpMailbox
 from tfdist.comm.backends.tcp.transport import Request, TcpTransport
 from tfdist.plans.doubling import doubling
+from tfdist.plans.gathering import gathering
 
 
 class TcpControlPlane(ControlPlane):
@@ -116,6 +117,22 @@ class TcpControlPlane(ControlPlane):
             array = np.empty(array.shape, array.dtype)
             self._transport.wait_all([self._transport.receive(array, source)])
         return array
+
+    def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
+        """Gathers up a binomial tree, whose connections the all-gather needs too."""
+        branch = gathering(self.rank, self.size)
+        stacked = np.empty((branch.length, *array.shape), array.dtype)
+        stacked[0] = array
+        self._transport.wait_all(
+            [
+                self._transport.receive(stacked[rows.start : rows.stop], child)
+                for child, rows in branch.children.items()
+            ]
+        )
+        if branch.parent is None:
+            return stacked
+        self._transport.wait_all([self._transport.send(stacked, branch.parent)])
+        return stacked[:0]
 
     def _deliver(self, routes: np.ndarray, outgoing: Buffers, incoming: Buffers) -> None:
         receives = [self._transport.receive(array, rank) for rank, array in incoming.items()]
