@@ -6,6 +6,7 @@ The activity is read from the stacks, so that steps pay nothing.
 import contextlib
 import enum
 import gc
+import math
 import re
 import sys
 import threading
@@ -122,3 +123,19 @@ def stalled_ranks(statuses: Mapping[int, Status], size: int) -> dict[int, str]:
     }
     lowest = min(keys.values())
     return {rank: statuses[rank].where for rank in range(size) if keys[rank] == lowest}
+
+
+def place_in_line(rank: int, size: int) -> int:
+    """Returns a rank's place, from 0, in the order in which waiting ranks report a stall.
+
+    Steps by the golden ratio spread the first places over all hosts, so that whichever part of the
+    job waits, some of its ranks come early.
+
+    Example:
+        >>> [place_in_line(rank, 8) for rank in range(8)]
+        [0, 5, 2, 7, 4, 1, 6, 3]
+    """
+    stride = round(size * (math.sqrt(5) - 1) / 2)
+    while math.gcd(stride, size) != 1:
+        stride += 1
+    return rank * stride % size

@@ -22,6 +22,7 @@ from tfdist.comm.health.activity import (
     current_frames,
     find_activity,
     is_in_callback,
+    place_in_line,
     running_function,
     stalled_ranks,
     Status,
@@ -43,6 +44,7 @@ _ABORT_S = 2.7
 _LOST_S = 5.0
 _FLUSH_S = 0.5  # for the last message and log line to get out
 _POLL_S = 0.2
+_POLLS_PER_TURN = 5  # for one rank's question to reach those whose turn is next
 _READS_PER_POLL_IN_VOTE = 40
 _MAX_NAMED = 8
 
@@ -66,6 +68,14 @@ class _Failure(NamedTuple):
     compile_s: float
 
 
+class _Question(NamedTuple):
+    """Why a rank asks for the status of all."""
+
+    barriers: int
+    is_overdue: bool  # whether it may abort the job; otherwise it warns
+    leaves: bool
+
+
 class Monitor:
     """Ends a job that stalls, and tells ranks that `fit` has raised on another.
 
@@ -73,6 +83,7 @@ class Monitor:
 
     ```
     no progress    a waiting rank asks all for their status, and names those that are silent or busy
+                   (ranks take turns, and those that are asked leave the report to the asker)
     fit raises     that rank reports how far it came. Ranks that raise alike never get further.
                    One that does, and waits
                      in a barrier    has the failed rank `release` it, and raises;
@@ -119,6 +130,7 @@ class Monitor:
         self._finished_steps = 0  # in this `fit`
         self._idle_s = 0.0
         self._asked_s = 0.0
+        self._is_reported = False  # whether any rank has warned of this wait
         self._stuck_s = 0.0
         self._called_s = 0.0
         self._function: FrameType | None = None
@@ -263,6 +275,7 @@ class Monitor:
     def _note_progress(self) -> None:
         self._idle_s = 0.0
         self._asked_s = 0.0
+        self._is_reported = False
         self._stuck_s = 0.0
         self._called_s = 0.0
         self._function = None
@@ -324,8 +337,9 @@ class Monitor:
 
     def _handle(self, rank: int, message: Message) -> None:
         match message:
-            case {"ask": _}:
+            case {"ask": question}:
                 self._send({"status": self._status()}, rank)
+                self._leave_to_asker(_Question(*question))
             case {"status": status}:
                 self._statuses[rank] = Status(*status)
             case {"failed": failure}:
@@ -436,6 +450,30 @@ class Monitor:
         if heartbeat is not None:
             heartbeat()
 
+    def _leave_to_asker(self, question: _Question) -> None:
+        """Drops the question that this rank would ask, if another's will have the same result."""
+        wait = self.waiting
+        if not question.is_overdue:
+            if wait and question.barriers == self.num_barriers:
+                self._is_reported = True
+        # The job goes on if this rank is not overdue yet, or if the asker only waits to exit.
+        elif self._idle_s > self.timeout_s and (not question.leaves or (wait and wait.leaves)):
+            self._asked_s = self._idle_s
+
+    def _delay_s(self) -> float:
+        """Returns the time until this rank's turn to ask. Each turn has twice as many ranks."""
+        if self.mailbox is None:
+            return 0.0
+        turn = place_in_line(self._control.rank, self._control.size).bit_length()
+        return turn * _POLLS_PER_TURN * _POLL_S
+
+    def _warn_after_s(self) -> float:
+        """Returns the wait of which this rank warns."""
+        if self.mailbox is not None or self._control.late_ranks():
+            return _WARN_AFTER_S
+        # It can name nobody, nor learn that another has warned. So such ranks warn one by one.
+        return _WARN_AFTER_S * max(1, place_in_line(self._control.rank, self._control.size))
+
     def _check_stall(self) -> None:
         wait = self.waiting
         idle_s = self._idle_s
@@ -448,22 +486,30 @@ class Monitor:
         if is_limited and wait is None and idle_s > self.timeout_s / 2:
             self._note_calls()
             is_limited = idle_s > self._called_s + self.timeout_s / 2
-        is_overdue = is_limited and idle_s > max(
+        if idle_s <= min(self.timeout_s, _WARN_AFTER_S):
+            return
+        waited_s = idle_s - self._delay_s()
+        warn_after_s = self._warn_after_s()
+        is_overdue = bool(is_limited) and waited_s > max(
             self.timeout_s, self._asked_s + self.timeout_s / 10
         )
-        if not (is_overdue or (wait and self._asked_s <= _WARN_AFTER_S < idle_s)):
+        if is_overdue:
+            self._asked_s = idle_s
+        elif wait and not self._is_reported and waited_s > warn_after_s:
+            self._is_reported = True
+        else:
             return
-        self._asked_s = idle_s
         if wait is None and self._status().activity == Activity.PYTHON:
             return  # if any rank waits for this one, it will ask
-        stalled = self._find_stalled()
+        question = _Question(self.num_barriers, is_overdue, bool(wait and wait.leaves))
+        stalled = self._find_stalled(question)
         if self._idle_s < idle_s or self._stopped.is_set():
             return
 
         descriptions = [f"rank {other} ({what})" for other, what in stalled.items()]
         whom = ", ".join(descriptions[:_MAX_NAMED]) or "other ranks"
         # The chief may save for long.
-        is_alive = wait and wait.leaves and stalled.keys() <= self._statuses.keys()
+        is_alive = question.leaves and stalled.keys() <= self._statuses.keys()
         if (
             is_overdue
             and not is_alive
@@ -480,16 +526,16 @@ class Monitor:
                 _log.warning(
                     "Rank %d has waited %g s for %s, about to: %s.",
                     rank,
-                    _WARN_AFTER_S,
+                    warn_after_s,
                     whom,
                     wait.purpose,
                 )
 
-    def _find_stalled(self) -> dict[int, str]:
+    def _find_stalled(self, question: _Question) -> dict[int, str]:
         self._statuses = {self._control.rank: self._status()}
         if self.mailbox is None:
             return dict.fromkeys(self._control.late_ranks(), "has not reached the barrier")
-        self._send({"ask": True})
+        self._send({"ask": question})
         for _ in range(round(_ANSWER_S / _POLL_S)):
             if len(self._statuses) == self._control.size or not self._poll():
                 break
