@@ -5,7 +5,6 @@ that lists all. A job that is not such a node is kept apart from the one around 
 """
 
 import dataclasses
-import json
 import os
 import sys
 from collections.abc import Mapping
@@ -22,6 +21,7 @@ from tfdist.cluster.launch import (
     start_timeout_s,
 )
 from tfdist.cluster.platforms import INDEPENDENT, is_independent, TORCHRUN_ID
+from tfdist.cluster.tf_config import read_tf_config, write_tf_config
 from tfdist.comm.backends.tcp.rendezvous import find_peers, Peers
 from tfdist.errors import InvalidArgumentError, TfdistError
 
@@ -109,8 +109,7 @@ def as_node(job: Job, launcher: str, node: Launch) -> Job:
 
 
 def _launcher_variables(peers: Peers) -> dict[str, str]:
-    task = {"type": "worker", "index": peers.first_rank}
-    variables = {"TF_CONFIG": json.dumps({"cluster": {"worker": peers.addresses}, "task": task})}
+    variables = {"TF_CONFIG": write_tf_config(peers.addresses, peers.first_rank)}
     if peers.key:
         variables[KEY] = peers.key
     return variables
@@ -120,13 +119,13 @@ def node_rank_environ(
     environ: Mapping[str, str], local_rank: int, processes: int
 ) -> dict[str, str]:
     """Returns the variables of one of a node's ranks, from the TF_CONFIG of its first."""
-    config = json.loads(environ["TF_CONFIG"])
-    config["task"]["index"] += local_rank
+    first = read_tf_config(environ["TF_CONFIG"])
+    rank = first.rank + local_rank
     return {
-        "TF_CONFIG": json.dumps(config),
+        "TF_CONFIG": write_tf_config(first.addresses, rank),
         # The platform's values would count nodes, and mislead scripts that read them.
-        "RANK": str(config["task"]["index"]),
-        "WORLD_SIZE": str(len(config["cluster"]["worker"])),
+        "RANK": str(rank),
+        "WORLD_SIZE": str(len(first.addresses)),
         "LOCAL_RANK": str(local_rank),
         "LOCAL_WORLD_SIZE": str(processes),
     }

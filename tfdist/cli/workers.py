@@ -10,7 +10,6 @@ path of that library, the ranks are all on this host, and connect by MPI instead
 import argparse
 import contextlib
 import functools
-import json
 import os
 import secrets
 import signal
@@ -43,6 +42,7 @@ from tfdist.cluster.launch import (
     STATE_REFUSED,
     TOO_FEW,
 )
+from tfdist.cluster.tf_config import write_tf_config
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import LaunchError
 
@@ -116,8 +116,7 @@ def rank_command(
 
 def worker_environ(addresses: Sequence[str], index: int, *, is_joining: bool) -> dict[str, str]:
     """Returns the environment variables that give a worker its peers and its task index."""
-    config = {"cluster": {"worker": addresses}, "task": {"type": "worker", "index": index}}
-    variables = {"TF_CONFIG": json.dumps(config)}
+    variables = {"TF_CONFIG": write_tf_config(addresses, index)}
     if is_joining:
         variables[JOINING] = "1"
     return variables
@@ -151,6 +150,13 @@ class Workers:
         self._num_slots = dict[str, int]()
         self._hosts = _rank_hosts(job)
         self._ports = free_ports(job.size)
+        if len(self._ports) < job.size:
+            raise LaunchError(
+                "The built-in launcher needs a free port for each rank of the job: start fewer "
+                "processes, or use mpirun or srun.",
+                np=job.size,
+                free_ports=len(self._ports),
+            )
         slots = dict(job.slots)
         if not slots and not job.host_script:
             slots = {"localhost": job.max_processes}
@@ -391,7 +397,11 @@ class Workers:
         if host is not None:
             self._hosts.append(host)
             self._ports += free_ports(1)
-            self._start(len(self._hosts) - 1)
+            try:
+                self._start(len(self._hosts) - 1)
+            except LaunchError as error:  # the running workers can go on
+                sys.stderr.write(f"No more workers can join. {error}\n")
+                self._refuses_workers = True
 
     def _forward_job_control(self, number: int, frame: object) -> None:
         """Lets Ctrl-Z and `fg` reach MPI's ranks, as mpirun does; they have their own sessions."""

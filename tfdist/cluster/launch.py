@@ -1,6 +1,7 @@
 """Launcher detection: this process's rank and job size, from the environment."""
 
 import dataclasses
+import hashlib
 import importlib.util
 import math
 import os
@@ -213,13 +214,18 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
 
 def claim_rank(launch: Launch) -> None:
     """Records for its future children that this process has joined the job."""
-    os.environ[RANK_CLAIM] = f"{os.getpid()} {launch}"
+    os.environ[RANK_CLAIM] = f"{os.getpid()} {_digest(launch)}"
+
+
+def _digest(launch: Launch) -> str:
+    # The text lists all addresses, and with a variable that long no child process could start.
+    return hashlib.sha256(ascii(str(launch)).encode()).hexdigest()
 
 
 def is_inherited(launch: Launch, environ: Mapping[str, str]) -> bool:
     """Returns whether an ancestor of this process has already joined the job with this rank."""
     pid, _, claimed = environ.get(RANK_CLAIM, "").partition(" ")
-    return claimed == str(launch) and pid != str(os.getpid())
+    return claimed == _digest(launch) and pid != str(os.getpid())
 
 
 def is_child_of_rank(environ: Mapping[str, str]) -> bool:

@@ -1,12 +1,15 @@
-"""Parses TF_CONFIG as `tf.distribute`, a TFJob, Vertex AI, Ray Train and Spark write it."""
+"""Writes TF_CONFIG, and parses what `tf.distribute`, a TFJob, Vertex AI, Ray and Spark write."""
 
+import base64
+import functools
 import json
 import re
-from collections.abc import Mapping
+import zlib
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from tfdist.cluster.variables import check_size, is_host, MAX_CHARACTERS, shorten
-from tfdist.errors import InvalidArgumentError
+from tfdist.errors import InvalidArgumentError, LaunchError
 from tfdist.limits import parse_json
 
 _TRAINING = ("chief", "master", "worker")  # the first two are synonyms
@@ -15,6 +18,10 @@ _EVALUATOR = "evaluator"
 _OTHER_KEYS = {"environment", "job", "rpc_layer", "session_master"}
 _OTHER_TASK_KEYS = {"cloud", "trial"}
 _NUMBER = re.compile(r"[0-9]{1,9}")
+# Linux's limit for one string of the environment includes the name and a final zero.
+_MAX_BYTES = 2**17 - len("TF_CONFIG=\0")
+_PACKED = "tfdist-zlib:"
+_TIGHT = (",", ":")
 
 
 class TfConfig(NamedTuple):
@@ -23,6 +30,62 @@ class TfConfig(NamedTuple):
     addresses: tuple[str, ...] = ()  # host:port by rank; empty if it names no training task
     rank: int = 0
     is_evaluator: bool = False
+
+
+def write_tf_config(addresses: Sequence[str], index: int) -> str:
+    """Returns a worker's TF_CONFIG, in the plainest form that Linux can pass to all workers.
+
+    Raises:
+        LaunchError: If there is no such form.
+
+    Example:
+        >>> write_tf_config(["a:1", "b:1"], 1)
+        '{"cluster": {"worker": ["a:1", "b:1"]}, "task": {"type": "worker", "index": 1}}'
+    """
+    return _encode(*_choose_form(tuple(addresses)), index)
+
+
+def _encode(cluster: object, separators: tuple[str, str] | None, index: int) -> str:
+    config = {"cluster": cluster, "task": {"type": "worker", "index": index}}
+    return json.dumps(config, separators=separators)
+
+
+@functools.lru_cache(maxsize=1)  # a launcher asks once for each rank
+def _choose_form(addresses: tuple[str, ...]) -> tuple[object, tuple[str, str] | None]:
+    """Returns the value of "cluster", and JSON's separators."""
+    last = len(addresses) - 1
+    cluster = {"worker": addresses}
+    for separators in (None, _TIGHT):
+        if len(_encode(cluster, separators, last)) <= _MAX_BYTES:
+            return cluster, separators
+
+    # A string in place of the whole cluster makes other readers fail, rather than miscount.
+    text = json.dumps(cluster, separators=_TIGHT)
+    packed = _PACKED + base64.b64encode(zlib.compress(text.encode())).decode()
+    if len(text) > MAX_CHARACTERS or len(_encode(packed, _TIGHT, last)) > _MAX_BYTES:
+        raise LaunchError(
+            f"The addresses of all ranks must fit into TF_CONFIG: {MAX_CHARACTERS:,} characters, "
+            f"and {_MAX_BYTES:,} once compressed. Use shorter host names or fewer processes, or "
+            "start the script with mpirun or srun.",
+            ranks=len(addresses),
+            characters=len(text),
+            compressed=len(packed),
+        )
+    return packed, _TIGHT
+
+
+def _unpack(cluster: object) -> object:
+    """Returns the cluster that `_choose_form` has compressed; any other as it is."""
+    if not (isinstance(cluster, str) and cluster.startswith(_PACKED)):
+        return cluster
+    try:
+        data = base64.b64decode(cluster.removeprefix(_PACKED), validate=True)
+        text = zlib.decompressobj().decompress(data, MAX_CHARACTERS + 1).decode()
+    except (ValueError, zlib.error) as error:
+        raise InvalidArgumentError(
+            f'The compressed "cluster" of TF_CONFIG is damaged ({error}).', cluster=shorten(cluster)
+        ) from error
+    return parse_json(text, "TF_CONFIG", MAX_CHARACTERS)
 
 
 def read_tf_config(text: str) -> TfConfig:
@@ -43,6 +106,7 @@ def read_tf_config(text: str) -> TfConfig:
         (1, ('a:1', 'b:1'))
     """
     values = _as_object(parse_json(text, "TF_CONFIG", MAX_CHARACTERS), text)
+    values["cluster"] = _unpack(values.get("cluster"))
     cluster, task = (
         {} if values.get(name) is None else _as_object(values[name], text)
         for name in ("cluster", "task")
