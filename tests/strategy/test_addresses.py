@@ -1,7 +1,10 @@
 """Ranks find addresses at which they reach each other, whatever their host names resolve to."""
 
+import contextlib
+import json
 import socket
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -51,6 +54,42 @@ def test_an_interface_replaces_an_unknown_name(interfaces):
         [local, local, remote],
         [remote, remote, local],
     ]
+
+
+@pytest.mark.parametrize("have_one_name", [False, True])
+def test_one_rank_of_a_host_probes_one_of_each_host_among_2048_simulated(
+    monkeypatch, have_one_name
+):
+    names = ["pod" if have_one_name else f"host{rank // 8}" for rank in range(2048)]
+    endpoints = [[rank, [f"at{rank // 8}"], 20000 + rank % 8, ""] for rank in range(2048)]
+    mail = {}
+    probed = []
+
+    def probe(endpoint, hosts):
+        probed.append(endpoint.rank)
+        return hosts[-1]
+
+    def play(rank):
+        def all_to_all(messages):
+            mail.update({other: {rank: data} for other, data in messages.items()})
+            return mail.pop(rank, {})
+
+        control = SimpleNamespace(
+            rank=rank,
+            size=2048,
+            all_gather_strings=lambda text: list(map(json.dumps, endpoints)) if text else [],
+            all_to_all=all_to_all,
+        )
+        return reachable_addresses(control, names)
+
+    module = "tfdist.strategy.addresses"
+    monkeypatch.setattr(f"{module}._probe", probe)
+    monkeypatch.setattr(f"{module}._choose_port", lambda control, hosts: 0)
+    monkeypatch.setattr(f"{module}._answering", contextlib.nullcontext)
+    for rank in range(16, 24):
+        assert play(rank) == [f"{hosts[0]}:{port}" for _, hosts, port, _ in endpoints]
+    assert sorted(probed) == list(range(0, 2048, 8))
+    assert not mail
 
 
 def test_all_ranks_name_an_unreachable_address(interfaces):

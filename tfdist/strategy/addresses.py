@@ -2,7 +2,8 @@
 
 A host name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such
 an address forever. So each rank first answers on the server's port with a random token, which tells
-it apart from whatever else listens at an address.
+it apart from whatever else listens at an address. Only the first rank of each host tries, and only
+the first rank of each other host, since the ranks of a host share their routes.
 """
 
 import contextlib
@@ -45,7 +46,7 @@ def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str
     This is a collective: every rank must call it, with the name of each rank's host.
 
     Raises:
-        CommunicationError: On all ranks, if any cannot use its port or cannot reach another.
+        CommunicationError: On all ranks, if one cannot use its port, or a host cannot be reached.
     """
     own_host = hosts[control.rank]
     own = _Endpoint(
@@ -62,22 +63,38 @@ def reachable_addresses(control: ControlPlane, hosts: Sequence[str]) -> list[str
             failure = f"rank {own.rank} cannot listen on {own_host}:{own.port} ({error.strerror})"
         _raise_on_all_ranks(control, failure)
 
-        by_host: dict[str, list[_Endpoint]] = {}
-        for host, text in zip(hosts, control.all_gather_strings(json.dumps(own)), strict=True):
-            endpoint = _Endpoint(*json.loads(text))
-            if host == own_host:
-                endpoint.hosts.insert(0, LOOPBACK)
-            by_host.setdefault(host, []).append(endpoint)
-
-        addresses: dict[int, str] = {}
-        with ThreadPoolExecutor(_MAX_THREADS, "tfdist-probe") as threads:
+        texts = control.all_gather_strings(json.dumps(own))
+        endpoints = [_Endpoint(*json.loads(text)) for text in texts]
+        probers = _probers(hosts, endpoints)
+        targets = [endpoints[rank] for rank in dict.fromkeys(probers)]
+        found: list[str] = []
+        if probers[own.rank] == own.rank:
             try:
-                for reached in threads.map(_probe_host, by_host.values()):
-                    addresses.update(reached)
+                found = _probe_all(targets, hosts, own_host)
             except OSError as error:
                 failure = f"rank {own.rank} cannot reach {error}"
         _raise_on_all_ranks(control, failure)
-    return [addresses[rank] for rank in range(control.size)]
+
+    neighbors = [rank for rank, prober in enumerate(probers) if prober == own.rank != rank]
+    received = control.all_to_all(dict.fromkeys(neighbors, json.dumps(found).encode()))
+    found = found or json.loads(received[probers[own.rank]])
+    by_prober = {
+        target.rank: f"[{address}]" if ":" in address else address
+        for target, address in zip(targets, found, strict=True)
+    }
+    return [f"{by_prober[probers[endpoint.rank]]}:{endpoint.port}" for endpoint in endpoints]
+
+
+def _probers(hosts: Sequence[str], endpoints: Sequence[_Endpoint]) -> list[int]:
+    """Returns, for each rank, the first rank of its host.
+
+    Containers may share a name but not a network, so the addresses must be equal too.
+    """
+    first: dict[tuple[str, ...], int] = {}
+    return [
+        first.setdefault((host, *endpoint.hosts), endpoint.rank)
+        for host, endpoint in zip(hosts, endpoints, strict=True)
+    ]
 
 
 def candidate_hosts(name: str, environ: Mapping[str, str]) -> list[str]:
@@ -158,19 +175,15 @@ def _answering(endpoint: _Endpoint) -> Iterator[None]:
             thread.join()
 
 
-def _probe_host(endpoints: Sequence[_Endpoint]) -> dict[int, str]:
-    """Returns the addresses of one host's ranks.
+def _probe_all(targets: Sequence[_Endpoint], hosts: Sequence[str], own_host: str) -> list[str]:
+    """Returns the IP address of each target, preferring loopback on this host."""
 
-    What has worked for one rank is tried first for the next.
-    """
-    addresses = {}
-    preferred: list[str] = []
-    for endpoint in endpoints:
-        address = _probe(endpoint, [*preferred, *endpoint.hosts])
-        preferred = [address]
-        host = f"[{address}]" if ":" in address else address
-        addresses[endpoint.rank] = f"{host}:{endpoint.port}"
-    return addresses
+    def probe(target: _Endpoint) -> str:
+        is_local = hosts[target.rank] == own_host
+        return _probe(target, [LOOPBACK, *target.hosts] if is_local else target.hosts)
+
+    with ThreadPoolExecutor(_MAX_THREADS, "tfdist-probe") as threads:
+        return list(threads.map(probe, targets))
 
 
 def _probe(endpoint: _Endpoint, hosts: Sequence[str]) -> str:
