@@ -20,7 +20,10 @@ from tfdist.errors import CommunicationError, RankMismatchError
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 
 _NCCL_ERRORS = (tf.errors.InternalError, tf.errors.UnknownError)  # of TensorFlow, and of Horovod
-_KNOWN = np.arange(1, 8, dtype=np.float32)
+_KNOWN = np.arange(1, 8)
+# Small values keep a sum below 2^24, and so exact in float32 in any order, up to 370,000 replicas.
+# The periods are coprime, so that no two replicas send the same.
+_PERIODS = np.array([31, 29, 23, 19, 17, 13, 11])
 _TIMES = (1, 2000)
 _MAX_BUCKET_BYTES = 128 * 2**20
 """NCCL's buffers depend on the algorithm that it chooses for a size, and not on that size."""
@@ -83,21 +86,27 @@ def starting_up(device: str, num_devices: int, rank: int) -> Iterator[None]:
         ) from error
 
 
+def _known_values(replicas: range) -> np.ndarray:
+    """Returns the row that each of some replicas sends."""
+    return (_KNOWN * (np.array(replicas)[:, None] % _PERIODS + 1)).astype(np.float32)
+
+
 def _check_known_values(strategy: tf.distribute.Strategy) -> None:
     """Checks the paths for small and for large tensors."""
     world = strategy.extended.group.global_world
+    sent = _known_values(range(world.num_replicas))
 
     def known(times: int) -> PerReplica:
         copies = []
-        for number, device in enumerate(strategy.extended.worker_devices, world.first_replica + 1):
+        for replica, device in enumerate(strategy.extended.worker_devices, world.first_replica):
             with tf.device(device):
-                copies.append(tf.identity(number * np.tile(_KNOWN, times)))
+                copies.append(tf.identity(np.tile(sent[replica], times)))
         return PerReplica(copies)
 
     def reduce() -> list[object]:
         return [strategy.extended.reduce_to("SUM", value, value) for value in map(known, _TIMES)]
 
-    expected = _KNOWN * world.num_replicas * (world.num_replicas + 1) / 2
+    expected = sent.sum(0, np.float64)
     received = []
     for total in _traced(strategy, reduce)():
         received.extend(strategy.experimental_local_results(total))
@@ -174,9 +183,11 @@ def _send_in_subgroup(
     """Runs each kind of collective on ones, and returns a mean of the results."""
     ones = tf.fill([-(-length // subgroup.size) * subgroup.size], one)
     total = group.in_order(functools.partial(subgroup.all_reduce, ones))
-    shard = group.in_order(functools.partial(subgroup.reduce_scatter, total))
+    # Ones again, if the sum is right: a sum of sums would be rounded beyond 4,096 ranks.
+    ones = total - (subgroup.size - 1)
+    shard = group.in_order(functools.partial(subgroup.reduce_scatter, ones))
     gathered = group.in_order(functools.partial(subgroup.all_gather, shard))
-    return gathered[-1] / subgroup.size**2
+    return gathered[-1] / subgroup.size
 
 
 def _traced(
