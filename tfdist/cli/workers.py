@@ -152,8 +152,8 @@ class Workers:
         self._ports = free_ports(job.size)
         if len(self._ports) < job.size:
             raise LaunchError(
-                "The built-in launcher needs a free port for each rank of the job: start fewer "
-                "processes, or use mpirun or srun.",
+                "The built-in launcher needs a free port for each rank that it starts: use fewer "
+                "processes, or mpirun or srun.",
                 np=job.size,
                 free_ports=len(self._ports),
             )
