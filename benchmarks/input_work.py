@@ -4,7 +4,6 @@
     python benchmarks/input_work.py imagenet text example  only these
 
 A pipeline's name   CPU time, bytes read and memory of an epoch: 4 ranks against one process
-simulated           CPU time of a step's input at 128 records for each rank: 256 ranks against 1
 example             examples/imagenet.py with its small model on 2 ranks, against Horovod
 
 The sides take turns, an epoch each, and the first epoch is left out. `data_loader` needs PyTorch.
@@ -29,7 +28,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "examples")
 
 import common
 import psutil
-from input_parts import pipelines, simulated
+from input_parts import pipelines
 
 from tools.figures import input_work as figures
 
@@ -107,8 +106,6 @@ def measure(names: list[str], rounds: int) -> Iterator[tuple[str, dict]]:
         pipelines.write_files()
     if chosen := [name for name in names if name in pipelines.PIPELINES]:
         yield from alternate({"plain": 1, "default": 4, "shard_input": 4}, chosen, rounds)
-    if "simulated" in names:
-        yield "simulated", simulated.time_steps(rounds)
     if "example" in names:
         importlib.import_module("imagenet").generate_images("example", EXAMPLE_IMAGES)
         for name, used in alternate({"shard_input": 2, "horovod": 2}, ["example"], rounds):
@@ -122,7 +119,7 @@ def measure(names: list[str], rounds: int) -> Iterator[tuple[str, dict]]:
 
 
 def main() -> None:
-    known = [*pipelines.PIPELINES, "simulated", "example"]
+    known = [*pipelines.PIPELINES, "example"]
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

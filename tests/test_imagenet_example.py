@@ -31,7 +31,7 @@ def write_records(imagenet, images, folder):
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"), Layout(2, 1, "horovod"))
-def test_it_trains_on_jpegs_and_resumes_on_records():
+def test_it_trains_on_jpegs_and_on_records_and_resumes():
     sys.path.insert(0, str(ROOT / "examples"))
     imagenet = importlib.import_module("imagenet")
     strategy = tfdist.distribute(algorithm="hierarchical", shard_input=True)
@@ -48,9 +48,11 @@ def test_it_trains_on_jpegs_and_resumes_on_records():
     if strategy.is_chief:
         write_records(imagenet, f"{out}/images", f"{out}/records")
     strategy.barrier()
-    second = run(f"{out}/records", "--epochs", "3")
+    on_records = f"{out}/records", "--out", f"{out}/other"
+    run(*on_records, "--epochs", "1")
+    second = run(*on_records)
     if strategy.is_chief:
         assert first.count("images_per_s") == first.count("val_accuracy") == 2
-        assert "Epoch 3/3" in second
-        assert "Epoch 2/3" not in second
+        assert "Epoch 2/2" in second
+        assert "Epoch 1/2" not in second
         assert not [line for line in lines if "Despite" in line]

@@ -4,19 +4,23 @@ The file's name keeps it out of the other test runs.
 """
 
 import os
+import signal
 import tempfile
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist
 from tests.data.shards import tiny_model, with_targets
 from tests.support.data import python_inputs
-from tests.support.data.counting import counting_model, IDS, parse, text_files
+from tests.support.data.counting import counting_model, features, IDS, parse, text_files
+from tests.support.data.record_files import id_of, write_records
 from tests.support.elastic.fit import Death
-from tests.support.harness import Layout, on_ranks
+from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tests.support.rank import this_rank
+from tfdist.callbacks import CheckpointAndResume
 from tfdist.cli.selftest.growth import measure_growth
 from tfdist.cli.selftest.resources import count_resources, counting
 
@@ -96,7 +100,7 @@ def test_an_unseeded_generator():
     check_python_input(python_inputs.shuffled_batches())
 
 
-@on_two
+@on_ranks(Layout(2, 1, "tensorflow"), timeout_s=600)
 def test_a_pydataset_with_threads():
     check_python_input(python_inputs.Shuffled(workers=4))
 
@@ -105,3 +109,44 @@ def test_a_pydataset_with_threads():
 def test_an_elastic_job_that_loses_rank_0():
     death = Death(403, "callback" if this_rank() == 0 else "never")
     check_python_input(python_inputs.shuffled_batches(np.random), death)
+
+
+def train_on_records():
+    """Takes 22 steps in an epoch, the last with one record; the job of two ranks is killed."""
+    os.chdir(os.environ["TFDIST_TEST_FOLDER"])
+    strategy = tfdist.distribute()
+    keras.utils.set_random_seed(0)
+    data = tfdist.data.records("part-*", shuffle=True).map(id_of).map(features).batch(3)
+    model = counting_model()
+    samples = []
+
+    def check_level():
+        assert [str(growth) for growth in measure_growth(samples, 22) if not growth.is_level] == []
+
+    def check(epoch, logs):
+        np.testing.assert_array_equal(model.get_weights()[0][:IDS, 0], epoch + 1)
+        samples.append(count_resources([]))
+
+    def kill(batch, logs):
+        if strategy.size == 2 and len(samples) == 114 and batch == 15:
+            check_level()
+            strategy.barrier()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    watch = keras.callbacks.LambdaCallback(on_epoch_end=check, on_train_batch_end=kill)
+    callbacks = [CheckpointAndResume("checkpoints", every_steps=10), watch]
+    with counting():
+        model.fit(data, epochs=228, callbacks=callbacks, shuffle=False, verbose=0)
+    assert int(model.optimizer.iterations.numpy()) == 228 * 22
+    assert len(samples) == 114
+    check_level()
+
+
+@pytest.mark.timeout(1300)
+def test_records_across_a_kill_and_another_number_of_ranks(tmp_path):
+    write_records(str(tmp_path), 40, 3, 21)
+    environ = {"TFDIST_TEST_FOLDER": str(tmp_path)}
+    with pytest.raises(RanksFailed) as killed:
+        run_on_ranks(train_on_records, Layout(2, 1, "tensorflow"), 600, environ)
+    assert "Traceback" not in str(killed.value)
+    run_on_ranks(train_on_records, Layout(3, 1, "tensorflow"), 600, environ)

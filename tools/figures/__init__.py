@@ -9,9 +9,11 @@ import re
 from tools.figures import (
     accuracy,
     asynchronous,
+    checkpoint_overhead,
     everyday,
     gpu_cost,
     input_work,
+    records,
     scaling,
     step_costs,
     tables,
@@ -29,11 +31,18 @@ def refresh(text: str) -> str:
         "environments": tables.environments(),
         "storage_s3": tables.storage_s3(),
     }
-    single = (gpu_cost.gpu_cost, asynchronous.asynchronous_throughput, input_work.python_input)
+    single = (
+        gpu_cost.gpu_cost,
+        asynchronous.asynchronous_throughput,
+        input_work.python_input,
+        checkpoint_overhead.checkpoint_overhead,
+    )
     for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, *single):
         rows[table.__name__] = table(tables.stored(table.__name__))
     for table in (input_work.input_work, input_work.input_scaling):
         rows[table.__name__] = table(tables.stored("input_work"))
+    for table in records.TABLES:
+        rows[table.__name__] = table(tables.stored("records"))
     rows["gpu_hosts"] = gpu_cost.gpu_hosts(tables.stored("gpu_cost"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())

@@ -61,14 +61,10 @@ def input_accuracy(results: dict[str, Any]) -> Rows:
 
 def input_scaling(results: dict[str, Any]) -> Rows:
     yield ["With `shard_input`", "Medians", "Ratio"]
-    rows = {
-        "simulated": ("CPU ms for a step's input: one of 256 ranks / one alone", "256", "1", 1000),
-        "example": ("Images per second on 2 ranks: tfdist / Horovod", "shard_input", "horovod", 1),
-    }
-    for name, (label, above, below, unit) in rows.items():
-        if sides := results["cases"].get(name):
-            medians = f"{unit * median(sides[above]):.0f} / {unit * median(sides[below]):.0f}"
-            ratios = [
-                ours / theirs for ours, theirs in zip(sides[above], sides[below], strict=True)
-            ]
-            yield [label, medians, with_range(ratios)]
+    if sides := results["cases"].get("example"):
+        ours, theirs = sides["shard_input"], sides["horovod"]
+        yield [
+            "Images per second on 2 ranks: tfdist / Horovod",
+            f"{median(ours):.0f} / {median(theirs):.0f}",
+            with_range([one / other for one, other in zip(ours, theirs, strict=True)]),
+        ]
