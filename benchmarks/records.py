@@ -1,6 +1,6 @@
 """What `tfdist.data.records` costs: in simulated large jobs, in one process, and on a slow store.
 
-    python benchmarks/records.py            about 7 minutes; `latency` needs a C compiler
+    python benchmarks/records.py            about 10 minutes; `latency` needs a C compiler
     python benchmarks/records.py bytes      only this part
 
 bytes        the share of ImageNet's files that one rank reads in an epoch of the example

@@ -92,6 +92,20 @@ def test_a_truncated_file_is_refused(tmp_path, size):
         records(paths)
 
 
+def test_zeros_that_an_interrupted_copy_leaves_are_no_records(tmp_path):
+    (path,) = write_records(str(tmp_path), 3)
+    os.truncate(path, os.path.getsize(path) + 64)
+    with pytest.raises(InvalidArgumentError, match="is truncated"):
+        records(path)
+
+
+def test_a_pattern_may_match_any_folders(tmp_path):
+    (tmp_path / "a/b").mkdir(parents=True)
+    write_records(str(tmp_path), 3)
+    write_records(str(tmp_path / "a/b"), 4)
+    assert len(records(f"file://{tmp_path}/**/part-*")) == 7
+
+
 def test_bad_arguments_are_named(tmp_path, monkeypatch):
     (path,) = write_records(str(tmp_path), 4)
     (tmp_path / "empty").touch()

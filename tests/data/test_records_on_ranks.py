@@ -2,7 +2,9 @@
 
 import functools
 import os
+import pathlib
 import tempfile
+import time
 
 import keras
 import numpy as np
@@ -21,6 +23,7 @@ from tests.support.data.record_files import (
 )
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
+from tfdist.cluster.launch import JOINING
 from tfdist.data.tfrecords import index
 from tfdist.errors import InvalidArgumentError, RankMismatchError
 
@@ -133,6 +136,50 @@ def test_hosts_may_differ_in_their_folder_but_not_in_their_files():
         assert fit(counting_model(), batches(paths)).samples(0) == ALL_IDS[:60]
         with pytest.raises(RankMismatchError, match="files"):
             fit(counting_model(), batches(paths[strategy.rank]))
+
+
+@on_ranks(TWO)
+def test_a_changed_or_damaged_file_is_named_with_its_batch():
+    strategy = tfdist.distribute()
+    model = counting_model()
+    with tempfile.TemporaryDirectory() as folder:
+        (path,) = write_records(folder, 40)
+        batches = tfdist.data.records(path).map(id_of).map(features).batch(8)
+        fit(model, batches)
+        before = os.stat(path)
+        # Each rank indexes the files of its share, and so watches only those.
+        os.utime(path, ns=(0, 0))
+        with pytest.raises((InvalidArgumentError, RankMismatchError), match="has changed"):
+            fit(model, batches)
+
+        with open(path, "r+b") as file:
+            file.write(bytes(before.st_size))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        with pytest.raises(tf.errors.OpError, match=rf"Rank {strategy.rank} cannot read batch 1 "):
+            fit(model, batches)
+
+
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_a_joining_worker_indexes_all_files():
+    strategy = tfdist.distribute()
+    keras.utils.set_random_seed(0)
+    may_join = pathlib.Path("join")
+    if JOINING not in os.environ:
+        write_records(".", 40, 20, 4)
+    while JOINING in os.environ and not may_join.exists():
+        time.sleep(0.05)
+
+    def wait(epoch, logs):
+        while epoch == 1 and strategy.size == 1 and not strategy._coordinator.has_join_requests:
+            may_join.touch()
+            time.sleep(0.05)
+            strategy._coordinator.barrier("wait for a worker")
+
+    batches = tfdist.data.records("part-*", True).map(id_of).map(features).batch(16)
+    assert len(batches) == 4
+    waiting = keras.callbacks.LambdaCallback(on_epoch_begin=wait)
+    assert fit(counting_model(), batches, [waiting], epochs=4).samples(3) == ALL_IDS
+    assert strategy.size == 2
 
 
 @on_ranks(Layout(4, 1, "tensorflow", lost=(2,)))

@@ -92,6 +92,9 @@ def pipelines(strategy):
         files = tf.data.Dataset.from_tensor_slices(texts).shuffle(8, 1)
         return files.flat_map(tf.data.TextLineDataset).shuffle(4, 2).map(parse)
 
+    def chosen():
+        return numbers().shuffle(IDS, 1, False).take(40).filter(lambda number: number < 50)
+
     def records():
         return tfdist.data.records(paths, shuffle=True, seed=1).map(id_of)
 
@@ -100,6 +103,7 @@ def pipelines(strategy):
         "batches": lambda decode: numbers().map(decode).shuffle(IDS, 1).batch(BATCH).repeat(),
         "in order": lambda decode: numbers().map(decode).batch(BATCH, True).repeat(),
         "files": lambda decode: lines().repeat().map(decode).batch(BATCH),
+        "chosen": lambda decode: chosen().shuffle(2, 2).map(decode).batch(BATCH).repeat(),
         "records": lambda decode: records().map(decode).batch(BATCH).repeat(),
     }
 
@@ -129,7 +133,8 @@ def check_resuming(strategy, label, names=None):
         assert 10 < len(resumed) < 20, name
         assert resumed == {place: whole[place] for place in resumed}, name
         # One batch is trained on, and the others are read ahead; 38 were skipped.
-        assert decoder.before_first_step <= 8 * BATCH / strategy.size, name
+        if name != "chosen":  # its samples cannot be counted without its shuffle
+            assert decoder.before_first_step <= 8 * BATCH / strategy.size, name
 
 
 @pytest.mark.slow

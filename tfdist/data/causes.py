@@ -33,6 +33,10 @@ class Unsharded(Cause):
         "Map before `batch`; or, if it may combine the samples of each shard alone, as MixUp may, "
         "wrap it in `tfdist.data.per_shard`",
     )
+    FIXED_SIZE = (
+        "The function of `per_shard` {}",
+        "Take the size from `tf.shape(x)[0]`, and not from `x.shape` or a constant",
+    )
     FILTERS = "`filter` needs all samples", "Filter before `map`"
     FILTERS_RECORDS = (
         "`filter` needs all records",

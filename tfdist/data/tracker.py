@@ -109,6 +109,7 @@ class InputTracker:
         self.split_facts: Facts = {}
         self.iterator_names = itertools.count()
         self.notices: set[str] = set()
+        self._before_pass = 0
 
     @contextlib.contextmanager
     def preparing(self, argument: Argument) -> Iterator[None]:
@@ -152,6 +153,10 @@ class InputTracker:
             facts = {**facts_of(self.dataset), "reread": rereads_repeated_shuffle(self.dataset)}
         return json.dumps({**facts, **self.split_facts})
 
+    def begin_pass(self) -> None:
+        """Remembers the fingerprint of the last batch that an earlier iterator has read."""
+        self._before_pass = self._group.last_fingerprint
+
     def explain_failure(self, message: str) -> str:
         """Prefixes an error message with which batch could not be read, and why.
 
@@ -161,7 +166,8 @@ class InputTracker:
         if self.options.shard_input and not self.is_read_once:  # the position is unknown
             reason = reason_of(message)
             return f"Rank {rank} cannot read batches of its share: {reason}\n{message}"
-        number = self._group.last_fingerprint % 2**NUMBER_BITS
+        last = self._group.last_fingerprint
+        number = 0 if last == self._before_pass else last % 2**NUMBER_BITS
         size = self.batch_size
         which = f" (samples {number * size} to {(number + 1) * size - 1})" if size else ""
         return (

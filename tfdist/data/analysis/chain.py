@@ -344,7 +344,8 @@ def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | 
         retraced = retraced_for_shards(dataset)
     except Exception as error:  # the user's function needs the batch size that it was written for
         detail = f"does not accept a shard of a batch ({type(error).__name__})"
-        return Reason(Unsharded.COMBINES_SAMPLES, detail)
+        cause = Unsharded.FIXED_SIZE if is_per_shard(dataset) else Unsharded.COMBINES_SAMPLES
+        return Reason(cause, detail)
     if retraced is not dataset and DatasetInfo(retraced).has_changed:
         detail = "uses Python values that have changed since `map` was called"
         return Reason(Unsharded.FUNCTION, detail)

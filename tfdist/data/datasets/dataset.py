@@ -15,6 +15,7 @@ from tfdist.data.datasets.iterator import distributed_spec, RankIterator, RankIt
 from tfdist.data.datasets.skipping import Skippable, Skipper
 from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.randomness.unseeded import distributed_passes, number_in_order
+from tfdist.data.tfrecords.dataset import check_files
 from tfdist.data.tracker import inputs_of
 from tfdist.errors import UsageError
 
@@ -84,10 +85,13 @@ class RankDataset(input_lib.DistributedDataset):
         if source.elements != "shards" and source.common_dataset is not None:
             inputs.dataset = source.common_dataset
             inputs.split_facts = {}
+        if source.common_dataset is not None:  # the rebuilt pipeline may not show its files
+            check_files(source.common_dataset)
         self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
         with tf.device("CPU:0"), distributed_passes():
             iterator = self._create_iterator()
         if tf.executing_eagerly():
+            inputs.begin_pass()
             iterator.close_when_collected()
         return iterator
 

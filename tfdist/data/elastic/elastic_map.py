@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import socket
-import zlib
+import functools
+import secrets
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -72,9 +71,10 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
     return upstream._replace(shard=lambda *arguments: upstream.shard(*arguments).map(call))
 
 
+@functools.cache
 def _stream() -> int:
     """Returns the random stream of this process. Its rank would not do: ranks are renumbered."""
-    return zlib.crc32(f"{socket.gethostname()} {os.getpid()}".encode())
+    return secrets.randbits(32)
 
 
 def _take(

@@ -34,7 +34,6 @@ from tfdist.data.randomness.unseeded import number_in_order
 from tfdist.data.split.resuming import skip_undecoded, skippable_share, SkippableShare
 from tfdist.data.split.share import Share
 from tfdist.data.split.streams import BatchStream, Passes, Peers, SampleStream, Shards, Stream
-from tfdist.data.tfrecords.dataset import check_files
 from tfdist.data.tracker import inputs_of
 from tfdist.errors import RankMismatchError
 
@@ -177,7 +176,6 @@ class SplitDataset(RankDataset):
     def _create_iterator(self) -> RankIterator:
         source = self._source
         resumed = self._resumed
-        check_files(source.common_dataset)
         pipeline = iter(resumed.dataset if resumed else source.undecoded)
         name = next(inputs_of(self._strategy).iterator_names)
         steps = source.read(pipeline, self._strategy._coordinator, name, resumed)

@@ -19,7 +19,7 @@ from tfdist.data.datasets.reapply import reapply
 from tfdist.data.datasets.rebuild import no_autograph, on_element, remap
 from tfdist.data.datasets.sharded_map import unmapped
 from tfdist.data.datasets.skipping import Skipper
-from tfdist.data.randomness.iteration_count import unshuffled
+from tfdist.data.randomness.iteration_count import shuffles_of, unshuffled
 from tfdist.data.sharding_plan import BATCHES, plan_samples
 from tfdist.data.split.share import InputLayout, Share, sizes_by_rank
 from tfdist.data.split.streams import Peers
@@ -58,6 +58,10 @@ def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> Skipp
     samples = unmapped(rank, plan_samples(node))
     if has_state(samples.dataset):  # the number of samples may differ between passes
         return None
+    # They are counted without shuffles, so none may decide which samples a pass has.
+    is_counted = int(samples.dataset.cardinality()) < 0
+    if is_counted and any(map(_selects_after_shuffle, sources(samples.dataset))):
+        return None
 
     skipper = Skipper()
     dataset = skipper.apply(samples.dataset)
@@ -66,6 +70,10 @@ def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> Skipp
     for node in reversed(last):
         dataset = reapply(node, dataset, stream=rank)
     return SkippableShare(dataset, samples.dataset, skipper)
+
+
+def _selects_after_shuffle(dataset: tf.data.Dataset) -> bool:
+    return kind_of(dataset) in ("shard", "skip", "take") and bool(shuffles_of(dataset))
 
 
 def skip_undecoded(

@@ -21,8 +21,8 @@ from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UsageError
 _READS_AT_ONCE = 16  # AUTOTUNE stops at the number of cores, too few to hide latency
 _STRINGS = {"output_types": [tf.string], "output_shapes": [[]]}
 _UNREADABLE = (
-    "A record cannot be read: its file is damaged, or has changed since `records` indexed it. "
-    "TensorFlow has logged the cause. The file and the offset:"
+    "is damaged, or has changed since `records` indexed it. TensorFlow has logged the cause. "
+    "Offset:"
 )
 
 
@@ -116,7 +116,7 @@ def _read_at(path: tf.Tensor, offset: tf.Tensor, size: tf.Tensor) -> tf.Tensor:
     first = tf.raw_ops.TakeDataset(input_dataset=results, count=1, **_STRINGS)
     (record,) = tf.raw_ops.DatasetToSingleElement(dataset=first, **_STRINGS)
     is_whole = tf.cast(tf.strings.length(record), tf.int64) + FRAMING_BYTES == size
-    check = tf.raw_ops.Assert(condition=is_whole, data=[_UNREADABLE, path, offset])
+    check = tf.raw_ops.Assert(condition=is_whole, data=[path, _UNREADABLE, offset])
     with tf.control_dependencies([check]):
         return tf.identity(record)
 

@@ -22,6 +22,7 @@ Path = str | bytes | os.PathLike[str]
 FRAMING_BYTES = 16
 MAX_RECORDS = 10**8
 _LENGTH_BYTES = 8
+_HEADER_BYTES = 12
 _GZIP = b"\x1f\x8b\x08"
 _ZLIB = (b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
 
@@ -41,7 +42,7 @@ class File(NamedTuple):
             raise _unreadable(path, error) from None
         if not stat.S_ISREG(status.st_mode):
             raise InvalidArgumentError(
-                'This is no file. For those in a folder, pass a pattern such as "data/train-*".',
+                'This is no file: pass a pattern that matches only files, such as "data/train-*".',
                 file=path,
             )
         return cls(path, status.st_size, status.st_mtime_ns)
@@ -78,8 +79,10 @@ def list_paths(files: Path | Iterable[Path]) -> list[str]:
     """Returns the sorted matches of a pattern, or the paths of a list in their order."""
     if isinstance(files, str | bytes | os.PathLike):
         pattern = _as_path(files)
-        paths = [pattern] if os.path.lexists(pattern) else sorted(glob.glob(pattern))
-    elif isinstance(files, Iterable):
+        paths = (
+            [pattern] if os.path.lexists(pattern) else sorted(glob.glob(pattern, recursive=True))
+        )
+    elif isinstance(files, Iterable) and not hasattr(files, "element_spec"):  # no dataset
         # The order of a set differs between processes.
         paths = (sorted if isinstance(files, set | frozenset) else list)(map(_as_path, files))
     else:
@@ -98,7 +101,7 @@ def _as_path(value: object) -> str:
         raise ArgumentTypeError(
             "`files` must be a pattern or a list of paths.", files=type(value).__name__
         )
-    path = os.fsdecode(value)
+    path = os.fsdecode(value).removeprefix("file://")
     if "://" in path:
         raise UnsupportedError(
             "`records` needs files in a file system, since TensorFlow fetches many megabytes for "
@@ -115,9 +118,10 @@ def record_bounds(file: File) -> np.ndarray:
     try:
         with open(file.path, "rb", buffering=0) as stream:
             while (offset := bounds[-1]) < file.size:
-                header = os.pread(stream.fileno(), _LENGTH_BYTES, offset)
-                end = offset + int.from_bytes(header, "little") + FRAMING_BYTES
-                if end > file.size:
+                header = os.pread(stream.fileno(), _HEADER_BYTES, offset)
+                end = offset + int.from_bytes(header[:_LENGTH_BYTES], "little") + FRAMING_BYTES
+                # An interrupted copy may leave zeros; even an empty record has a checksum.
+                if end > file.size or not any(header):
                     raise _malformed(file, offset, stream.read(len(_GZIP)))
                 if len(bounds) > MAX_RECORDS:
                     raise too_many_records()
@@ -145,8 +149,8 @@ def _malformed(file: File, offset: int, start: bytes) -> InvalidArgumentError:
             file=file.path,
         )
     return InvalidArgumentError(
-        "A file is truncated, or is no TFRecord file: a record goes beyond its end. Close its "
-        "writer, copy it again, or leave it out.",
+        "A file is truncated, or is no TFRecord file: no whole record begins at this offset. "
+        "Close its writer, copy it again, or choose a pattern that leaves it out.",
         file=file.path,
         offset=offset,
         size=file.size,

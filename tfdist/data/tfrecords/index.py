@@ -34,7 +34,8 @@ def build_index(paths: Sequence[str]) -> Index:
     """Indexes files. In a job this is a collective, except within `chief_first`."""
     group, coordinator = _jobs[0] if _jobs else (None, None)
     rank, size = (group.global_world.rank, group.global_world.size) if group else (0, 1)
-    if coordinator is None or size == 1 or is_taking_turns():
+    is_joining = group is not None and group.is_joining  # the others have long had their index
+    if coordinator is None or size == 1 or is_joining or is_taking_turns():
         files = _stat(paths)
         return _joined(files, _scan(files, is_reporting=rank == 0), files)
 
