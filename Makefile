@@ -24,7 +24,7 @@ ALL_PARTS = current gpu hub oldest addons
 PARTS = $(ALL_PARTS)
 STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
-SOAKS = checkpoint elastic epochs equality extensions features gpu idle input rates resume stacks sweeps
+SOAKS = asynchronous checkpoint elastic epochs equality extensions features gpu idle input rates resume stacks sweeps
 SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
@@ -62,7 +62,7 @@ test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm 
 test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
-soak: ## Run a long test; KIND=checkpoint (default), elastic, epochs, equality, extensions, features, idle, input, rates, resume, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
+soak: ## Run a long test; KIND=checkpoint (default), asynchronous, elastic, epochs, equality, extensions, features, idle, input, rates, resume, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
 	@$(MAKE) soak-$(call choice,KIND,$(SOAKS))
 
 lint: .venv/dev ## Check style, types and the direction of imports
@@ -203,6 +203,10 @@ system-site: docs
 	.venv/bin/python tests/system/check_site.py
 
 # ---- make soak KIND=...
+
+# Train Keras's layers and metrics with state, and 200 random programs, without staleness on 3 ranks.
+soak-asynchronous: .venv/dev
+	TFDIST_TEST_PROGRAMS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -rP tests/sync/test_asynchronous_equality.py
 
 # Kill training at 24 moments, on three layouts, and interrupt random callbacks 100 times; about 12 minutes.
 soak-checkpoint: .venv/tested

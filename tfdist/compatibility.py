@@ -198,6 +198,10 @@ CONFLICTS = (
         "ASYNCHRONOUS SEVERAL_DEVICES", "a worker is one device; start a process for each device"
     ),
     _conflict("ASYNCHRONOUS JOINING", "the server connects its workers when the job starts"),
+    _conflict(
+        "ASYNCHRONOUS EAGER",
+        "only a traced step shows all that it writes; use `tf.function`, and not `run_eagerly`",
+    ),
     _conflict("ASYNCHRONOUS PIPELINE", "each rank runs the whole model"),
     _conflict("ASYNCHRONOUS COMPRESSION", "compression applies to all-reduces, and there is none"),
     _conflict("ASYNCHRONOUS DGC", "DGC communicates in every step"),

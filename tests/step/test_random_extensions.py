@@ -12,20 +12,11 @@ import pytest
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
-from tests.support.step.random_extensions import built, drawn, MAX_REFUSED, X, Y
+from tests.support.step.random_extensions import drawn, MAX_REFUSED, train
 from tfdist.errors import UnsupportedError
 
 COUNT = int(os.environ.get("TFDIST_TEST_PROGRAMS", "12"))
 SEED = int(os.environ.get("TFDIST_TEST_SEED", "0"))
-
-
-def train(program):
-    """Returns the weights, the logs and the state of each behavior."""
-    model, behaviors = built(program)
-    x, y = X[: program.samples], Y[: program.samples]
-    history = model.fit(x, y, program.batch_size, shuffle=False, verbose=0).history
-    state = [variable.numpy() for one in behaviors for variable in (one.count, one.value)]
-    return [*model.get_weights(), *(history[key] for key in sorted(history)), *state]
 
 
 def train_all(programs):

@@ -28,7 +28,8 @@ from tfdist.errors import InvalidArgumentError
 from tfdist.sync import Asynchronous
 from tfdist.sync.policies.parameter_server.compensator import Compensator
 from tfdist.sync.policies.parameter_server.layout import Layout as VariableLayout
-from tfdist.sync.policies.parameter_server.layout import Trained
+from tfdist.sync.policies.parameter_server.packing import Trained
+from tfdist.sync.policies.parameter_server.statistics import Kind, Statistic, Statistics
 
 if keras.__version__ < "3":
     pytest.skip("`Asynchronous` needs Keras 3", allow_module_level=True)
@@ -171,25 +172,36 @@ def test_a_sparse_gradient_is_corrected_as_its_dense_form_is(compensation):
         np.testing.assert_allclose(dense(corrected), expected)
 
 
-def test_stale_moving_statistics_count_as_if_their_batch_came_last():
-    model = keras.Sequential([keras.Input((1,)), keras.layers.BatchNormalization(momentum=0.5)])
-    model.compile("sgd", "mse")
-    trained = Trained([weight.value for weight in model.trainable_weights], [])
-    layout = VariableLayout(model, trained, [model.layers[0].moving_variance.value])
-    # The batch has a variance of 0.02. Adding the step's change of -0.49 would end below 0.
-    merged = layout.merge_statistics(np.array([0.1]), np.array([1.0]), np.array([0.51]))
-    np.testing.assert_allclose(merged, [0.5 * 0.1 + 0.5 * 0.02])
+def test_stale_statistics_count_as_if_their_batch_came_last():
+    variance, last = tf.Variable([1.0]), tf.Variable(False)
+    calls = tf.Variable(0, dtype=tf.int64)
+    statistics = Statistics(
+        [
+            Statistic(variance, Kind.AVERAGE, 0.5, calls),
+            Statistic(calls, Kind.SUM),
+            Statistic(last, Kind.LAST),
+        ]
+    )
+
+    def packed(variance, calls, last):
+        return [np.float32([variance]), np.int64([2**60 + calls]), np.array([last])]
+
+    # Two calls, each with a variance of 0.02. Adding the change of -0.735 would end below 0.
+    merged = statistics.merge(packed(0.1, 7, True), packed(1, 1, False), packed(0.265, 3, False))
+    np.testing.assert_allclose(merged[0], [0.25 * 0.1 + 0.75 * 0.02], rtol=1e-5)
+    assert [one.tolist() for one in merged[1:]] == [[2**60 + 9], [False]]
+    assert [one.dtype for one in merged] == ["float32", "int64", "bool"]
 
 
 def test_a_write_to_loaded_weights_leaves_the_array_of_the_server_as_it_is():
-    """Weight decay writes in a worker's step. These sizes let TensorFlow split without a copy."""
+    """A callback may write. These sizes let TensorFlow split without a copy."""
     model = keras.Sequential([keras.Input((16,)), keras.layers.Dense(16)])
     model.compile("sgd", "mse")
     variables = [weight.value for weight in model.trainable_weights]
     layout = VariableLayout(model, Trained(variables, []), [])
     weights = BufferPool().take(17 * 16, np.dtype("float32"))
     weights[:] = 1
-    layout.load(np.zeros(0), weights)
+    layout.load(weights)
     for variable in variables:
         variable.assign_sub(tf.ones_like(variable))
     np.testing.assert_array_equal(layout.pack_weights(), 0)

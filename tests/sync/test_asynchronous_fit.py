@@ -2,6 +2,7 @@
 
 import functools
 import pathlib
+import sys
 import time
 
 import keras
@@ -10,6 +11,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.support.data.counting import logged_lines
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.sync.asynchronous import (
@@ -93,6 +95,61 @@ def test_a_stop_or_an_error_within_an_epoch_ends_fit_on_all_ranks():
 
     with pytest.raises(RankMismatchError if strategy.rank else ZeroDivisionError):
         fit(model, [after_batch(4, lambda: strategy.rank or fail())])
+    assert fit(model, [])["samples"] == [len(X)] * 2
+
+
+@on_ranks(Layout(3, 1, "mpi"), Layout(2, 1, "tensorflow"))
+def test_the_next_fit_works_after_an_error_of_the_input_a_step_or_the_server():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    model = linear_model(strategy, SGD)
+
+    def batches():
+        for _ in range(13):
+            time.sleep(0.002 * strategy.rank)
+            yield X[:BATCH], Y[:BATCH]
+        raise OSError("corrupt record")
+
+    def check_recovery():
+        assert_equal_on_all_ranks(strategy, model.get_weights())
+        assert fit(model, [], epochs=1)["samples"] == [len(X)]
+
+    for _ in range(5):
+        with pytest.raises(tf.errors.OpError, match="corrupt record"):
+            model.fit(batches(), shuffle=False, verbose=0)
+        check_recovery()
+
+    def checked(values):
+        return tf.debugging.check_numerics(values, "not finite")
+
+    labels = Y.copy()
+    labels[5 * BATCH] = np.inf
+    for where in ("step", "server"):
+        with strategy.scope():
+            dense = keras.layers.Dense(1, kernel_constraint=checked if where == "server" else None)
+            failing = keras.Sequential([keras.Input((6,)), dense])
+            loss = (lambda y, p: checked(y - p) ** 2) if where == "step" else "mse"
+            failing.compile("sgd", loss, jit_compile=False)
+        with pytest.raises((tf.errors.InvalidArgumentError, RankMismatchError), match="not finite"):
+            failing.fit(X, labels, BATCH, shuffle=False, verbose=0)
+        check_recovery()
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_a_rank_that_has_left_an_epoch_without_the_others_exits():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    model = linear_model(strategy, SGD)
+    with pytest.raises(SystemExit, match="3"):
+        fit(model, [after_batch(0, lambda: sys.exit(3))])
+    with pytest.raises(SystemExit, match="1"):
+        fit(model, [])
+
+
+@on_ranks(Layout(2, 1, "tensorflow"))
+def test_a_batch_of_one_sample_gets_no_warning():
+    strategy = tfdist.HierarchicalStrategy(sync=Asynchronous())
+    lines = logged_lines()
+    fit(linear_model(strategy, SGD), [], epochs=1, batch_size=1)
+    assert not lines
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))
@@ -128,6 +185,11 @@ def test_what_would_train_wrongly_is_refused():
         assert "omit `every_steps` or `save_freq`" in str(caught.value)
     with refused(IncompatibleFeaturesError, accumulation="SGD"):
         fit(linear_model(strategy, lambda: SGD(gradient_accumulation_steps=2)), [])
+
+    eager = linear_model(strategy, SGD)
+    eager.run_eagerly = True
+    with refused(IncompatibleFeaturesError, eager=True):
+        fit(eager, [])
 
     class OwnStep(keras.Sequential):
         def train_step(self, data):

@@ -8,6 +8,7 @@ CASTS = frozenset(("Cast", "Identity"))
 """They return their only input, perhaps in another dtype."""
 RESHAPES = frozenset(("ExpandDims", "Reshape", "Squeeze"))
 ASSIGNMENTS = frozenset(("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp"))
+TABLE_WRITES = frozenset(("LookupTableInsertV2", "LookupTableRemoveV2"))
 
 CALLS = frozenset(("PartitionedCall", "StatefulPartitionedCall"))
 BRANCHES = frozenset(("Case", "If", "StatelessCase", "StatelessIf"))

@@ -168,6 +168,11 @@ class StateStore:
         """Remembers a variable for as long as it lives."""
         self._variables[id(variable)] = variable
 
+    @property
+    def variables(self) -> list[tf.Variable]:
+        """Those that were created in the strategy's scope, and still live."""
+        return list(self._variables.values())
+
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
         """Returns the state of a model, its optimizers, all providers and the random generators.
 

@@ -81,7 +81,8 @@ def count_shards(step: Step, arguments: object, group: ProcessGroup, sync: SyncP
 
         step.samples = total if is_known else None
         step.counts = counts if is_known else None
-        if is_known and (world.has_peers or not _are_equal_constants(counts)):
+        may_differ = is_known and (world.has_peers or not _are_equal_constants(counts))
+        if may_differ and not step.is_asynchronous:
             replicas = zip(counts, step.are_nonempty, _compiled_gpus(len(counts)), strict=True)
             step.shards = [
                 BatchShard.create(world.num_replicas, count, total, nonempty, gpu)

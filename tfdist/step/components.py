@@ -18,6 +18,7 @@ from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.tensors import Gradient
 from tfdist.compatibility import Features
 from tfdist.data.batch_source import BatchSource
+from tfdist.step.step import Step
 
 _Result = TypeVar("_Result")
 Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
@@ -118,6 +119,13 @@ class SyncPolicy(Component):
 
     def before_synchronous_step(self) -> None:
         """Synchronizes the ranks, which a failed `fit` may have left with different weights."""
+
+    def computing(self, step: Step) -> contextlib.AbstractContextManager[None]:
+        """Returns the context in which the replicas run a step that is not partitioned."""
+        return contextlib.nullcontext()
+
+    def on_fit_error(self, error: BaseException) -> None:
+        """Runs when an error leaves `fit`, before the other ranks are told of it."""
 
     def exchange(
         self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None

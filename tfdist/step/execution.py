@@ -193,7 +193,7 @@ class StepExecution:
         # Compute. The optimizer calls `exchange` and `update` from in here.
         graph = tf.compat.v1.get_default_graph()
         num_earlier_ops = len(graph.get_operations())
-        with after_barrier((shards, kwargs), group):
+        with after_barrier((shards, kwargs), group), runner.sync.computing(step):
             outputs = self._replicas(fn, shards, kwargs)
         # A function that the script runs for another purpose than training may differ by rank.
         is_of_one_model = step.has_global_batch or bool(step.reduced)

@@ -223,6 +223,7 @@ class StepRunner:
         try:
             self.initial_values.broadcast_new()
             group.in_local_step = self.sync.is_local_step(call)
+            step.is_asynchronous = group.in_local_step and self.sync.is_asynchronous
             if not group.in_local_step:
                 self.sync.before_synchronous_step()
             step.has_global_batch = is_global

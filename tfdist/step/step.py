@@ -1,5 +1,7 @@
 """The state of one step."""
 
+from __future__ import annotations
+
 import contextlib
 import zlib
 from collections.abc import Callable, Iterator
@@ -7,6 +9,7 @@ from collections.abc import Callable, Iterator
 import tensorflow as tf
 
 from tfdist._compat.calls import Call
+from tfdist._compat.keras_version import keras
 from tfdist._compat.model_code import has_custom_step, may_merge_slices
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.step.agreement.checker import StepComparison
@@ -39,6 +42,8 @@ class Step:
         static_counts: The batch size in the shapes that each local replica sees, with a dummy
             sample; None if unknown.
         is_whole_batch: Whether every replica runs it eagerly on all samples.
+        is_asynchronous: Whether this rank runs it on a whole batch that no other rank trains on.
+        on_normalization: Called with a batch normalization layer that updates its statistics.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         syncs_batch_norm: Whether all batch normalization uses the global batch.
         moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
@@ -72,6 +77,8 @@ class Step:
         self.is_for_replicas = call is None or options.loss_reduction != "auto"
         self.is_run_by_script = False
         self.is_whole_batch = False
+        self.is_asynchronous = False
+        self.on_normalization: Callable[[keras.layers.Layer], None] = lambda layer: None
         self.is_in_stage = False
         self.syncs_batch_norm = False
         self.moves_metrics_to_chief = False

@@ -181,7 +181,8 @@ class Preflight:
             is_partitioned=is_partitioned,
         )
         # The first axis of a partitioned step's batch need not be its samples.
-        if trains and not is_partitioned and self._strategy.is_chief:
+        has_shards = not self._runner.inputs.trains_on_whole_batches
+        if trains and has_shards and not is_partitioned and self._strategy.is_chief:
             warn_of_idle_replicas(global_size, self._strategy.topology)
         self._check_features(call.model, trains=trains)
         if trains:

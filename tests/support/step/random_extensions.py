@@ -44,3 +44,12 @@ def built(program):
     if program.has_batch_norm:
         arguments.setdefault("layer", keras.layers.BatchNormalization(epsilon=0.1))
     return build(**arguments), behaviors
+
+
+def train(program):
+    """Returns the weights, the logs and the state of each behavior."""
+    model, behaviors = built(program)
+    x, y = X[: program.samples], Y[: program.samples]
+    history = model.fit(x, y, program.batch_size, shuffle=False, verbose=0).history
+    state = [variable.numpy() for one in behaviors for variable in (one.count, one.value)]
+    return [*model.get_weights(), *(history[key] for key in sorted(history)), *state]

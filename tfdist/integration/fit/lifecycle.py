@@ -123,6 +123,8 @@ class Fit:
                     # Otherwise the others may wait for this rank. They are told before `files`
                     # closes, since `on_fit_exit` waits for a checkpoint that is being written.
                     if not is_shared:
+                        if preflight:
+                            self._runner.sync.on_fit_error(error)
                         announce(error)
                     if preflight:
                         preflight.after_fit(self._model, completed=is_shared)

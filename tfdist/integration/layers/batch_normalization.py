@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
+from tfdist.comm.process_group import is_ours
 from tfdist.spmd.markers import local_mean, replicated, with_sharded_gradient
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import current_step, in_replica, step_context
@@ -60,11 +61,19 @@ def _is_per_replica(layer: keras.layers.Layer) -> bool:
     return is_tracing_globally() and not layer.synchronized and not step_context().syncs_batch_norm
 
 
+def _report_update(layer: keras.layers.Layer) -> None:
+    step = step_context().step if is_ours(tf.distribute.get_strategy()) else None
+    if step is not None:
+        step.on_normalization(layer)
+
+
 def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
     @functools.wraps(normalize)
     def call(
         self: keras.layers.Layer, inputs: tf.Tensor, *args: object, **kwargs: object
     ) -> tf.Tensor:
+        if self.trainable and kwargs.get("training", args[0] if args else None) is True:
+            _report_update(self)
         is_training = self.trainable and kwargs.get("training") is not False
         if is_training and isinstance(inputs, tf.Tensor) and _is_per_replica(self):
             # The gradient of a replica's statistics must be a sum over its own samples.

@@ -13,6 +13,7 @@ from tfdist.graph.op_types import (
     CASTS,
 )
 from tfdist.graph.traversal import upstream_ops
+from tfdist.graph.writes import added_value
 from tfdist.spmd.independence import for_any_batch_size, returns_sums
 from tfdist.state.metric_handles import accesses_metric_state
 
@@ -58,27 +59,11 @@ def _has_effect(op: tf.Operation) -> bool:
 
 
 def _added_term(op: tf.Operation) -> tf.Tensor | None:
-    if op.type not in ASSIGNMENTS or not accesses_metric_state(op):
+    added = added_value(op) if op.type in ASSIGNMENTS and accesses_metric_state(op) else None
+    if added is None:
         return None
-    added = op.inputs[1]
-    if op.type == "AssignVariableOp":  # Keras 3 adds by `assign(variable + value)`
-        total = _origin(added)
-        others = [operand for operand in total.inputs if not _reads(_origin(operand), op.inputs[0])]
-        if total.type not in ("Add", "AddV2") or len(others) != 1:
-            return None
-        (added,) = others
 
     # The batch size is recognized only as an integer.
     while added.op.type in CASTS and added.dtype.is_floating:
         added = added.op.inputs[0]
     return added
-
-
-def _origin(tensor: tf.Tensor) -> tf.Operation:
-    while tensor.op.type in CASTS:
-        tensor = tensor.op.inputs[0]
-    return tensor.op
-
-
-def _reads(op: tf.Operation, handle: tf.Tensor) -> bool:
-    return op.type == "ReadVariableOp" and op.inputs[0] is handle

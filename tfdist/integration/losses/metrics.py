@@ -177,6 +177,9 @@ def _update(
     args: tuple[object, ...],
     kwargs: dict[str, object],
 ) -> object:
+    if current_step().is_asynchronous:
+        with as_one_process():
+            return update(*args, **kwargs)
     is_builtin = _is_builtin(metric)
     if is_builtin and type(metric) in (keras.metrics.Mean, keras.metrics.Sum):
         values = args[0] if args else kwargs.get("values")

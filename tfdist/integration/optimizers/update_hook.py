@@ -1,6 +1,6 @@
 """Routes an optimizer's update through the step runner, which applies it to this rank's shard.
 
-Only sharded optimizers, pipelines and asynchronous SGD install the hook. Otherwise every rank
+Only sharded optimizers and pipelines install the hook. Otherwise every rank
 updates all variables with Keras's own code, and `StepRunner.update` is not called.
 """
 

@@ -13,9 +13,9 @@ from tensorflow.python.framework import op_callbacks
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import is_internal
 from tfdist.attached import Field, NotCopied, Record
+from tfdist.graph.op_types import TABLE_WRITES
 from tfdist.graph.traversal import with_nested
-
-_TABLE_WRITES = frozenset({"LookupTableInsertV2", "LookupTableRemoveV2"})
+from tfdist.graph.writes import is_variable_handle
 
 
 @dataclasses.dataclass(eq=False)
@@ -44,7 +44,7 @@ class Captures(NotCopied):
             graph = tf.compat.v1.get_default_graph()
             self._add(getattr(graph, "external_captures", ()))
             operations = with_nested(graph.get_operations())
-            self.writes_table |= any(op.type in _TABLE_WRITES for op in operations)
+            self.writes_table |= any(op.type in TABLE_WRITES for op in operations)
         elif self.watches_eager_steps:
             op_callbacks.add_op_callback(self._add_operation)
             try:
@@ -57,26 +57,19 @@ class Captures(NotCopied):
     def _add_operation(
         self, op_type: str, inputs: Sequence[object], *_: object, **__: object
     ) -> None:
-        self.writes_table |= op_type in _TABLE_WRITES
+        self.writes_table |= op_type in TABLE_WRITES
         if op_type != "DestroyResourceOp":  # the garbage collector may run within a step
             self._add(inputs)
 
     def _add(self, tensors: Iterable[object]) -> None:
         for tensor in tensors:
             if (
-                _is_variable_handle(tensor)
+                is_variable_handle(tensor)
                 and id(tensor) not in self.handles
                 and not is_internal(tensor)
             ):
                 self.handles[id(tensor)] = tensor
                 self.derived = None
-
-
-def _is_variable_handle(tensor: object) -> bool:
-    if not isinstance(tensor, tf.__internal__.EagerTensor) or tensor.dtype != tf.resource:
-        return False
-    # Tables and iterators are resources too, but have no shape and dtype.
-    return bool(getattr(tensor._handle_data, "shape_and_type", None))
 
 
 class _ModelInfo(Record):

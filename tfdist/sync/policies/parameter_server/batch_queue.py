@@ -83,6 +83,11 @@ class BatchQueue:
         self.end = min(self.end, end)
         self._returned = [batch for batch in self._returned if batch < self.end]
 
+    def close(self) -> None:
+        """Hands out no further batch."""
+        self.end = 0
+        self._returned = []
+
     def take_back(self) -> None:
         """Has all unfinished batches handed out again."""
         self._returned = [batch for batch in self.unfinished if batch < self.end]

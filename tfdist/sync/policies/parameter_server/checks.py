@@ -39,6 +39,7 @@ def check_fit(sync: Asynchronous, arguments: dict[str, object]) -> None:
         Feature.ACCUMULATION: accumulates(optimizer) and type(optimizer).__name__,
         Feature.CUSTOM_TRAIN_STEP: has_own_step and type(model).__name__,
         Feature.DISTRIBUTED_DATASET: isinstance(x, tf.distribute.DistributedDataset),
+        Feature.EAGER: model.run_eagerly or tf.config.functions_run_eagerly(),
         Feature.PER_RANK_DATA: is_per_rank(x),
         Feature.STEP_STATE_CALLBACK: next(names, None),
     }

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist.sync.bounded_staleness import BoundedStaleness, Compensation
-from tfdist.sync.policies.parameter_server.layout import Trained
+from tfdist.sync.policies.parameter_server.packing import Trained
 
 
 class Compensator:

@@ -18,6 +18,7 @@ class Request(NamedTuple):
         worker: The rank that the sender had when the job started.
         end: The number of batches that it has read, once it reads no more.
         stops: Whether `stop_training` or an error has ended them, rather than the data.
+        failure: Describes that error.
         first_rate: The batch to which the first of `rates` belongs.
         rates: For each batch that it has read since, the values of `rates.Rate`.
         arrays: Its statistics after the step, then the packed gradient; empty without a gradient.
@@ -26,6 +27,7 @@ class Request(NamedTuple):
     worker: int
     end: int | None = None
     stops: bool = False
+    failure: str = ""
     first_rate: int = 0
     rates: Sequence[Sequence[float]] = ()
     arrays: Sequence[np.ndarray] = ()
@@ -39,12 +41,14 @@ class Reply(NamedTuple):
             None means that the epoch is over.
         unfinished: The batches that would be handed out again if a rank were lost.
         stop_at: The number of batches after which some worker has stopped training.
-        arrays: The statistics and the weights; empty without a batch.
+        failure: Describes the first error that has ended the epoch on any rank.
+        arrays: The weights and the statistics; empty without a batch.
     """
 
     batch: int | None = None
     unfinished: Sequence[int] = ()
     stop_at: int | None = None
+    failure: str = ""
     arrays: Sequence[np.ndarray] = ()
 
 

@@ -8,6 +8,7 @@ import enum
 import functools
 import logging
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
@@ -15,10 +16,12 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.variables import variable_path
 from tfdist.cluster.launch import TOO_FEW
 from tfdist.cluster.outcome import record_outcome
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.p2p.transport import Transport
+from tfdist.comm.health.consistency import describe_error
 from tfdist.comm.reducers.selection import Groups
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import (
@@ -27,19 +30,21 @@ from tfdist.errors import (
     UnsupportedError,
     UnsupportedStepError,
 )
-from tfdist.integration.optimizers.update_hook import hook_updates
-from tfdist.state.training_state import build_optimizer, training_variables
+from tfdist.state.training_state import build_optimizer
 from tfdist.step.runner import StepRunner
+from tfdist.step.step import Step
 from tfdist.sync.asynchronous import Asynchronous
 from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.parameter_server.batch_queue import Arrival
 from tfdist.sync.policies.parameter_server.checks import check_fit, check_job
-from tfdist.sync.policies.parameter_server.layout import Layout, pack_gradients, Trained
+from tfdist.sync.policies.parameter_server.layout import Layout
 from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
+from tfdist.sync.policies.parameter_server.packing import pack_gradients, Trained
 from tfdist.sync.policies.parameter_server.server import Server
-from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer
-from tfdist.sync.policies.parameter_server.updater import WorkerUpdater
+from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer, trace_update
 from tfdist.sync.policies.parameter_server.worker import Worker
+from tfdist.sync.policies.parameter_server.worker_step import tracing_worker_step
+from tfdist.sync.policies.parameter_server.write_rules import check_update, WriteRules
 from tfdist.xla.scopes import outside_xla
 
 _log = logging.getLogger(__name__)
@@ -52,6 +57,7 @@ class _Status(enum.IntEnum):
     RUNNING = 1
     FINISHED = 2
     STOPPED = 3
+    FAILED = 4
 
 
 class ParameterServerPolicy(LocalStepPolicy):
@@ -65,6 +71,7 @@ class ParameterServerPolicy(LocalStepPolicy):
     a rank's batch     its step hands the gradient to `exchange`; only the server applies it
     a rank is lost     the others meet and reconnect; the server hands out unfinished batches again
     the epoch ends     ranks meet, and rank 0 broadcasts the server's state
+    a rank fails       it ends the epoch in the same way, and then all ranks raise
     ```
 
     Attributes:
@@ -74,17 +81,19 @@ class ParameterServerPolicy(LocalStepPolicy):
     is_asynchronous = True
     _sync: Asynchronous
     _layout: Layout
+    _update: tf.types.experimental.ConcreteFunction
 
     def __init__(self, sync: Asynchronous, runner: StepRunner) -> None:
         super().__init__(sync, runner)
         check_job(sync, runner.group)
         runner.inputs.trains_on_whole_batches = True
-        runner.updater = WorkerUpdater(runner.group)
         self._name = self._group.rank
         self._num_workers = self._group.size
         self._connect()
         self.arrivals: list[Arrival] = []
-        self._has_diverged = False
+        self._rules = weakref.WeakKeyDictionary[keras.Model, WriteRules]()
+        self._is_sending = self._is_meeting = False
+        self._has_diverged = self._has_left = False
         self._gradients: list[tuple[Trained, Sequence[np.ndarray]]] = []
         self._logs: object = None
         self._comparison = self._group.round_comparison
@@ -112,12 +121,31 @@ class ParameterServerPolicy(LocalStepPolicy):
         return counters
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
+        self._exit_if_left()
         check_fit(self._sync, arguments)
+        if getattr(arguments["self"], "train_function", None) is None:
+            self._rules.pop(arguments["self"], None)
         super().on_fit_begin(arguments)
         self._traced_step = None  # callbacks may differ, and with them the variable of the rate
 
+    def on_fit_error(self, error: BaseException) -> None:
+        """Ends the epoch on all ranks, so that a script may catch the error and go on."""
+        if self._worker is None or self._is_meeting:
+            return
+        # An elastic job continues without this rank instead.
+        if not self._is_sending and not self._runner.recovery.can_repair:
+            farewell = self._worker.farewell(f"rank {self._name} ({describe_error(error)})")
+            # The script is to see this rank's own error.
+            with contextlib.suppress(ConnectionError, RankMismatchError, tf.errors.OpError):
+                if isinstance(error, Exception):
+                    self._ask(farewell)
+                elif self._server is not None:  # a second Ctrl-C waits for nobody
+                    self._server.accept(farewell)
+                elif self._connection is not None:
+                    self._connection.send(farewell)
+
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
-        if not completed:
+        if self._worker is not None:
             self._abandon_epoch()
         self._traced_step = None
         self._optimizer = None
@@ -133,7 +161,8 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._model = model
         with model.distribute_strategy.scope():
             build_optimizer(model)
-        hook_updates(model.optimizer, reduces_to_owners=False)
+        if model not in self._rules:
+            self._rules[model] = WriteRules(model)
         self._runner.initial_values.broadcast_new()
 
     def wrap_step(self, model: keras.Model) -> None:
@@ -147,6 +176,11 @@ class ParameterServerPolicy(LocalStepPolicy):
             return self._logs
 
         model.train_function = take_batch
+
+    def computing(self, step: Step) -> contextlib.AbstractContextManager[None]:
+        if not step.is_asynchronous:
+            return contextlib.nullcontext()
+        return tracing_worker_step(step, self._rules[step.model], self._runner.state)
 
     def exchange(
         self, gradients: list[Gradient], variables: list[tf.Variable], samples: tf.Tensor | None
@@ -178,9 +212,10 @@ class ParameterServerPolicy(LocalStepPolicy):
                 "and other steps in `on_epoch_begin` or `on_epoch_end`.",
                 sync=type(self._sync).__name__,
             )
+        self._exit_if_left()
         if self._has_diverged:
             self._has_diverged = False
-            self._runner.initial_values.broadcast(training_variables(self._model))
+            self._runner.initial_values.broadcast(self._layout.state)
 
     def before_synchronous_step(self) -> None:
         with tf.init_scope():
@@ -194,10 +229,14 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._compare_ranks("begin an asynchronous epoch")
         if self._group.rank == 0:
             if self._optimizer is None:
-                self._optimizer = ServerOptimizer(model, self._layout, self._sync.compensation)
+                self._optimizer = ServerOptimizer(
+                    model, self._layout, self._update, self._sync.compensation
+                )
             self._server = Server(self._optimizer, self._layout, self._sync.max_staleness)
         self._worker = Worker(self._name, model, self._layout, self._compute, self._ask)
+        self._is_meeting = True
         self._meet()
+        self._is_meeting = False
         return self._worker
 
     def _trace(self, batch: object) -> None:
@@ -208,15 +247,20 @@ class ParameterServerPolicy(LocalStepPolicy):
         model = self._model
         num_variables = len(model.variables)
         snapshot = self._runner.state.snapshot()
-        trained, _ = self._run_step(batch)
-        self._runner.state.restore(snapshot)
+        try:
+            trained, _ = self._run_step(batch)
+        finally:
+            self._runner.state.restore(snapshot)
         if len(model.variables) != num_variables:
             raise UnsupportedError(
                 "With `Asynchronous`, the server starts from the model's weights: build all "
                 "layers before `fit`.",
                 new_variables=len(model.variables) - num_variables,
             )
-        self._layout = Layout(model, trained, list(self._written.get(model, {}).values()))
+        self._layout = Layout(model, trained, list(self._rules[model].statistics.values()))
+        # Every rank traces the update, so that all refuse it alike.
+        self._update = trace_update(model, self._layout)
+        check_update(model, self._layout, self._update.graph)
         self._comparison = self._group.round_comparison
         self._traced_step = model.train_function
         self._optimizer = None
@@ -239,6 +283,13 @@ class ParameterServerPolicy(LocalStepPolicy):
                 "layers between epochs.",
                 weights=len(trained.variables),
             )
+        statistics = self._rules[self._model].statistics
+        if len(statistics) != len(self._layout.statistics.variables):
+            raise UnsupportedStepError(
+                "With `Asynchronous`, a step for another shape of batch must not write further "
+                "variables: write them in every step.",
+                variable=variable_path(list(statistics.values())[-1].variable),
+            )
         self.exchanges += 1
         self.handed_bytes += sum(part.nbytes for part in gradient)
         return gradient
@@ -253,6 +304,8 @@ class ParameterServerPolicy(LocalStepPolicy):
         """Returns the server's reply. Ranks meet if one is lost, or the epoch is over."""
         start_s = time.perf_counter()
         while True:
+            reply = Reply()
+            self._is_sending = True
             try:
                 reply = self._send(request)
             except ConnectionError:
@@ -263,15 +316,27 @@ class ParameterServerPolicy(LocalStepPolicy):
                     break
             # Some ranks may hear that the epoch is over while others notice a loss, so both lead
             # to the same collectives.
+            self._is_sending, self._is_meeting = False, True
             status = self._meet()
+            if status is _Status.FINISHED:  # else ranks may have stopped at different batches
+                self._compare_ranks("end an asynchronous epoch")
+            if status is _Status.FAILED:
+                self._raise_on_all_ranks(reply.failure)
             if status is not _Status.RUNNING:
-                if status is _Status.FINISHED:  # else ranks have stopped at different batches
-                    self._compare_ranks("end an asynchronous epoch")
                 reply = Reply()
                 break
+            self._is_meeting = False
             request = request._replace(arrays=())
+        self._is_sending = False
         self.exchange_s += time.perf_counter() - start_s
         return reply
+
+    def _raise_on_all_ranks(self, failure: str) -> NoReturn:
+        """Ends an epoch in which a rank or the server has failed. This is a collective."""
+        error = self._server.update_error if self._server is not None else None
+        self._close_epoch()
+        message = "A rank has failed, and the others cannot continue without it."
+        raise error or RankMismatchError(message, failed=failure)
 
     def _send(self, request: Request) -> Reply:
         if not self._group.is_cut_off:
@@ -294,9 +359,8 @@ class ParameterServerPolicy(LocalStepPolicy):
             own = _Status.RUNNING
             if server.is_finished:
                 own = _Status.STOPPED if server.has_stopped else _Status.FINISHED
+                own = _Status.FAILED if server.failure else own
         self._runner.recovery.repair()
-        if not self._runner.recovery.can_repair:
-            self._connect()  # after a `fit` that has failed
 
         status = self._agree_on(own)
         if status is _Status.RUNNING and not self._group.is_cut_off:
@@ -326,23 +390,26 @@ class ParameterServerPolicy(LocalStepPolicy):
 
         self._runner.commit(broadcast, lambda: self._layout.state)
         self._worker = self._server = self._connection = None
+        self._is_meeting = False
 
     def _abandon_epoch(self) -> None:
-        """Lets the other ranks end an epoch in which this one has failed, without waiting."""
-        # An elastic job continues without this rank instead.
-        if self._worker is not None and not self._runner.recovery.can_repair:
-            if self._server is not None:
-                self._server.accept(self._worker.farewell())
-            elif self._connection is not None:
-                # The server may be what has failed.
-                with contextlib.suppress(ConnectionError, RankMismatchError):
-                    self._connection.send(self._worker.farewell())
+        """Forgets an epoch that the ranks could not close together."""
         if self._server is not None:
             self._server.write_model()
         self._worker = self._server = self._connection = None
-        self._has_diverged = self._model is not None
-        for rank in range(1, self._num_workers):  # messages may be left in flight
-            self._group[_subgroup_name(rank)].disconnect()
+        if self._is_meeting and not self._runner.recovery.can_repair:
+            self._has_diverged = True  # a collective has raised on all ranks
+        else:
+            self._has_left = True
+            for rank in range(1, self._num_workers):  # messages may be left in flight
+                self._group[_subgroup_name(rank)].disconnect()
+        self._is_sending = self._is_meeting = False
+
+    def _exit_if_left(self) -> None:
+        if self._has_left:
+            # A script could catch an error, and leave the other ranks waiting.
+            _log.error("This rank exits: it has left an asynchronous epoch, and cannot return.")
+            raise SystemExit(1)
 
     def _connect(self) -> None:
         for rank in range(1, self._num_workers):

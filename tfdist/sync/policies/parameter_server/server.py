@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist.comm.backends.p2p.transport import MAX_SLEEP_S, Transport
+from tfdist.comm.health.consistency import describe_error
 from tfdist.sync.policies.parameter_server.batch_queue import BatchQueue
 from tfdist.sync.policies.parameter_server.layout import Layout
 from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
@@ -23,7 +24,8 @@ class Server:
 
     Attributes:
         queue: The batches of the epoch.
-        has_stopped: Whether a worker has stopped before the end of the data.
+        failure: Describes the first error of a worker or the optimizer; empty without one.
+        update_error: What the optimizer has raised, if anything.
     """
 
     def __init__(
@@ -32,9 +34,11 @@ class Server:
         self._optimizer = optimizer
         self._layout = layout
         self.queue = BatchQueue(max_staleness)
-        self.has_stopped = False
+        self.update_error: Exception | None = None
+        self._stop_at: int | None = None
+        self.failure = ""
         optimizer.read_model()
-        self._statistics = layout.common_statistics()
+        self._statistics = layout.statistics.common()
         self._rates: dict[int, Rate] = {}  # by update
         self._sent: dict[int, Sequence[np.ndarray]] = {}  # by worker
 
@@ -43,6 +47,11 @@ class Server:
         self._waiting: list[int] = []
         self._ended: set[int] = set()
         self._error: Exception | None = None
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the epoch ends before its data does."""
+        return self._stop_at is not None
 
     @property
     def is_finished(self) -> bool:
@@ -104,23 +113,35 @@ class Server:
             if request.end is not None:
                 self.queue.end_at(request.worker, request.end)
                 self._ended.add(request.worker)
-                self.has_stopped |= request.stops
+                if request.stops:
+                    # One batch more lets the others run into the same error in their input.
+                    self._stop(request.end + bool(request.failure), request.failure)
             self._changed.notify_all()
 
     def write_model(self) -> None:
         """Gives rank 0's model the server's state."""
         with self._changed:
             self._optimizer.write_model()
-            self._layout.assign_common_statistics(self._statistics)
+            self._layout.statistics.assign_common(self._statistics)
 
     def _apply(self, worker: int, arrays: Sequence[np.ndarray]) -> None:
-        statistics, *gradient = arrays
-        statistics_then, weights_then = self._sent.pop(worker)
+        weights_then, *then = self._sent.pop(worker)
+        statistics, gradient = arrays[: len(then)], arrays[len(then) :]
         rate = self._rates.pop(len(self.queue.arrivals))
-        self._optimizer.apply(gradient, rate, self.queue.finish(worker).staleness, weights_then)
-        self._statistics = self._layout.merge_statistics(
-            self._statistics, statistics_then, statistics
-        )
+        staleness = self.queue.finish(worker).staleness
+        try:
+            self._optimizer.apply(gradient, rate, staleness, weights_then)
+        except Exception as error:  # the workers must still get their answers
+            self.update_error = self.update_error or error
+            self._stop(0, f"the server ({describe_error(error)})")
+        else:
+            self._statistics = self._layout.statistics.merge(self._statistics, then, statistics)
+
+    def _stop(self, end: int, failure: str) -> None:
+        self._stop_at = end if self._stop_at is None else min(self._stop_at, end)
+        self.failure = self.failure or failure
+        if failure:
+            self.queue.close()
 
     def _is_due(self, request: Request) -> bool:
         if self.queue.has_batch:
@@ -134,9 +155,8 @@ class Server:
         arrays: Sequence[np.ndarray] = ()
         if queue.has_batch:
             batch = queue.take(worker)
-            arrays = self._sent[worker] = (self._statistics, self._optimizer.weights)
-        stop_at = int(queue.end) if self.has_stopped else None
-        return Reply(batch, queue.unfinished, stop_at, arrays)
+            arrays = self._sent[worker] = (self._optimizer.weights, *self._statistics)
+        return Reply(batch, queue.unfinished, self._stop_at, self.failure, arrays)
 
     def _serve(self, connection: Connection) -> None:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -13,21 +13,49 @@ import tensorflow as tf
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import create_rescaler, velocities
 from tfdist._compat.variables import first_copy, unwrap, write_number
-from tfdist.comm.tensors import Gradient
+from tfdist.comm.tensors import Gradient, host_variable
+from tfdist.graph.writes import find_writes, is_variable_handle
 from tfdist.integration.optimizers.scaled_rate import TOLERANCE
 from tfdist.integration.outside.primary import default_strategy, on_primary
-from tfdist.state.training_state import variables_of_optimizer
 from tfdist.sync.bounded_staleness import Compensation
-from tfdist.sync.policies.averaging import without_strategy
 from tfdist.sync.policies.parameter_server.compensator import Compensator
-from tfdist.sync.policies.parameter_server.layout import as_tensor, Layout
+from tfdist.sync.policies.parameter_server.layout import Layout
+from tfdist.sync.policies.parameter_server.packing import as_tensor
 from tfdist.sync.policies.parameter_server.rates import current_rate, Rate, variable_of_rate
+
+_HOST = "/device:CPU:0"
+
+
+def trace_update(model: keras.Model, layout: Layout) -> tf.types.experimental.ConcreteFunction:
+    """Traces the optimizer's step for the CPU, from a packed gradient to the packed weights."""
+    trained = layout.trained
+    weights = {id(unwrap(weight)): weight for weight in model.trainable_weights}
+
+    def scaled(gradient: Gradient) -> Gradient:
+        """Multiplies a gradient by the server's loss scale, by which the optimizer divides it."""
+        scale = model.optimizer.scale_loss
+        if isinstance(gradient, tf.IndexedSlices):
+            return tf.IndexedSlices(scale(gradient.values), gradient.indices, gradient.dense_shape)
+        return scale(gradient)
+
+    def update(*packed: tf.Tensor) -> tf.Tensor:
+        # Unlike a name, a device function overrides the devices of the variables.
+        with tf.compat.v1.get_default_graph().device(lambda op: _HOST):
+            gradients = map(scaled, trained.unpack(packed))
+            variables = [weights[id(variable)] for variable in trained.variables]
+            # Otherwise this would count as a script's undistributed loop, of which tfdist warns.
+            with on_primary(), default_strategy():
+                model.optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
+            return layout.pack_weights()
+
+    with _on_host():
+        return tf.function(update, autograph=False).get_concrete_function(*trained.specs())
 
 
 class ServerOptimizer:
-    """Runs the model's optimizer on a second set of variables, since rank 0 trains on the first.
+    """Runs the model's optimizer on the CPU, since on a GPU it would wait for rank 0's own step.
 
-    The update is traced on the model's own variables, whose handles are then replaced. A copy of
+    The update was traced on the model's own variables, whose handles are replaced here. A copy of
     the optimizer would lose what its config lacks, such as `exclude_from_weight_decay`, and the
     paths of the weights. Any thread may call `apply`, one at a time.
 
@@ -38,51 +66,48 @@ class ServerOptimizer:
     weights: np.ndarray
 
     def __init__(
-        self, model: keras.Model, layout: Layout, compensation: Compensation | None
+        self,
+        model: keras.Model,
+        layout: Layout,
+        update: tf.types.experimental.ConcreteFunction,
+        compensation: Compensation | None,
     ) -> None:
         self._model = model
         self._layout = layout
+        self._update = update
         self._compensator = Compensator(compensation, layout.trained) if compensation else None
         self._rate = Rate(math.nan, 0.0)
         self._rate_variable = variable_of_rate(model)
 
-        variables = [*layout.trained.variables, *variables_of_optimizer(model.optimizer)]
+        # The update may read more than it changes, such as the mask of a constraint.
+        changed = [write.handle for write in find_writes(update.graph.get_operations())]
+        changed += [first_copy(variable).handle for variable in velocities(model.optimizer)]
+        self._changed = {id(handle): handle for handle in changed}
+        handles = [*changed, *filter(is_variable_handle, update.captured_inputs)]
         if self._rate_variable is not None:
-            variables.append(self._rate_variable)
-        self._originals = {id(variable): first_copy(variable) for variable in variables}
-        self._copies = without_strategy(
-            lambda: {key: _copy_of(original) for key, original in self._originals.items()}
-        )
-        self._rescale = create_rescaler(
-            [self._copies[id(velocity)] for velocity in velocities(model.optimizer)]
-        )
-
-        self._is_on_cpu = "CPU" in first_copy(variables[0]).device
-        with self._on_calling_thread():
-            self._update = tf.function(self._trace_update, autograph=False).get_concrete_function(
-                *layout.trained.specs()
-            )
-        handles = {
-            id(original.handle): self._copies[key].handle
-            for key, original in self._originals.items()
-        }
-        self._update.set_external_captures(
-            [handles.get(id(handle), handle) for handle in self._update.captured_inputs]
-        )
+            handles.append(first_copy(self._rate_variable).handle)
+        self._originals = {id(handle): handle for handle in handles}
+        self._copies = {}
+        for key, handle in self._originals.items():
+            value = _read(handle)
+            self._copies[key] = host_variable(value.numpy(), value.dtype)
+        with _on_host():
+            self._rescale = create_rescaler(list(map(self._copy_of, velocities(model.optimizer))))
+            update.set_external_captures(list(map(self._moved, update.captured_inputs)))
 
     def read_model(self) -> None:
         """Takes over the model's state, in which callbacks may have changed anything."""
-        for key, original in self._originals.items():
-            self._copies[key].assign(original.read_value())
+        for key, handle in self._originals.items():
+            self._copies[key].assign(_read(handle))
         self._rate = current_rate(self._model)
         self.weights = np.asarray(self._layout.pack_weights())
 
     def write_model(self) -> None:
-        """Gives the model this state, except for the learning rate, which is its callbacks'."""
-        self._correct_momentum(current_rate(self._model).in_velocities)
-        for key, original in self._originals.items():
-            if key != id(self._rate_variable):
-                original.assign(self._copies[key].read_value())
+        """Gives the model what updates have changed; the learning rate is its callbacks'."""
+        with _on_host():
+            self._correct_momentum(current_rate(self._model).in_velocities)
+        for key, handle in self._changed.items():
+            tf.raw_ops.AssignVariableOp(resource=handle, value=self._copies[key].read_value())
 
     def apply(
         self, gradient: Sequence[np.ndarray], rate: Rate, staleness: int, then: np.ndarray
@@ -95,13 +120,13 @@ class ServerOptimizer:
         if self._compensator is not None and is_finite():
             gradient = self._compensator.correct(gradient, staleness, self.weights, then)
 
-        with self._on_calling_thread():
+        with _on_host():
             if self._rate_variable is not None and rate.value != self._rate.value:
-                write_number(self._copies[id(self._rate_variable)], rate.value)
+                write_number(self._copy_of(self._rate_variable), rate.value)
             self._correct_momentum(rate.in_velocities)
             self._rate = rate
             weights = self._update(*map(as_tensor, gradient))
-        self.weights = np.asarray(memoryview(weights) if self._is_on_cpu else weights)  # no copy
+        self.weights = np.asarray(memoryview(weights))  # no copy
 
     def _correct_momentum(self, rate: float) -> None:
         """Does to the server's velocities what learning rate callbacks do to the model's."""
@@ -110,31 +135,22 @@ class ServerOptimizer:
             self._rescale(rate / before)
         self._rate = self._rate._replace(in_velocities=rate)
 
-    def _trace_update(self, *packed: tf.Tensor) -> tf.Tensor:
-        trained = self._layout.trained
-        weights = {id(unwrap(weight)): weight for weight in self._model.trainable_weights}
-        gradients = [self._scaled(gradient) for gradient in trained.unpack(packed)]
-        # Otherwise this would count as a script's undistributed loop, of which tfdist warns.
-        with on_primary(), default_strategy():
-            self._model.optimizer.apply(
-                gradients, [weights[id(variable)] for variable in trained.variables]
-            )
-        return self._layout.pack_weights()
+    def _copy_of(self, variable: tf.Variable) -> tf.Variable:
+        return self._copies[id(first_copy(variable).handle)]
 
-    def _scaled(self, gradient: Gradient) -> Gradient:
-        """Multiplies a gradient by the server's loss scale, by which the optimizer divides it."""
-        scale = self._model.optimizer.scale_loss
-        if isinstance(gradient, tf.IndexedSlices):
-            return tf.IndexedSlices(scale(gradient.values), gradient.indices, gradient.dense_shape)
-        return scale(gradient)
-
-    def _on_calling_thread(self) -> contextlib.AbstractContextManager[None]:
-        """Keeps an update out of TensorFlow's inter-op threads, which rank 0's step may occupy."""
-        if not self._is_on_cpu:
-            return contextlib.nullcontext()
-        return tf.experimental.function_executor_type("SINGLE_THREADED_EXECUTOR")
+    def _moved(self, captured: tf.Tensor) -> tf.Tensor:
+        if id(captured) in self._copies:
+            return self._copies[id(captured)].handle
+        return captured if captured.dtype == tf.resource else tf.identity(captured)
 
 
-def _copy_of(variable: tf.Variable) -> tf.Variable:
-    with tf.device(variable.device):
-        return tf.Variable(variable.read_value(), trainable=False)
+@contextlib.contextmanager
+def _on_host() -> Iterator[None]:
+    """Also keeps an update out of the inter-op threads, which rank 0's step may occupy."""
+    with tf.device(_HOST), tf.experimental.function_executor_type("SINGLE_THREADED_EXECUTOR"):
+        yield
+
+
+def _read(handle: tf.Tensor) -> tf.Tensor:
+    dtype = handle._handle_data.shape_and_type[0].dtype
+    return tf.raw_ops.ReadVariableOp(resource=handle, dtype=dtype)

@@ -71,9 +71,9 @@ class Worker:
         self._exchange()
         self._train()
 
-    def farewell(self) -> Request:
+    def farewell(self, failure: str) -> Request:
         """Returns the request that stops the epoch where this rank has failed."""
-        return Request(self._name, end=self._num_read, stops=True)
+        return Request(self._name, end=self._num_read, stops=True, failure=failure)
 
     def _train(self) -> None:
         while self._reply.batch is not None and self._reply.batch < self._num_read:
@@ -85,7 +85,7 @@ class Worker:
                     batch=self._reply.batch,
                 )
             gradient = self._compute(self._batches[self._reply.batch])
-            self._exchange([self._layout.local_statistics(), *gradient])
+            self._exchange([*self._layout.statistics.local(), *gradient])
         self._batches = {
             number: batch
             for number, batch in self._batches.items()
@@ -93,7 +93,9 @@ class Worker:
         }
 
     def _exchange(self, arrays: Sequence[np.ndarray] = ()) -> None:
-        request = Request(self._name, self._end, self._stops, self._first_rate, self._rates, arrays)
+        request = Request(
+            self._name, self._end, self._stops, "", self._first_rate, self._rates, arrays
+        )
         reply = self._ask(request)
         self._first_rate = self._num_read
         self._rates = []
