@@ -27,7 +27,8 @@ STARTS = {"layerwise": ["mpirun", "-np", "2"]}
 TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
 KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 HUB = str(HERE.parent / ".venv-hub" / "bin" / "python")
-PYTHONS = {"fine_tuning": HUB, "gpu_cost": str(HERE.parent / ".venv-gpu" / "bin" / "python")}
+GPU = str(HERE.parent / ".venv-gpu" / "bin" / "python")
+PYTHONS = {"asynchronous_gpus": GPU, "fine_tuning": HUB, "gpu_cost": GPU}
 OPTIONS = {
     "accuracy": ["--restart"],
     "allreduce": ["--torch", TORCH],

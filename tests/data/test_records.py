@@ -149,7 +149,7 @@ def test_a_file_that_changes_is_named_within_a_pass_and_before_the_next(tmp_path
     else:
         data = pathlib.Path(paths[1]).read_bytes()
         pathlib.Path(paths[1]).write_bytes(data[:14] + b"x" + data[15:])
-    with pytest.raises(tf.errors.InvalidArgumentError, match=r"has changed since.*part-0001"):
+    with pytest.raises(tf.errors.InvalidArgumentError, match=r"part-0001.*has changed since"):
         next(iterator)
     with pytest.raises(InvalidArgumentError, match="part-0001"):
         iter(dataset)

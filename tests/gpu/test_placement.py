@@ -17,6 +17,8 @@ from tests.support.gpu.features import assert_gradients_stay_on_gpus
 from tests.support.harness import Layout
 from tests.support.rank import this_rank
 from tfdist.comm import local_devices
+from tfdist.step.runner import runner_of
+from tfdist.sync.policies.parameter_server.rates import Rate
 
 TWO_PROCESSES = Layout(2, 1, "tensorflow")
 
@@ -131,3 +133,28 @@ def test_the_trace_shows_a_gradient_that_leaves_the_gpu():
     (steps,) = on_gpus(Layout(1, 2), train_through_python)
     with pytest.raises(AssertionError, match="to the host"):
         assert_gradients_stay_on_gpus(Case(), steps)
+
+
+def count_gpu_work_of_the_server():
+    strategy = tfdist.distribute(sync=tfdist.sync.Asynchronous())
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(4)])
+    model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.AdamW(clipnorm=1)), "mse")
+    counts = []
+
+    def update_once_more(epoch, logs):
+        optimizer = runner_of(strategy).sync._optimizer
+        if optimizer is not None:
+            before = optimizer.weights
+            start = len(tracing.events())
+            optimizer.apply([np.ones(20, "float32")], Rate(0.5, 0.0), 0, before)
+            counts.append(len(tracing.events()) - start)
+            assert (optimizer.weights[:20] < before[:20]).all()
+
+    updating = keras.callbacks.LambdaCallback(on_epoch_end=update_once_more)
+    model.fit(np.ones((8, 4)), np.ones((8, 4)), 2, verbose=0, callbacks=[updating])
+    return counts
+
+
+@needs_emulator
+def test_the_parameter_server_uses_no_gpu():
+    assert on_gpus(TWO_PROCESSES, count_gpu_work_of_the_server, traces=True) == [[0], []]

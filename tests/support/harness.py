@@ -69,7 +69,7 @@ def on_ranks(
         @pytest.mark.parametrize("layout", layouts, ids=str)
         @pytest.mark.timeout(timeout_s + 60)
         def test(layout: Layout) -> None:
-            run_on_ranks(function, layout, timeout_s)
+            print(run_on_ranks(function, layout, timeout_s))  # `pytest -rP` shows it
 
         functools.update_wrapper(
             test, function, assigned=("__name__", "__doc__", "__module__"), updated=()

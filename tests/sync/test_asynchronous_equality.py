@@ -62,6 +62,7 @@ def test_layers_with_weights():
     assert all("layer" in error.received for error in errors.values())
 
 
+@pytest.mark.sweep
 @on_ranks(THREE, timeout_s=900)
 def test_random_layers_count_their_draws():
     """Each rank draws numbers of its own, so only the generators' states can be equal."""

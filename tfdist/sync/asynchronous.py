@@ -20,7 +20,8 @@ class Asynchronous(Sync):
 
     An epoch has the batches and the number of updates of one process, so the batch size and the
     learning rate keep their meaning; only the staleness s differs. Ranks meet at the end of each
-    epoch. The order of arrivals differs from run to run, so runs are not reproducible.
+    epoch. The order of arrivals differs from run to run, so runs are not reproducible. A step
+    may write only what the server can merge; `fit` refuses any other by name.
 
     Args:
         max_staleness: The bound on s, 0 or more. A rank waits for its next batch if that could

@@ -34,6 +34,7 @@ def refresh(text: str) -> str:
     single = (
         gpu_cost.gpu_cost,
         asynchronous.asynchronous_throughput,
+        asynchronous.asynchronous_gpus,
         input_work.python_input,
         checkpoint_overhead.checkpoint_overhead,
     )

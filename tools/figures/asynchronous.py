@@ -1,4 +1,4 @@
-"""The tables of asynchronous_throughput.py and asynchronous_accuracy.py."""
+"""The tables of asynchronous_throughput.py, asynchronous_gpus.py and asynchronous_accuracy.py."""
 
 from statistics import mean, median, stdev
 
@@ -25,6 +25,12 @@ def asynchronous_throughput(results: dict) -> Rows:
             rate = median(row[side] for row in rounds)
             ratios = [row[side] / row["alone"] for row in rounds]
             yield [_BACKENDS[launcher], title, f"{rate:.1f}", with_range(ratios)]
+
+
+def asynchronous_gpus(results: dict) -> Rows:
+    yield ["Slow rank", "Over the sum of the ranks alone"]
+    for rank, ratios in results["by_slow_rank"].items():
+        yield [rank, with_range(ratios)]
 
 
 def asynchronous_accuracy(results: dict) -> Rows:

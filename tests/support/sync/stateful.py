@@ -59,7 +59,9 @@ LAYERS = {
     "MultiHeadAttention": _attention("MultiHeadAttention", 2, 2),
     "Normalization": (SEQUENCE, _normalization),
     "ReversibleEmbedding": _embedding("ReversibleEmbedding"),
-    "STFTSpectrogram": _simple("STFTSpectrogram", "psd", 4, 2, 4, trainable=True, shape=(8, 1)),
+    "STFTSpectrogram": _simple(
+        "STFTSpectrogram", "psd", 4, 2, 4, window=None, trainable=True, shape=(8, 1)
+    ),
     "SpectralNormalization": (SEQUENCE, lambda x: layers.SpectralNormalization(layers.Dense(2))(x)),
     "StackedRNNCells": (SEQUENCE, lambda x: layers.RNN([layers.GRUCell(2), layers.GRUCell(2)])(x)),
     "TimeDistributed": (IMAGE, lambda x: layers.TimeDistributed(layers.BatchNormalization())(x)),
@@ -159,7 +161,7 @@ def train_metric(name):
     x, y = rng.normal(size=(18, 4)).astype("float32"), rng.integers(0, 3, 18)
     is_sparse = name.startswith("Sparse") or name in ("IoU", "MeanIoU")
     loss = "sparse_categorical_crossentropy" if is_sparse else "categorical_crossentropy"
-    model.compile("sgd", loss, metrics=[] if is_reduction else [metric])
+    model.compile("sgd", loss, metrics=None if is_reduction else [metric])
     return [
         *_fit(model, x, y if is_sparse else np.eye(3, dtype="float32")[y]),
         *model.get_weights(),

@@ -74,8 +74,8 @@ def pack_gradients(
 
 
 def as_tensor(array: np.ndarray) -> tf.Tensor:
-    """Wraps an array that nothing changes any more; `tf.convert_to_tensor` would copy it."""
-    return tf.__internal__.EagerTensor(array, "")
+    """Wraps an array that nothing changes any more, on the CPU and without a copy."""
+    return tf.__internal__.EagerTensor(array, "/device:CPU:0")
 
 
 def join(values: Sequence[tf.Tensor | tf.Variable], dtype: tf.DType) -> tf.Tensor:
