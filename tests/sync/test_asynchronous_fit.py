@@ -118,6 +118,15 @@ def test_the_next_fit_works_after_an_error_of_the_input_a_step_or_the_server():
             model.fit(batches(), shuffle=False, verbose=0)
         check_recovery()
 
+    def fail_on(rank):
+        return lambda *_, **__: 1 / (strategy.rank != rank)
+
+    for rank, hook in enumerate(("on_epoch_end", "on_train_batch_begin")):
+        failing = keras.callbacks.LambdaCallback(**{hook: fail_on(rank)})
+        with pytest.raises((ZeroDivisionError, RankMismatchError), match="division by zero"):
+            fit(model, [failing])
+        check_recovery()
+
     def checked(values):
         return tf.debugging.check_numerics(values, "not finite")
 
@@ -214,6 +223,8 @@ def test_what_would_train_wrongly_is_refused():
     # A rank that has no further batch hears of the error from the other.
     with pytest.raises((UnsupportedError, RankMismatchError), match="server holds the weights"):
         fit(model, [after_batch(3, lambda: model.set_weights([np.ones((6, 1))]))])
+    with pytest.raises((UnsupportedError, RankMismatchError), match="server holds the weights"):
+        fit(model, [after_batch(3, model.reset_metrics)])
 
 
 @on_ranks(Layout(2, 1, "tensorflow"))

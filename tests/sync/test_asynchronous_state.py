@@ -123,6 +123,38 @@ def test_a_batch_normalization_may_be_called_any_number_of_times():
         np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-6)
 
 
+@on_ranks(TWO)
+def test_random_draws_and_a_function_of_a_layer_work_after_compiling_again():
+    strategy = tfdist.distribute(sync=Asynchronous())
+
+    class Block(keras.layers.Layer):
+        def __init__(self):
+            super().__init__()
+            self.norm = keras.layers.BatchNormalization()
+            self.norm.build((None, 6))
+            self.seeds = keras.random.SeedGenerator(1)
+
+        @tf.function
+        def normalize(self, x):
+            return self.norm(x, training=True)
+
+        def call(self, x, training=False):
+            if not training:
+                return x
+            x = self.normalize(x) + keras.random.normal(())
+            is_noisy = keras.random.uniform((), seed=self.seeds) < 0.5
+            return tf.cond(
+                is_noisy, lambda: x + keras.random.normal((), seed=self.seeds), lambda: x
+            )
+
+    block = Block()
+    train(block)
+    model = train(block)
+    assert_equal_on_all_ranks(strategy, model.get_weights())
+    assert block.norm.moving_mean.numpy().all()
+    assert block.seeds.state.numpy()[1] > 2 * STEPS
+
+
 UNMERGEABLE = {
     "average": lambda state, x: state.assign(0.9 * state + 0.1 * tf.reduce_mean(x)),
     "average by a difference": lambda state, x: state.assign_sub(0.1 * (state - tf.reduce_mean(x))),
@@ -132,6 +164,9 @@ UNMERGEABLE = {
     ),
     "until": lambda state, x: tf.cond(
         state < 3, lambda: state.assign_add(1.0) * 0, lambda: tf.zeros([])
+    ),
+    "while": lambda state, x: tf.while_loop(
+        lambda _: state < 3, lambda _: [state.assign_add(1.0) * 0], [0.0]
     ),
     "reset": lambda state, x: (state.assign(0.0), state.assign_add(1.0)),
 }
@@ -153,6 +188,8 @@ def test_other_writes_are_refused_before_the_first_step():
     other = tf.Variable(0.0, trainable=False)
     with refused(UnsupportedStepError, variable=...):
         train(Writer(lambda state, x: (state.assign(other + 1), other.assign(state))))
+    with refused(UnsupportedStepError, layer="writer"):
+        train(Writer(lambda state, x: state.assign(other.assign_add(1.0) / other)))
     table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.float32, 0.0)
     with pytest.raises(UnsupportedStepError, match="lookup table"):
         train(Writer(lambda state, x: table.insert(tf.constant(1, tf.int64), x[0, 0])))

@@ -10,7 +10,7 @@ import tensorflow as tf
 from tensorflow.python.framework.auto_control_deps_utils import get_read_write_resource_inputs
 
 from tfdist.graph.op_types import BRANCHES, CALLS, CASTS, CONTROL_FLOW, LOOPS, READ_ONLY
-from tfdist.graph.traversal import called_graphs, captured_by
+from tfdist.graph.traversal import body_of, called_graphs, captured_by
 
 _ADDITIONS = frozenset(
     ("AssignAddVariableOp", "AssignSubVariableOp", "ResourceScatterAdd", "ResourceScatterSub")
@@ -150,7 +150,6 @@ class _Walk:
         if op.type in BRANCHES:
             predicate, *inputs = inputs
             conditions |= predicate
-            self._extend(_values(op.outputs), [predicate] * len(_values(op.outputs)))
         always_runs = self._always_runs and op.type in CALLS
         writes: list[Write] = []
         for graph in called_graphs(op):
@@ -158,8 +157,12 @@ class _Walk:
             sources = dict(zip(names, inputs, strict=True))
             walk = _Walk(self._handles, sources, conditions, always_runs=always_runs)
             writes += walk.writes(graph.get_operations())
-            if len(graph.outputs) == len(op.outputs):  # a loop's condition has only one
+            if op.type in LOOPS and graph is body_of(op, "cond"):  # it precedes the body
+                conditions |= walk._of(graph.outputs)
+            else:
                 self._extend(op.outputs, [walk._of([tensor]) for tensor in graph.outputs])
+        decided = _values(op.outputs)
+        self._extend(decided, [conditions] * len(decided))
         return writes
 
     def _of(self, tensors: Iterable[tf.Tensor]) -> Sources:

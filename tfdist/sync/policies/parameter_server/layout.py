@@ -44,7 +44,7 @@ class Layout:
 
         specs = [tf.TensorSpec([None], trained.dtype), *self.statistics.specs]
         self._load = tf.function(self._assign, autograph=False).get_concrete_function(*specs)
-        self._sum = tf.function(self._sum_weights, autograph=False).get_concrete_function()
+        self._sum = tf.function(self._sums, autograph=False).get_concrete_function()
 
     def load(self, weights: np.ndarray, *statistics: np.ndarray) -> None:
         """Gives this rank's model the server's values, for a step."""
@@ -54,7 +54,7 @@ class Layout:
         self._load(self._loaded_weights, *map(tf.convert_to_tensor, statistics))
 
     def checksum(self) -> bytes:
-        """Returns a value that changes with the trained weights."""
+        """Returns a value that changes with the trained weights and the statistics."""
         return bytes(self._sum().numpy().tobytes())
 
     def pack_weights(self) -> tf.Tensor:
@@ -65,6 +65,7 @@ class Layout:
             first_copy(variable).assign(value, read_value=False)
         self.statistics.load(statistics)
 
-    def _sum_weights(self) -> tf.Tensor:
+    def _sums(self) -> tf.Tensor:
         sums = [tf.reduce_sum(first_copy(weight)) for weight in self.trained.variables]
-        return join(sums, self.trained.dtype)
+        sums += [tf.reduce_sum(tf.cast(part, tf.float64)) for part in self.statistics.pack_local()]
+        return join(sums, tf.float64)

@@ -36,6 +36,7 @@ from tfdist.step.step import Step
 from tfdist.sync.asynchronous import Asynchronous
 from tfdist.sync.policies.base import LocalStepPolicy
 from tfdist.sync.policies.parameter_server.batch_queue import Arrival
+from tfdist.sync.policies.parameter_server.call_counters import CallCounters
 from tfdist.sync.policies.parameter_server.checks import check_fit, check_job
 from tfdist.sync.policies.parameter_server.layout import Layout
 from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
@@ -81,7 +82,6 @@ class ParameterServerPolicy(LocalStepPolicy):
     is_asynchronous = True
     _sync: Asynchronous
     _layout: Layout
-    _update: tf.types.experimental.ConcreteFunction
 
     def __init__(self, sync: Asynchronous, runner: StepRunner) -> None:
         super().__init__(sync, runner)
@@ -91,14 +91,16 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._num_workers = self._group.size
         self._connect()
         self.arrivals: list[Arrival] = []
+        self._counters = CallCounters()
         self._rules = weakref.WeakKeyDictionary[keras.Model, WriteRules]()
         self._is_sending = self._is_meeting = False
         self._has_diverged = self._has_left = False
         self._gradients: list[tuple[Trained, Sequence[np.ndarray]]] = []
         self._logs: object = None
         self._comparison = self._group.round_comparison
-        # These two last as long as the step's trace, and the rest for an epoch.
+        # These three last as long as the step's trace, and the rest for an epoch.
         self._traced_step: object = None
+        self._update: tf.types.experimental.ConcreteFunction | None = None
         self._optimizer: ServerOptimizer | None = None
         self._worker: Worker | None = None
         self._server: Server | None = None
@@ -130,25 +132,37 @@ class ParameterServerPolicy(LocalStepPolicy):
 
     def on_fit_error(self, error: BaseException) -> None:
         """Ends the epoch on all ranks, so that a script may catch the error and go on."""
-        if self._worker is None or self._is_meeting:
-            return
         # An elastic job continues without this rank instead.
-        if not self._is_sending and not self._runner.recovery.can_repair:
-            farewell = self._worker.farewell(f"rank {self._name} ({describe_error(error)})")
-            # The script is to see this rank's own error.
-            with contextlib.suppress(ConnectionError, RankMismatchError, tf.errors.OpError):
-                if isinstance(error, Exception):
-                    self._ask(farewell)
-                elif self._server is not None:  # a second Ctrl-C waits for nobody
-                    self._server.accept(farewell)
-                elif self._connection is not None:
-                    self._connection.send(farewell)
+        if self._is_sending or self._is_meeting or self._runner.recovery.can_repair:
+            return
+        failure = f"rank {self._name} ({describe_error(error)})"
+        # The script is to see this rank's own error.
+        with contextlib.suppress(Exception):
+            if self._worker is None:
+                self._leave_between_epochs(error)
+            elif isinstance(error, Exception):
+                self._ask(self._worker.farewell(failure))
+            elif self._server is not None:  # a second Ctrl-C waits for nobody
+                self._server.accept(self._worker.farewell(failure))
+            elif self._connection is not None:
+                self._connection.send(self._worker.farewell(failure))
+
+    def _leave_between_epochs(self, error: BaseException) -> None:
+        """Enters the next barrier of the others, which raises there unless they have failed alike.
+
+        Otherwise this rank's next `fit` could meet their current one.
+        """
+        is_shared = isinstance(error, RankMismatchError | ConnectionError)
+        # The others may wait within the same step of the validation.
+        is_in_step = isinstance(error, tf.errors.OpError) and not self._is_stepping
+        if isinstance(error, Exception) and not is_shared and not is_in_step:
+            self._group.barrier(lambda: f"raise {describe_error(error)}")
 
     def on_fit_end(self, model: keras.Model, *, completed: bool) -> None:
         if self._worker is not None:
             self._abandon_epoch()
-        self._traced_step = None
-        self._optimizer = None
+        self._is_sending = self._is_meeting = False
+        self._traced_step = self._update = self._optimizer = None
         super().on_fit_end(model, completed=completed)
 
     def _period(self, model: keras.Model) -> int:
@@ -161,8 +175,8 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._model = model
         with model.distribute_strategy.scope():
             build_optimizer(model)
-        if model not in self._rules:
-            self._rules[model] = WriteRules(model)
+        self._counters.add(model)
+        self._rules.setdefault(model, WriteRules(self._counters))
         self._runner.initial_values.broadcast_new()
 
     def wrap_step(self, model: keras.Model) -> None:
@@ -335,6 +349,7 @@ class ParameterServerPolicy(LocalStepPolicy):
         """Ends an epoch in which a rank or the server has failed. This is a collective."""
         error = self._server.update_error if self._server is not None else None
         self._close_epoch()
+        self._is_meeting = True  # no rank has to be told of this error
         message = "A rank has failed, and the others cannot continue without it."
         raise error or RankMismatchError(message, failed=failure)
 
@@ -403,7 +418,6 @@ class ParameterServerPolicy(LocalStepPolicy):
             self._has_left = True
             for rank in range(1, self._num_workers):  # messages may be left in flight
                 self._group[_subgroup_name(rank)].disconnect()
-        self._is_sending = self._is_meeting = False
 
     def _exit_if_left(self) -> None:
         if self._has_left:

@@ -62,15 +62,15 @@ class Statistics:
             for index, group in enumerate(self._groups)
             for one, start in zip(group, np.cumsum([0, *_sizes(group)]), strict=False)
         }
-        self._read = tf.function(
-            lambda: self._pack([first_copy(variable) for variable in self.variables]),
-            autograph=False,
-        ).get_concrete_function()
+        self._read = tf.function(self.pack_local, autograph=False).get_concrete_function()
 
     def load(self, packed: Sequence[tf.Tensor]) -> None:
         """Gives this rank's copies the server's values, for a step."""
         for variable, value in zip(self.variables, self._unpack(packed), strict=True):
             first_copy(variable).assign(value, read_value=False)
+
+    def pack_local(self) -> list[tf.Tensor]:
+        return self._pack([first_copy(variable) for variable in self.variables])
 
     def local(self) -> list[np.ndarray]:
         """Returns the values that a step has left."""

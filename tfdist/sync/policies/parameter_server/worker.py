@@ -79,9 +79,9 @@ class Worker:
         while self._reply.batch is not None and self._reply.batch < self._num_read:
             if self._layout.checksum() != self._checksum:
                 raise UnsupportedError(
-                    "With `Asynchronous`, the server holds the weights during an epoch, so a "
-                    "callback cannot change them between batches. Use a constraint, or change "
-                    "them in `on_epoch_begin` or `on_epoch_end`.",
+                    "With `Asynchronous`, the server holds the weights and metrics during an "
+                    "epoch, so a callback cannot change or reset them between batches. Use a "
+                    "constraint, or do it in `on_epoch_begin` or `on_epoch_end`.",
                     batch=self._reply.batch,
                 )
             gradient = self._compute(self._batches[self._reply.batch])

@@ -20,7 +20,8 @@ from tfdist.sync.policies.parameter_server.write_rules import WriteRules
 @contextlib.contextmanager
 def tracing_worker_step(step: Step, rules: WriteRules, state: StateStore) -> Iterator[None]:
     """Leaves the optimizer out of the step that is traced in here, and checks what remains."""
-    optimizer: keras.optimizers.Optimizer = step.model.optimizer
+    model: keras.Model = step.model
+    optimizer = model.optimizer
     graph = tf.compat.v1.get_default_graph()
     start = len(graph.get_operations())
     update_at: int | None = None
@@ -42,7 +43,7 @@ def tracing_worker_step(step: Step, rules: WriteRules, state: StateStore) -> Ite
     own = vars(optimizer).get("apply_gradients")
     vars(optimizer)["apply_gradients"] = hand_over
     try:
-        with step.override(on_normalization=rules.count_call):
+        with step.override(on_normalization=rules.counters.count):
             yield
     finally:
         del vars(optimizer)["apply_gradients"]
@@ -52,7 +53,7 @@ def tracing_worker_step(step: Step, rules: WriteRules, state: StateStore) -> Ite
     if update_at is not None:
         operations = graph.get_operations()
         halves = (operations[start:update_at], operations[update_at:])
-        rules.check_step(step.model, trained, halves, state.variables)
+        rules.check_step(model, trained, halves, state.variables)
 
 
 def _check_weights(weights: list[keras.Variable]) -> None:

@@ -9,20 +9,20 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import first_copy, is_internal, is_variable, unwrap, variable_path
-from tfdist.comm.tensors import variable_on
 from tfdist.errors import UnsupportedStepError
 from tfdist.graph.op_types import TABLE_WRITES
 from tfdist.graph.traversal import user_line, with_nested
 from tfdist.graph.writes import captured_variables, find_writes, Write
 from tfdist.state.training_state import variables_of_optimizer
+from tfdist.sync.policies.parameter_server.call_counters import CallCounters
 from tfdist.sync.policies.parameter_server.layout import Layout
 from tfdist.sync.policies.parameter_server.rates import variable_of_rate
 from tfdist.sync.policies.parameter_server.statistics import Kind, Statistic
 
 _REMEDY = "Train with the default `sync`, which has no such limit."
 _UNMERGEABLE = (
-    "the server cannot merge what several ranks write to it. A step may add to a variable, or "
-    "always replace it, with values that do not depend on that variable"
+    "the server cannot merge what several ranks write to it. A step may add a value that does "
+    "not depend on the variable, or always assign one that depends on nothing that it writes"
 )
 
 
@@ -31,26 +31,12 @@ class WriteRules:
 
     Attributes:
         statistics: What the traces so far write, by the ids of the variables.
+        counters: Those of the batch normalizations.
     """
 
-    def __init__(self, model: keras.Model) -> None:
+    def __init__(self, counters: CallCounters) -> None:
         self.statistics: dict[int, Statistic] = {}
-        # A layer may be called in a loop or a branch, so each step counts the calls as it runs.
-        self._calls: dict[int, tf.Variable] = {}
-        self._averages: dict[int, Statistic] = {}
-        (device,) = model.distribute_strategy.extended.worker_devices
-        for layer in model._flatten_layers():
-            if isinstance(layer, keras.layers.BatchNormalization):
-                self._calls[id(layer)] = variable_on(device, 0, tf.int64)
-
-    def count_call(self, layer: keras.layers.Layer) -> None:
-        """Makes the step count an update of a batch normalization's statistics."""
-        calls = self._calls.get(id(layer))
-        if calls is not None:
-            calls.assign_add(1, read_value=False)
-            for variable in map(unwrap, (layer.moving_mean, layer.moving_variance)):
-                average = Statistic(variable, Kind.AVERAGE, layer.momentum, calls)
-                self._averages[id(variable)] = average
+        self.counters = counters
 
     def check_step(
         self,
@@ -75,38 +61,53 @@ class WriteRules:
         _check_other_state([*before, *after], after)
         _check_late_reads(model, after, updated)
 
-        variables = _by_handle([*distributed, *self._calls.values()])
+        averages = {_key(average.variable): average for average in self.counters.averages()}
+        variables = _by_handle([*distributed, *(one.calls for one in averages.values())])
         writes: dict[int, list[Write]] = {}
         for write in find_writes([*before, *after]):
             writes.setdefault(id(write.handle), []).append(write)
         for key, (first, *_) in writes.items():
             if key in updated:
                 _refuse(model, first, "the step writes it, though only the server may update it")
+        for key, (first, *_) in writes.items():
             if key not in variables and is_internal(first.handle):
                 continue
             if key not in variables:
                 _refuse(model, first, "it was not created after `tfdist.distribute()`")
-            statistic = self._classify(variables[key], writes)
+            if key in averages:
+                is_counted = len(writes[key]) == len(writes.get(_key(averages[key].calls), ()))
+                statistic = averages[key] if is_counted else None
+            else:
+                statistic = _classify(key, variables, writes)
             known = self.statistics.get(id(variables[key]), statistic)
             if statistic is None or known is None or known.kind is not statistic.kind:
                 _refuse(model, first, _UNMERGEABLE)
             self.statistics[id(variables[key])] = statistic
 
-    def _classify(self, variable: tf.Variable, writes: dict[int, list[Write]]) -> Statistic | None:
-        key = _key(variable)
-        average = self._averages.get(id(variable))
-        if average is not None:
-            is_counted = len(writes[key]) == len(writes.get(_key(average.calls), ()))
-            return average if is_counted else None
-        if variable.dtype == tf.string or not variable.shape.is_fully_defined():
-            return None
-        if _depends_on_itself(key, writes):
-            return None
-        if all(write.adds for write in writes[key]):
-            return Statistic(variable, Kind.SUM)
-        if all(write.replaces for write in writes[key]):
-            return Statistic(variable, Kind.LAST)
+
+def _classify(
+    key: int, variables: dict[int, tf.Variable], writes: dict[int, list[Write]]
+) -> Statistic | None:
+    """Returns what steps do to a variable that is no moving average; None if it has no kind."""
+    variable = variables[key]
+    adds = all(write.adds for write in writes[key])
+    if _is_seed(variable):  # any state gives random numbers
+        return Statistic(variable, Kind.SUM if adds else Kind.LAST)
+    if variable.dtype == tf.string or not variable.shape.is_fully_defined():
         return None
+    sources = _written_sources(key, writes)
+    if adds:
+        return None if key in sources else Statistic(variable, Kind.SUM)
+    # The last step to arrive may have seen the oldest values, as of a metric's sums.
+    is_stale = any(source in variables and not _is_seed(variables[source]) for source in sources)
+    if is_stale or not all(write.replaces for write in writes[key]):
+        return None
+    return Statistic(variable, Kind.LAST)
+
+
+def _is_seed(variable: tf.Variable) -> bool:
+    """Returns whether it is the state of a generator of Keras or TensorFlow."""
+    return variable_path(variable).rpartition("/")[2] in ("seed_generator_state", "StateVar")
 
 
 def check_update(model: keras.Model, layout: Layout, update: tf.Graph) -> None:
@@ -155,15 +156,15 @@ def _check_other_state(operations: list[tf.Operation], of_metrics: list[tf.Opera
             raise UnsupportedStepError(message, line=user_line(op))
 
 
-def _depends_on_itself(key: int, writes: dict[int, list[Write]]) -> bool:
-    """Returns whether what is written to a variable comes from it, perhaps through others."""
+def _written_sources(key: int, writes: dict[int, list[Write]]) -> set[int]:
+    """Returns the written variables from which a variable's writes come, perhaps through others."""
     reached: set[int] = set()
     frontier = {key}
     while frontier:
         sources = (write.sources for one in frontier for write in writes.get(one, ()))
         frontier = set().union(*sources) - reached
         reached |= frontier
-    return key in reached
+    return reached & writes.keys()
 
 
 def _refuse(model: keras.Model, write: Write, problem: str) -> NoReturn:
