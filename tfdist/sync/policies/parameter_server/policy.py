@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import enum
-import functools
 import logging
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
 import numpy as np
@@ -17,15 +15,9 @@ import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import variable_path
-from tfdist.cluster.launch import TOO_FEW
-from tfdist.cluster.outcome import record_outcome
-from tfdist.cluster.topology import Topology
-from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.health.consistency import describe_error
-from tfdist.comm.reducers.selection import Groups
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import (
-    CommunicationError,
     RankMismatchError,
     UnsupportedError,
     UnsupportedStepError,
@@ -39,7 +31,8 @@ from tfdist.sync.policies.parameter_server.batch_queue import Arrival
 from tfdist.sync.policies.parameter_server.call_counters import CallCounters
 from tfdist.sync.policies.parameter_server.checks import check_fit, check_job
 from tfdist.sync.policies.parameter_server.layout import Layout
-from tfdist.sync.policies.parameter_server.messages import Connection, Reply, Request
+from tfdist.sync.policies.parameter_server.links import Links, Status
+from tfdist.sync.policies.parameter_server.messages import Reply, Request
 from tfdist.sync.policies.parameter_server.packing import pack_gradients, Trained
 from tfdist.sync.policies.parameter_server.server import Server
 from tfdist.sync.policies.parameter_server.server_optimizer import ServerOptimizer, trace_update
@@ -49,16 +42,6 @@ from tfdist.sync.policies.parameter_server.write_rules import check_update, Writ
 from tfdist.xla.scopes import outside_xla
 
 _log = logging.getLogger(__name__)
-
-
-class _Status(enum.IntEnum):
-    """The state of the server, which all ranks learn when they meet."""
-
-    LOST = 0
-    RUNNING = 1
-    FINISHED = 2
-    STOPPED = 3
-    FAILED = 4
 
 
 class ParameterServerPolicy(LocalStepPolicy):
@@ -89,7 +72,7 @@ class ParameterServerPolicy(LocalStepPolicy):
         runner.inputs.trains_on_whole_batches = True
         self._name = self._group.rank
         self._num_workers = self._group.size
-        self._connect()
+        self._links = Links(runner)
         self.arrivals: list[Arrival] = []
         self._counters = CallCounters()
         self._rules = weakref.WeakKeyDictionary[keras.Model, WriteRules]()
@@ -98,13 +81,11 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._gradients: list[tuple[Trained, Sequence[np.ndarray]]] = []
         self._logs: object = None
         self._comparison = self._group.round_comparison
-        # These three last as long as the step's trace, and the rest for an epoch.
+        # These three last as long as the step's trace, and the worker for an epoch.
         self._traced_step: object = None
         self._update: tf.types.experimental.ConcreteFunction | None = None
         self._optimizer: ServerOptimizer | None = None
         self._worker: Worker | None = None
-        self._server: Server | None = None
-        self._connection: Connection | None = None
 
     @property
     def pending_steps(self) -> int | None:
@@ -142,10 +123,8 @@ class ParameterServerPolicy(LocalStepPolicy):
                 self._leave_between_epochs(error)
             elif isinstance(error, Exception):
                 self._ask(self._worker.farewell(failure))
-            elif self._server is not None:  # a second Ctrl-C waits for nobody
-                self._server.accept(self._worker.farewell(failure))
-            elif self._connection is not None:
-                self._connection.send(self._worker.farewell(failure))
+            else:  # a second Ctrl-C waits for nobody
+                self._links.tell(self._worker.farewell(failure))
 
     def _leave_between_epochs(self, error: BaseException) -> None:
         """Enters the next barrier of the others, which raises there unless they have failed alike.
@@ -246,10 +225,10 @@ class ParameterServerPolicy(LocalStepPolicy):
                 self._optimizer = ServerOptimizer(
                     model, self._layout, self._update, self._sync.compensation
                 )
-            self._server = Server(self._optimizer, self._layout, self._sync.max_staleness)
+            self._links.server = Server(self._optimizer, self._layout, self._sync.max_staleness)
         self._worker = Worker(self._name, model, self._layout, self._compute, self._ask)
         self._is_meeting = True
-        self._meet()
+        self._links.meet()
         self._is_meeting = False
         return self._worker
 
@@ -321,7 +300,7 @@ class ParameterServerPolicy(LocalStepPolicy):
             reply = Reply()
             self._is_sending = True
             try:
-                reply = self._send(request)
+                reply = self._links.ask(request)
             except ConnectionError:
                 if not self._runner.recovery.can_repair:
                     raise
@@ -331,12 +310,12 @@ class ParameterServerPolicy(LocalStepPolicy):
             # Some ranks may hear that the epoch is over while others notice a loss, so both lead
             # to the same collectives.
             self._is_sending, self._is_meeting = False, True
-            status = self._meet()
-            if status is _Status.FINISHED:  # else ranks may have stopped at different batches
+            status = self._links.meet()
+            if status is Status.FINISHED:  # else ranks may have stopped at different batches
                 self._compare_ranks("end an asynchronous epoch")
-            if status is _Status.FAILED:
+            if status is Status.FAILED:
                 self._raise_on_all_ranks(reply.failure)
-            if status is not _Status.RUNNING:
+            if status is not Status.RUNNING:
                 reply = Reply()
                 break
             self._is_meeting = False
@@ -347,107 +326,42 @@ class ParameterServerPolicy(LocalStepPolicy):
 
     def _raise_on_all_ranks(self, failure: str) -> NoReturn:
         """Ends an epoch in which a rank or the server has failed. This is a collective."""
-        error = self._server.update_error if self._server is not None else None
+        error = self._links.server.update_error if self._links.server is not None else None
         self._close_epoch()
         self._is_meeting = True  # no rank has to be told of this error
         message = "A rank has failed, and the others cannot continue without it."
         raise error or RankMismatchError(message, failed=failure)
 
-    def _send(self, request: Request) -> Reply:
-        if not self._group.is_cut_off:
-            if self._server is not None:
-                return self._server.answer(request)
-            if self._connection is not None:
-                self._connection.send(request)
-                return self._connection.receive(Reply)
-        raise CommunicationError("A rank was lost while the others met.")
-
-    def _meet(self) -> _Status:
-        """Connects the remaining ranks, and runs the server unless the epoch is over.
-
-        This is a collective: every rank must call it.
-        """
-        server = self._server
-        own = _Status.LOST
-        if server is not None:
-            server.join()
-            own = _Status.RUNNING
-            if server.is_finished:
-                own = _Status.STOPPED if server.has_stopped else _Status.FINISHED
-                own = _Status.FAILED if server.failure else own
-        self._runner.recovery.repair()
-
-        status = self._agree_on(own)
-        if status is _Status.RUNNING and not self._group.is_cut_off:
-            if server is not None:
-                server.start([self._transport(rank) for rank in range(1, self._group.size)])
-            else:
-                self._connection = Connection(self._transport(self._group.rank))
-        return status
-
-    def _agree_on(self, own: _Status) -> _Status:
-        """Returns the status that the server's rank has passed, or ends the job without one."""
-        status = _Status(int(self._group.barrier(lambda: "meet the parameter server", int(own))))
-        if status is _Status.LOST:
-            _exit_without_server()
-        return status
-
     def _close_epoch(self) -> None:
         """Gives all ranks the server's state. This is a collective."""
-        server = self._server
+        server = self._links.server
         if server is not None:
             server.write_model()
             self.arrivals = server.queue.arrivals
 
         def broadcast() -> None:
-            self._agree_on(_Status.LOST if server is None else _Status.FINISHED)
+            self._links.agree_on(Status.LOST if server is None else Status.FINISHED)
             self._runner.initial_values.broadcast(self._layout.state)
 
         self._runner.commit(broadcast, lambda: self._layout.state)
-        self._worker = self._server = self._connection = None
+        self._worker = None
+        self._links.end_epoch()
         self._is_meeting = False
 
     def _abandon_epoch(self) -> None:
         """Forgets an epoch that the ranks could not close together."""
-        if self._server is not None:
-            self._server.write_model()
-        self._worker = self._server = self._connection = None
+        if self._links.server is not None:
+            self._links.server.write_model()
+        self._worker = None
+        self._links.end_epoch()
         if self._is_meeting and not self._runner.recovery.can_repair:
             self._has_diverged = True  # a collective has raised on all ranks
         else:
             self._has_left = True
-            for rank in range(1, self._num_workers):  # messages may be left in flight
-                self._group[_subgroup_name(rank)].disconnect()
+            self._links.disconnect()  # messages may be left in flight
 
     def _exit_if_left(self) -> None:
         if self._has_left:
             # A script could catch an error, and leave the other ranks waiting.
             _log.error("This rank exits: it has left an asynchronous epoch, and cannot return.")
             raise SystemExit(1)
-
-    def _connect(self) -> None:
-        for rank in range(1, self._num_workers):
-            partition: Callable[[Topology], Groups] = functools.partial(_with_server, rank)
-            self._group.split(_subgroup_name(rank), partition, "local steps")
-
-    def _transport(self, rank: int) -> Transport:
-        return self._group[_subgroup_name(rank)].point_to_point
-
-
-def _subgroup_name(rank: int) -> str:
-    return f"server and rank {rank}"
-
-
-def _with_server(rank: int, topology: Topology) -> Groups:
-    """Pairs a rank with rank 0, if the job still has it, and leaves all others alone."""
-    alone = [[other] for other in range(1, topology.size) if other != rank]
-    return [[0, rank] if rank < topology.size else [0], *alone]
-
-
-def _exit_without_server() -> NoReturn:
-    _log.error(
-        "Training ends, since rank 0 is lost, and with it the parameter server. Restart the script "
-        "to resume from the last checkpoint of CheckpointAndResume."
-    )
-    record_outcome("interrupted")
-    raise SystemExit(TOO_FEW)
