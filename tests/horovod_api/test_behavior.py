@@ -59,6 +59,54 @@ def test_collectives_that_differ_raise_on_all_ranks():
 
 
 @on_ranks(TWO)
+def test_what_the_script_has_reduced_is_not_summed_again():
+    hvd.init()
+    weight = tf.Variable([0.0])
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum)
+    own = tf.constant([hvd.rank() + 1.0])
+    hvd.allreduce(1.0)  # as of a loss
+    optimizer.apply_gradients([(own, weight)])
+    total = hvd.allreduce(own, op=hvd.Sum)
+    optimizer.apply_gradients([(total, weight)])
+    with refused(UnsupportedError, op="Sum"):
+        optimizer.apply_gradients([(2 * total, weight)])
+    assert weight.numpy() == [-6]
+
+    counts = tf.IndexedSlices(tf.constant([3]), tf.constant([hvd.rank()]))
+    assert hvd.allreduce(counts).values.numpy().tolist() == [1.5, 1.5]
+
+
+@on_ranks(TWO)
+def test_broadcasts_reach_plain_variables_and_can_be_waited_for():
+    hvd.init()
+
+    def own():
+        return tf.Variable(hvd.rank() + 1.0, trainable=False)
+
+    # Its first batch builds it.
+    dense = keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")
+    dense.scale, dense.others = own(), {"first": [own()]}
+    model = keras.Sequential([dense])
+    optimizer = keras.optimizers.SGD(0.01)
+    model.compile(hvd.DistributedOptimizer(optimizer, backward_passes_per_step=2), "mse")
+    callbacks = [hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)]
+    model.fit(
+        tf.fill([8, 1], hvd.rank() + 1.0), tf.zeros([8, 1]), 2, callbacks=callbacks, verbose=0
+    )
+    assert dense.kernel.numpy().item() == pytest.approx(0.81)
+    assert dense.scale.numpy() == dense.others["first"][0].numpy() == 1
+
+    weight = own()
+
+    @tf.function
+    def read_after_broadcast():
+        with tf.control_dependencies([hvd.broadcast_variables([weight], 1)]):
+            return weight + 0
+
+    assert read_after_broadcast() == 2
+
+
+@on_ranks(TWO)
 def test_a_collective_on_one_rank_raises_when_the_others_end():
     hvd.init()
     if hvd.rank() == 0:

@@ -108,6 +108,21 @@ def model_variables(model: keras.Model) -> list[tf.Variable]:
     return [variable for variable in model.variables if hasattr(variable, "dtype")]
 
 
+def untracked_variables(model: keras.Model) -> list[tf.Variable]:
+    """Returns the `tf.Variable`s in the attributes of layers, which Keras 3 does not list."""
+    values = [vars(layer) for layer in model._flatten_layers()] if KERAS_3 else []
+    found: dict[int, object] = {}
+    while values:
+        value = values.pop()
+        if id(value) not in found:
+            found[id(value)] = value
+            if isinstance(value, dict | list | tuple):
+                values += value.values() if isinstance(value, dict) else value
+            elif isinstance(value, tf.Module):
+                values += value.variables
+    return [value for value in found.values() if isinstance(value, tf.Variable)]
+
+
 def saved_variables(model: keras.Model) -> list[keras.Variable]:
     """Returns the variables of a model that a checkpoint holds, in its order."""
     if not KERAS_3:

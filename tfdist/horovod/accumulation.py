@@ -24,9 +24,11 @@ class Accumulator:
         self._count = (
             host_variable(0, tf.int64) if job.size > 1 else variable_on(job.device, 0, tf.int64)
         )
-        with tf.init_scope():
+        with tf.init_scope():  # a variable that this trace has created has no value yet
             self._sums = {
-                index: variable_on(variable.device, tf.zeros_like(variable), variable.dtype)
+                index: variable_on(
+                    variable.device, tf.zeros(variable.shape, variable.dtype), variable.dtype
+                )
                 for index, variable in enumerate(map(unwrap, variables))
                 if gradients[index] is not None
             }

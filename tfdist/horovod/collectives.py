@@ -15,6 +15,7 @@ from tfdist.horovod import primitives
 from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective
+from tfdist.horovod.reduced import mark_reduced, signature_of
 from tfdist.horovod.refusals import check_process_set, global_process_set
 from tfdist.horovod.slices import patch_sparse_updates
 
@@ -85,6 +86,24 @@ def grouped_allreduce(
     """Applies `allreduce` to several tensors, in one message for each dtype."""
     check_process_set(process_set)
     op = resolve_op(op, average)
+    results = reduce_together(tensors, compression, op, prescale_factor, postscale_factor, name)
+    job = current_job()
+    if job.size > 1:
+        for result in results:
+            mark_reduced(result)
+            job.reduced_by_script.add(signature_of(result))
+    return results
+
+
+def reduce_together(
+    tensors: Iterable[Gradient],
+    compression: Compressor = Compression.none,
+    op: ReduceOp = Average,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    name: str | None = None,
+) -> list[Gradient]:
+    """Is `grouped_allreduce` for results that the script does not get."""
     results = list(tensors)
     dense = {}
     for index, tensor in enumerate(results):
@@ -107,9 +126,9 @@ def _reduce_slices(
             "Slices can only be summed or averaged. Convert them to a tensor.", op=op.name
         )
     patch_sparse_updates()
-    if op == Average:
-        factor /= current_job().size
     values = primitives.multiply(allgather(slices.values, name), factor)
+    if op == Average:
+        values /= current_job().size  # as in Horovod, integers become floats
     return tf.IndexedSlices(values, allgather(slices.indices, name), slices.dense_shape)
 
 
@@ -161,18 +180,19 @@ def broadcast_variables(
     root_rank: int,
     process_set: object = global_process_set,
     inplace: bool = False,
-) -> None:
+) -> tf.Operation | None:
     """Gives the variables of a model or an optimizer the values that they have on one rank.
 
     Keras 3 lists the seeds of dropout among a model's variables. They are left out, so that each
     rank keeps drawing its own numbers, as on Keras 2. So are the tables of Keras 2's lookup layers.
+    In a `tf.function`, it returns an operation to wait for.
     """
     shared = [
         variable
         for variable in variables
         if not hasattr(variable, "num_tensors") and variable.name != "seed_generator_state"
     ]
-    broadcast_(shared, root_rank, process_set=process_set)
+    return tf.group(broadcast_(shared, root_rank, process_set=process_set))
 
 
 @_unconverted

@@ -13,20 +13,15 @@ from tfdist.attached import Field, Record
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError, UnsupportedError
-from tfdist.horovod.collectives import grouped_allreduce
+from tfdist.horovod.collectives import reduce_together
 from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective, Shape
 from tfdist.horovod.primitives import multiply
+from tfdist.horovod.reduced import is_reduced, mark_reduced, signature_of
 from tfdist.horovod.slices import patch_sparse_updates
 
 Gradients = Sequence[Gradient | None]
-
-
-class _ReducedInfo(Record):
-    """A gradient that a script has received reduced, or the variable of one."""
-
-    is_reduced = Field[bool](False)
 
 
 class _VariableInfo(Record):
@@ -68,8 +63,8 @@ class GradientReducer:
         reduced = self._reduce(gradients, sources)
         for gradient, source in zip(reduced, sources, strict=True):
             if gradient is not None and current_job().size > 1:
-                _ReducedInfo(_marked_part(gradient)).is_reduced = True
-                _ReducedInfo(unwrap(source)).is_reduced = True
+                mark_reduced(gradient)
+                mark_reduced(unwrap(source))
         return reduced
 
     def for_update(
@@ -83,24 +78,24 @@ class GradientReducer:
             is_clipped: Whether the optimizer will clip the results.
         """
         pending = [
-            None
-            if gradient is None or _ReducedInfo(_marked_part(gradient)).is_reduced
-            else gradient
-            for gradient in gradients
+            None if gradient is None or is_reduced(gradient) else gradient for gradient in gradients
         ]
         if all(gradient is None for gradient in pending):
             return gradients
         # The script may have changed reduced gradients. A second average leaves a tensor as it is,
         # but splits each slice into one for each rank, which changes their norm.
         op = resolve_op(self.op)
+        may_all_be_reduced = op != Average and current_job().reduced_by_script.issuperset(
+            signature_of(gradient) for gradient in pending if gradient is not None
+        )
         for gradient, variable in zip(pending, variables, strict=True):
-            if gradient is None or not _ReducedInfo(unwrap(variable)).is_reduced:
+            if gradient is None or not (may_all_be_reduced or is_reduced(unwrap(variable))):
                 continue
             is_gathered = isinstance(gradient, tf.IndexedSlices) and not self.sparse_as_dense
             if op != Average or (is_gathered and is_clipped):
                 raise UnsupportedError(
                     "These gradients may have been reduced already, and a second all-reduce would "
-                    "change the update. Use a DistributedGradientTape with a plain optimizer.",
+                    "change the update. Reduce them once: use a plain optimizer.",
                     op=op.name,
                 )
         totals = self._reduce(pending, variables)
@@ -127,10 +122,10 @@ class GradientReducer:
         elif self._can_use_buckets(list(present.values()), sources):
             totals = self._in_buckets(present, [tf.TensorShape(one.shape) for one in sources])
         else:
-            totals = grouped_allreduce(
+            totals = reduce_together(
                 present.values(),
                 compression=self.compression,
-                op=self.op,
+                op=resolve_op(self.op),
                 prescale_factor=1 / self.predivide_factor,
                 postscale_factor=self.predivide_factor,
                 name=f"gradients {list(present)}",
@@ -172,11 +167,6 @@ class GradientReducer:
         purpose = f"reduce gradients ({op.name}{', fp16' * compresses})"
         factor = self.predivide_factor / job.size if op == Average else 1
         return [_scaled(total, factor) for total in run_collective(purpose, operands, send)]
-
-
-def _marked_part(gradient: Gradient) -> tf.Tensor:
-    """Returns what is marked as reduced. Clipping makes new slices with the same indices."""
-    return gradient.indices if isinstance(gradient, tf.IndexedSlices) else gradient
 
 
 def _with_shape(gradient: Gradient, shape: tf.TensorShape) -> Gradient:

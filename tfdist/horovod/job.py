@@ -17,6 +17,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import RankMismatchError, UsageError
+from tfdist.horovod.reduced import Signature
 from tfdist.horovod.refusals import refuse
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer, prepare_tensorflow
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
@@ -46,6 +47,7 @@ class Job:
 
     Attributes:
         mismatch: The error that a barrier has raised, of which a graph passes on only the text.
+        reduced_by_script: The signatures of what the script has all-reduced itself.
     """
 
     def __init__(self) -> None:
@@ -68,6 +70,7 @@ class Job:
         self.coordinator = Coordinator(self.control)
         self.coordinator.advice = _ADVICE
         self.mismatch: RankMismatchError | None = None
+        self.reduced_by_script: set[Signature] = set()
 
         if backend.local_rank_and_size is not None:
             # Any message of Horovod's own backend would start TensorFlow.

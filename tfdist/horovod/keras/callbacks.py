@@ -19,13 +19,14 @@ from tfdist._compat.variables import (
     optimizer_variables,
     optimizers_of,
     read_number,
+    untracked_variables,
     unwrap,
     write_number,
 )
 from tfdist.arguments import check_number
 from tfdist.errors import InvalidArgumentError
 from tfdist.horovod.basics import rank, size
-from tfdist.horovod.collectives import broadcast_variables, grouped_allreduce
+from tfdist.horovod.collectives import broadcast_variables, reduce_together
 from tfdist.horovod.gradients import has_been_reduced
 from tfdist.horovod.momentum import correct_momentum, momentum_variable, restore_momentum
 
@@ -62,7 +63,7 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
     def on_batch_end(self, batch: int, logs: Logs = None) -> None:
         if self.broadcast_done:
             return
-        variables = list(map(unwrap, self.model.weights))
+        variables = [*map(unwrap, self.model.weights), *untracked_variables(self.model)]
         for optimizer in optimizers_of(self.model):
             variables += optimizer_variables(optimizer)
         by_id = {id(variable): variable for variable in variables}
@@ -106,7 +107,7 @@ class MetricAverageCallback(keras.callbacks.Callback):
             return
         names = sorted(logs)
         values = [np.asarray(logs[name], np.float64) for name in names]
-        averages = grouped_allreduce(values, name=f"the logs {', '.join(names)}")
+        averages = reduce_together(values, name=f"the logs {', '.join(names)}")
         for name, average in zip(names, averages, strict=True):
             logs[name] = average.numpy() if average.shape.rank else float(average)
 
