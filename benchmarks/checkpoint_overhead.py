@@ -1,6 +1,6 @@
 """What it costs that a checkpoint derives its state and summarizes its data, against 1.4.0.
 
-    python benchmarks/checkpoint_overhead.py      about 6 minutes; needs 12 GB of memory
+    python benchmarks/checkpoint_overhead.py      about 9 minutes; needs 12 GB of memory
 
 Each round starts one process for each version, in alternating order. It takes the median pause of
 nine saves for two models, and the time from `fit` to the end of its first step for two inputs.
