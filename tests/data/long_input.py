@@ -17,7 +17,6 @@ from tests.data.shards import tiny_model, with_targets
 from tests.support.data import python_inputs
 from tests.support.data.counting import counting_model, features, IDS, parse, text_files
 from tests.support.data.record_files import id_of, write_records
-from tests.support.elastic.fit import Death
 from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tests.support.rank import this_rank
 from tfdist.callbacks import CheckpointAndResume
@@ -107,6 +106,8 @@ def test_a_pydataset_with_threads():
 
 @on_ranks(Layout(3, 1, "tensorflow", lost=(0,)), timeout_s=600)
 def test_an_elastic_job_that_loses_rank_0():
+    from tests.support.elastic.fit import Death  # it skips on Keras 2
+
     death = Death(403, "callback" if this_rank() == 0 else "never")
     check_python_input(python_inputs.shuffled_batches(np.random), death)
 
