@@ -166,12 +166,15 @@ class Masks(keras.utils.Sequence):
 
 @pytest.mark.every_stack
 @on_ranks(TWO)
-def test_a_py_dataset_that_is_split_by_rank_is_refused_but_not_one_that_is_augmented():
+def test_a_py_dataset_is_refused_unless_it_shows_that_ranks_have_the_same_data():
     strategy = tfdist.distribute()
     model = tiny_model()
-    model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
+    refusal = "none of another rank's first samples"
+    model.fit(Masks(np.random.default_rng(0).integers(0, 8, 300)), verbose=0)
+    with pytest.raises(UnsupportedError, match=refusal):
+        model.fit(Masks(np.arange(8), noise=1.0), verbose=0)
     for method in (model.evaluate, model.fit):
-        with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+        with pytest.raises(UnsupportedError, match=refusal):
             method(Masks(np.arange(8)[strategy.rank :: 2]), verbose=0)
 
 

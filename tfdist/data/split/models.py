@@ -1,5 +1,7 @@
 """Whether it can matter to a model which samples share a batch."""
 
+from __future__ import annotations
+
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
