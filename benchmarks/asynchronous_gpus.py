@@ -6,7 +6,7 @@ It needs no GPU: in the dry-run mode of tests/gpu/emulator, a step's matrix prod
 GPU's stream for 200 ms, or 800 on the slow rank. The host's time is real. Since no values are
 computed, the start-up check is stubbed, and the comparison of weights reads zeros.
 
-An epoch is timed with the meeting at its end. The baseline is the sum of the rates that the kernels
+An epoch is timed with the barrier at its end. The baseline is the sum of the rates that the kernels
 alone would allow. It takes about 6 minutes, and writes results/asynchronous_gpus.json.
 """
 
