@@ -29,7 +29,10 @@ TRAINING = (
     "schedules",
     "tape",
     "warmup",
+    "batch_norm",
+    "local_variables",
 )
+COLLECTIVES = ("collectives", "control_flow", "mpi_ops")
 
 
 def run(name, prefix=""):

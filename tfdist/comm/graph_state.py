@@ -5,7 +5,13 @@ from typing import Any
 
 import tensorflow as tf
 
-_CONTROL_FLOW_GRAPHS = ("CondBranchFuncGraph", "WhileBodyFuncGraph", "WhileCondFuncGraph")
+GRADIENT_GRAPHS = ("_CondGradFuncGraph", "_WhileBodyGradFuncGraph")
+_CONTROL_FLOW_GRAPHS = (
+    "CondBranchFuncGraph",
+    "WhileBodyFuncGraph",
+    "WhileCondFuncGraph",
+    *GRADIENT_GRAPHS,
+)
 
 
 def graph_state() -> dict[str, Any]:

@@ -12,4 +12,11 @@ compilation       lets XLA compile the step around that all-reduce
 ```
 """
 
+import sys
+
+from tfdist.horovod.refusals import missing_attribute, RefusingFinder
 from tfdist.horovod.runner import run as run
+
+__version__ = "0.28.1"  # of the API, which scripts compare
+__getattr__ = missing_attribute
+sys.meta_path.append(RefusingFinder)

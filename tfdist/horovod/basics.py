@@ -1,14 +1,24 @@
 """Starting and ending, the numbers of a rank, and what is installed."""
 
+from __future__ import annotations
+
 import importlib.util
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import tensorflow as tf
 
 from tfdist.cluster.devices import may_find_gpus
+from tfdist.errors import ArgumentTypeError, LaunchError
 from tfdist.horovod.compilation import patch_function_calls
-from tfdist.horovod.job import connect, current_job
+from tfdist.horovod.job import connect, current_job, Job
+from tfdist.horovod.process_set import global_process_set
 from tfdist.horovod.refusals import refuse
+from tfdist.horovod.threads import claim_thread, patch_dataset_functions
 from tfdist.strategy.one_api import api_in_use
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 __all__ = [
     "ccl_built",
@@ -19,6 +29,7 @@ __all__ = [
     "gloo_built",
     "gloo_enabled",
     "init",
+    "is_homogeneous",
     "is_initialized",
     "local_rank",
     "local_rank_op",
@@ -37,15 +48,18 @@ __all__ = [
 ]
 
 
-def init(comm: object = None, process_sets: object = None) -> None:
+def init(
+    comm: Sequence[int] | MPI.Comm | None = None, process_sets: Iterable[object] | None = None
+) -> None:
     """Connects this process with the others that its launcher has started.
 
     This is a collective: every rank must call it, before it creates a tensor. Pinning a GPU and
-    setting the numbers of threads may follow. A second call does nothing.
+    setting the numbers of threads may follow. Only the calling thread may run collectives. A
+    second call does nothing.
 
     Args:
-        comm: Must be None: the job has all ranks.
-        process_sets: Must be None.
+        comm: None, or all ranks in their order: `MPI.COMM_WORLD`, or a list.
+        process_sets: None, or a list of only `global_process_set`.
 
     Raises:
         UsageError: If the program also uses a strategy.
@@ -57,15 +71,39 @@ def init(comm: object = None, process_sets: object = None) -> None:
         (0, 1)
         >>> hvd.shutdown()
     """
-    if comm is not None:
-        refuse("comm")
-    if process_sets:
+    if any(process_set is not global_process_set for process_set in process_sets or ()):
         refuse("process_sets")
     api_in_use.check_horovod()
-    if connect().size > 1:
+    job = connect()
+    if job.size > 1:
         api_in_use.connected = "hvd.init"
         patch_function_calls()
+        patch_dataset_functions()
+    if comm is not None:
+        _check_communicator(comm, job)
+    if not api_in_use.is_horovod:
+        claim_thread()
     api_in_use.is_horovod = True
+
+
+def _check_communicator(comm: Sequence[int] | MPI.Comm, job: Job) -> None:
+    if isinstance(comm, Iterable):
+        if list(comm) not in ([], list(range(job.size))):
+            refuse("comm")
+        return
+    if not hasattr(comm, "Get_size"):
+        raise ArgumentTypeError("Pass `MPI.COMM_WORLD`, or leave `comm` out.", comm=comm)
+    if (comm.Get_rank(), comm.Get_size()) == (job.rank, job.size):
+        global_process_set.mpi_comm = comm
+    elif importlib.import_module("mpi4py.MPI").COMM_WORLD.Get_size() == job.size:
+        refuse("comm")
+    else:
+        raise LaunchError(
+            "MPI has not started this job, so its communicator lacks the other ranks. Leave `comm` "
+            "out, or use `tfdist run --launcher mpirun`.",
+            mpi_size=comm.Get_size(),
+            size=job.size,
+        )
 
 
 def shutdown() -> None:
@@ -106,6 +144,11 @@ def cross_rank() -> int:
 def cross_size() -> int:
     """Returns the number of processes that have this one's local rank."""
     return current_job().cross_size
+
+
+def is_homogeneous() -> bool:
+    """Returns whether all hosts have the same number of processes."""
+    return current_job().is_homogeneous
 
 
 def rank_op(name: str | None = None) -> tf.Tensor:

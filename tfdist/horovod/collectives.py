@@ -10,13 +10,13 @@ import tensorflow as tf
 
 from tfdist._compat.variables import unwrap
 from tfdist.comm.tensors import Gradient
-from tfdist.errors import UnsupportedError
 from tfdist.horovod import primitives
+from tfdist.horovod.errors import NotSupportedError
 from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective
+from tfdist.horovod.process_set import check_process_set, global_process_set
 from tfdist.horovod.reduced import mark_reduced, signature_of
-from tfdist.horovod.refusals import check_process_set, global_process_set
 from tfdist.horovod.slices import patch_sparse_updates
 
 __all__ = [
@@ -122,7 +122,7 @@ def _reduce_slices(
     slices: tf.IndexedSlices, op: ReduceOp, factor: float, name: str | None
 ) -> tf.IndexedSlices:
     if op not in (Average, Sum):
-        raise UnsupportedError(
+        raise NotSupportedError(
             "Slices can only be summed or averaged. Convert them to a tensor.", op=op.name
         )
     patch_sparse_updates()

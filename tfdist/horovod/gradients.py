@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Sequence
 
 import tensorflow as tf
@@ -15,6 +16,7 @@ from tfdist.comm.tensors import Gradient
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.horovod.collectives import reduce_together
 from tfdist.horovod.job import current_job
+from tfdist.horovod.local_variables import LocalVariables
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp, resolve_op, Sum
 from tfdist.horovod.ordering import run_collective, Shape
 from tfdist.horovod.primitives import multiply
@@ -28,6 +30,8 @@ class _VariableInfo(Record):
     """A variable whose gradient an optimizer or a tape may have reduced."""
 
     has_been_reduced = Field[bool](False)
+    is_local_in_tape = Field[bool](False)
+    """Whether the script last received its gradient as that of a local variable."""
 
 
 def has_been_reduced(variable: tf.Variable) -> bool:
@@ -42,6 +46,7 @@ class GradientReducer:
     ```
     Average   f / size * sum over ranks (gradient / f)      f is the predivide factor
     Sum       sum over ranks (gradient)
+    local     gradient / size, with either operation        if it `scales_local`
     ```
     """
 
@@ -49,6 +54,7 @@ class GradientReducer:
     sparse_as_dense: bool = False
     op: ReduceOp = Average
     predivide_factor: float = 1.0
+    scales_local: bool = True
 
     def __post_init__(self) -> None:
         factor = self.predivide_factor
@@ -58,27 +64,41 @@ class GradientReducer:
                 "`gradient_predivide_factor` needs op=Average.", gradient_predivide_factor=factor
             )
 
-    def for_script(self, gradients: Gradients, sources: Sequence[tf.Variable]) -> Gradients:
+    def for_script(
+        self, gradients: Gradients, sources: Sequence[tf.Variable], local: LocalVariables
+    ) -> Gradients:
         """Reduces gradients that the script may pass to a `DistributedOptimizer` afterwards."""
-        reduced = self._reduce(gradients, sources)
+        reduced = self._reduce_shared(gradients, sources, local)
         for gradient, source in zip(reduced, sources, strict=True):
             if gradient is not None and current_job().size > 1:
                 mark_reduced(gradient)
                 mark_reduced(unwrap(source))
+                _VariableInfo(unwrap(source)).is_local_in_tape = source in local
         return reduced
 
     def for_update(
-        self, gradients: Gradients, variables: Sequence[tf.Variable], *, is_clipped: bool
+        self,
+        gradients: Gradients,
+        variables: Sequence[tf.Variable],
+        local: LocalVariables,
+        *,
+        is_clipped: bool,
     ) -> Gradients:
         """Reduces the gradients that are not known to come from `for_script`.
 
         Args:
             gradients: What an optimizer was given.
             variables: Their variables.
+            local: Those that are not reduced.
             is_clipped: Whether the optimizer will clip the results.
         """
         pending = [
             None if gradient is None or is_reduced(gradient) else gradient for gradient in gradients
+        ]
+        # A tape has scaled these, and whatever the script has made of them belongs to this rank.
+        pending = [
+            None if _VariableInfo(unwrap(variable)).is_local_in_tape else gradient
+            for gradient, variable in zip(pending, variables, strict=True)
         ]
         if all(gradient is None for gradient in pending):
             return gradients
@@ -89,7 +109,9 @@ class GradientReducer:
             signature_of(gradient) for gradient in pending if gradient is not None
         )
         for gradient, variable in zip(pending, variables, strict=True):
-            if gradient is None or not (may_all_be_reduced or is_reduced(unwrap(variable))):
+            if gradient is None or variable in local:
+                continue
+            if not (may_all_be_reduced or is_reduced(unwrap(variable))):
                 continue
             is_gathered = isinstance(gradient, tf.IndexedSlices) and not self.sparse_as_dense
             if op != Average or (is_gathered and is_clipped):
@@ -98,11 +120,33 @@ class GradientReducer:
                     "change the update. Reduce them once: use a plain optimizer.",
                     op=op.name,
                 )
-        totals = self._reduce(pending, variables)
+        totals = self._reduce_shared(pending, variables, local)
         return [
             gradient if total is None else total
             for gradient, total in zip(gradients, totals, strict=True)
         ]
+
+    def _reduce_shared(
+        self, gradients: Gradients, sources: Sequence[tf.Variable], local: LocalVariables
+    ) -> Gradients:
+        """Leaves local variables out of the all-reduce, where ranks may differ in their number."""
+        shared = [index for index, source in enumerate(sources) if source not in local]
+        own = {
+            index: gradient
+            for index, gradient in enumerate(gradients)
+            if gradient is not None and sources[index] in local
+        }
+        size = current_job().size
+        sent = [gradients[index] for index in shared]
+        if own and size > 1:
+            sent = _with_overflow_of(list(own.values()), sent)
+        totals = self._reduce(sent, [sources[index] for index in shared])
+        results = dict(zip(shared, totals, strict=True))
+        for index, gradient in own.items():
+            results[index] = _scaled(gradient, 1 / size if self.scales_local else 1)
+            if isinstance(gradient, tf.IndexedSlices):
+                patch_sparse_updates()
+        return [results.get(index) for index in range(len(gradients))]
 
     def _reduce(self, gradients: Gradients, sources: Sequence[tf.Variable]) -> Gradients:
         present = {
@@ -117,7 +161,7 @@ class GradientReducer:
                 _VariableInfo(source).has_been_reduced = True
         if any(isinstance(gradient, tf.IndexedSlices) for gradient in present.values()):
             patch_sparse_updates()
-        if current_job().size == 1:
+        if current_job().size == 1 or not present:
             totals = list(present.values())
         elif self._can_use_buckets(list(present.values()), sources):
             totals = self._in_buckets(present, [tf.TensorShape(one.shape) for one in sources])
@@ -169,6 +213,21 @@ class GradientReducer:
         return [_scaled(total, factor) for total in run_collective(purpose, operands, send)]
 
 
+def _with_overflow_of(own: list[Gradient], shared: Gradients) -> list[Gradient | None]:
+    """Makes a shared gradient NaN if a local one is not finite.
+
+    Loss scaling then skips the step on all ranks. Otherwise their shared weights would diverge.
+    """
+    results = list(shared)
+    first = next((index for index, gradient in enumerate(shared) if gradient is not None), None)
+    if first is not None:
+        flags = [tf.reduce_all(tf.math.is_finite(_values(gradient))) for gradient in own]
+        factor = tf.where(tf.reduce_all(flags), 1.0, math.nan)
+        values = _values(shared[first])
+        results[first] = _with_values(shared[first], values * tf.cast(factor, values.dtype))
+    return results
+
+
 def _with_shape(gradient: Gradient, shape: tf.TensorShape) -> Gradient:
     """Puts a gradient on the current device, with the shape by which buckets are laid out."""
     if isinstance(gradient, tf.IndexedSlices):
@@ -181,7 +240,14 @@ def _with_shape(gradient: Gradient, shape: tf.TensorShape) -> Gradient:
 
 
 def _scaled(gradient: Gradient, factor: float) -> Gradient:
+    return _with_values(gradient, multiply(_values(gradient), factor))
+
+
+def _values(gradient: Gradient) -> tf.Tensor:
+    return gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
+
+
+def _with_values(gradient: Gradient, values: tf.Tensor) -> Gradient:
     if isinstance(gradient, tf.IndexedSlices):
-        values = multiply(gradient.values, factor)
         return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
-    return multiply(gradient, factor)
+    return values

@@ -1,8 +1,10 @@
 """This process's connections to the other ranks, from `init` on."""
 
 import functools
+import importlib
 import logging
 import os
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
@@ -17,6 +19,7 @@ from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.executor import Executor
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import RankMismatchError, UsageError
+from tfdist.horovod.errors import HorovodRankMismatchError, NotInitializedError
 from tfdist.horovod.reduced import Signature
 from tfdist.horovod.refusals import refuse
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer, prepare_tensorflow
@@ -35,15 +38,12 @@ _ADVICE = (
 )
 
 
-class _NotInitializedError(UsageError, ValueError):
-    """Scripts catch Horovod's `ValueError` to find out whether `init` was called."""
-
-
 class Job:
     """The ranks of a Horovod script. Creating it is a collective: every rank must do so.
 
     A script pins its GPU and sets its threads after `init`, which TensorFlow allows only until it
     starts. So this connects the hosts at once, and the devices in the first collective on tensors.
+    One rank may trace that collective alone: the others connect in their next barrier.
 
     Attributes:
         mismatch: The error that a barrier has raised, of which a graph passes on only the text.
@@ -69,14 +69,17 @@ class Job:
         self.size = self.control.size
         self.coordinator = Coordinator(self.control)
         self.coordinator.advice = _ADVICE
+        self.coordinator.serve = self._serve
         self.mismatch: RankMismatchError | None = None
         self.reduced_by_script: set[Signature] = set()
+        self._executors: dict[str, Executor] = {}  # by compression
 
         if backend.local_rank_and_size is not None:
             # Any message of Horovod's own backend would start TensorFlow.
             self.local_rank, self.local_size = backend.local_rank_and_size
             self.cross_rank = int(os.environ["HOROVOD_CROSS_RANK"])
             self.cross_size = int(os.environ["HOROVOD_CROSS_SIZE"])
+            self.is_homogeneous = importlib.import_module("horovod.tensorflow").is_homogeneous()
         else:
             hosts = self.control.all_gather_host_names()
             self._locate(Topology(hosts, (1,) * self.size))
@@ -91,6 +94,7 @@ class Job:
         peers = [rank for rank in range(self.size) if topology.local_rank(rank) == self.local_rank]
         self.cross_rank = peers.index(self.rank)
         self.cross_size = len(peers)
+        self.is_homogeneous = len(set(map(topology.local_size, range(self.size)))) == 1
 
     def _prepare_nccl(self, hosts: tuple[str, ...]) -> None:
         """Tells TensorFlow of the other ranks, which it must know when it starts."""
@@ -106,41 +110,67 @@ class Job:
         with tf.init_scope():
             return default_devices()[0]
 
+    def barrier(self, purpose: str) -> None:
+        """Runs the coordinator's barrier, with an error that can be caught as Horovod's."""
+        self._coordinate(self.coordinator.barrier, purpose)
+
+    def _coordinate(self, call: Callable[[str], object], text: str) -> None:
+        try:
+            call(text)
+        except RankMismatchError as error:
+            self.mismatch = HorovodRankMismatchError(error.description, **error.received)
+            raise self.mismatch from error.__cause__
+
     @functools.cached_property
     def executor(self) -> Executor:
-        """Sends tensors. The first read is a collective: every rank must make it."""
+        """Sends tensors. The first read waits until the other ranks are in a barrier."""
+        return self._request_executor("none")
+
+    @functools.cached_property
+    def group(self) -> ProcessGroup:
+        """The process group of `executor`."""
+        return self._group_of(self.executor)
+
+    @functools.cached_property
+    def fp16_group(self) -> ProcessGroup:
+        """The same with compression. The first read waits for the other ranks too."""
+        return self._group_of(self._request_executor("fp16"))
+
+    def _request_executor(self, compression: str) -> Executor:
+        if self.size == 1:
+            self._serve([compression])
+        elif compression not in self._executors:
+            self._coordinate(self.coordinator.request, compression)
+        return self._executors[compression]
+
+    def _serve(self, compressions: Sequence[str]) -> None:
+        """Creates the executors that some ranks have requested. All ranks run it together."""
         with tf.init_scope():
-            own = [self.device]
-            self.coordinator.barrier("begin its first collective on tensors")
-            devices = agree_on_devices(
-                self._communicator, self.coordinator, own, pipelined=False, hide_other_gpus=False
-            )
-            reduction = Reduction("auto", "none", DEFAULT_FUSION_BYTES, [])
-            executor = create_executor(self._communicator, self.coordinator, devices, reduction)
-            send_test_bucket(self._group_of(executor))
+            if not self._executors:
+                self._executors["none"] = self._connect_devices()
+            if "fp16" in compressions:
+                compressing = self._executors["none"].with_compression("fp16")
+                if compressing.compresses:  # it has communicators of its own
+                    send_test_bucket(self._group_of(compressing))
+                self._executors["fp16"] = compressing
+
+    def _connect_devices(self) -> Executor:
+        devices = agree_on_devices(
+            self._communicator,
+            self.coordinator,
+            [self.device],
+            pipelined=False,
+            hide_other_gpus=False,
+        )
+        reduction = Reduction("auto", "none", DEFAULT_FUSION_BYTES, [])
+        executor = create_executor(self._communicator, self.coordinator, devices, reduction)
+        send_test_bucket(self._group_of(executor))
         is_slow, line = describe_path(devices, self.backend_name, "auto", [])
         if self.rank == 0 and is_slow:
             _log.warning("%s Pin one GPU to each rank, right after `init`.", line)
         elif self.rank == 0:
             notice(_log, "%s", line)
         return executor
-
-    @functools.cached_property
-    def group(self) -> ProcessGroup:
-        """The process group. The first read is a collective: every rank must make it."""
-        return self._group_of(self.executor)
-
-    @functools.cached_property
-    def fp16_group(self) -> ProcessGroup:
-        """The same with compression. The first read is a collective: every rank must make it."""
-        executor = self.executor
-        self.coordinator.barrier("begin its first compressed all-reduce")
-        with tf.init_scope():
-            compressing = executor.with_compression("fp16")
-            group = self._group_of(compressing)
-            if compressing.compresses:  # it has communicators of its own
-                send_test_bucket(group)
-        return group
 
     def _group_of(self, executor: Executor) -> ProcessGroup:
         world = World(self.rank, executor.factory.topology)
@@ -156,5 +186,5 @@ def connect() -> Job:
 def current_job() -> Job:
     """Returns the job between `init` and `shutdown`."""
     if not api_in_use.is_horovod:
-        raise _NotInitializedError("Call `hvd.init()` first.", is_initialized=False)
+        raise NotInitializedError("Call `hvd.init()` first.", is_initialized=False)
     return connect()

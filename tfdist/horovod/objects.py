@@ -6,7 +6,8 @@ from typing import cast, TypeVar
 
 from tfdist.horovod.job import current_job
 from tfdist.horovod.primitives import check_root
-from tfdist.horovod.refusals import check_process_set, global_process_set
+from tfdist.horovod.process_set import check_process_set, global_process_set
+from tfdist.horovod.threads import check_thread
 from tfdist.strategy.object_collectives import check_eager, decode, encode
 
 __all__ = ["allgather_object", "broadcast_object", "broadcast_object_fn"]
@@ -53,7 +54,9 @@ def allgather_object(
 def _gather(value: object, call: str, process_set: object) -> list[object]:
     check_process_set(process_set)
     check_eager(call)
-    coordinator = current_job().coordinator
+    job = current_job()
+    if job.size > 1:
+        check_thread(call)
     message = encode(value)
-    coordinator.barrier(f"call {call}")
-    return [decode(text, rank) for rank, text in enumerate(coordinator.gather_texts(message))]
+    job.barrier(f"call {call}")
+    return [decode(text, rank) for rank, text in enumerate(job.coordinator.gather_texts(message))]

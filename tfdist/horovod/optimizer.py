@@ -14,6 +14,7 @@ import contextvars
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import cast
 
 import tensorflow as tf
 
@@ -39,6 +40,7 @@ from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UnsupportedError
 from tfdist.horovod.accumulation import Accumulator
 from tfdist.horovod.gradients import GradientReducer, Gradients
+from tfdist.horovod.local_variables import LocalVariables
 
 _is_reduced = contextvars.ContextVar("tfdist_outer_optimizer_has_reduced", default=False)
 _is_minimizing = contextvars.ContextVar("tfdist_update_follows", default=False)
@@ -66,14 +68,17 @@ class _Distribution:
 
     def __init__(self, settings: _Settings) -> None:
         self.settings = settings
+        self.local = LocalVariables()
         self._accumulators: dict[tuple[int, ...], Accumulator] = {}
 
     def __call__(self, call: Update) -> object:
         optimizer, gradients, variables = call.optimizer, call.gradients, call.variables
         settings = self.settings
 
-        def update(local: Gradients) -> object:
-            reduced = settings.reducer.for_update(local, variables, is_clipped=clips(optimizer))
+        def update(own: Gradients) -> object:
+            reduced = settings.reducer.for_update(
+                own, variables, self.local, is_clipped=clips(optimizer)
+            )
             with _setting(_is_reduced):
                 return call.apply(reduced)
 
@@ -168,11 +173,17 @@ def _distributed_class(base: type[keras.optimizers.Optimizer], settings: _Settin
         methods["__reduce__"] = reduce
     if not _ClassInfo(base).is_distributed:
         methods |= _replacements(base)
+        methods["register_local_var"] = _register_local_var
         if hasattr(base, "compute_gradients"):
             methods["compute_gradients"] = _with_reduced_results(base.compute_gradients)
     cls = subclass_saved_as(base, methods)
     _ClassInfo(cls).is_distributed = True
     return cls
+
+
+def _register_local_var(self: keras.optimizers.Optimizer, var: tf.Variable) -> None:
+    """Keeps a variable's gradient on this rank; `scale_local_gradients` divides it by `size`."""
+    cast(_Distribution, InterceptionInfo(self).interceptor).local.add(var)
 
 
 def _restore(
@@ -239,7 +250,8 @@ def _with_reduced_results(original: Callable[..., _Pairs]) -> Callable[..., obje
                 backward_passes_per_step=settings.passes,
             )
         gradients, variables = zip(*pairs, strict=True)
-        return list(zip(settings.reducer.for_script(gradients, variables), variables, strict=True))
+        reduced = settings.reducer.for_script(gradients, variables, distribution.local)
+        return list(zip(reduced, variables, strict=True))
 
     return unconverted(compute_gradients)
 

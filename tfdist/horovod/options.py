@@ -46,16 +46,31 @@ class Compressor(Protocol):
     def decompress(self, tensor: tf.Tensor, context: object, /) -> tf.Tensor: ...
 
 
-class _Cast:
-    def __init__(self, dtype: tf.DType | None) -> None:
-        self._dtype = dtype
+class NoneCompressor:
+    """Leaves a tensor as it is."""
 
-    def compress(self, tensor: tf.Tensor) -> tuple[tf.Tensor, object]:
-        if self._dtype is None or not tensor.dtype.is_floating:
-            return tensor, tensor.dtype
-        return tf.cast(tensor, self._dtype), tensor.dtype
+    @staticmethod
+    def compress(tensor: tf.Tensor) -> tuple[tf.Tensor, object]:
+        """Returns the tensor, and no context."""
+        return tensor, None
 
-    def decompress(self, tensor: tf.Tensor, dtype: object, /) -> tf.Tensor:
+    @staticmethod
+    def decompress(tensor: tf.Tensor, context: object, /) -> tf.Tensor:
+        """Returns the tensor."""
+        return tensor
+
+
+class FP16Compressor:
+    """Casts floats to float16."""
+
+    @staticmethod
+    def compress(tensor: tf.Tensor) -> tuple[tf.Tensor, object]:
+        """Returns the tensor as it is sent, and its own dtype."""
+        return tf.cast(tensor, tf.float16) if tensor.dtype.is_floating else tensor, tensor.dtype
+
+    @staticmethod
+    def decompress(tensor: tf.Tensor, dtype: object, /) -> tf.Tensor:
+        """Returns the tensor in its own dtype."""
         return tf.cast(tensor, dtype)
 
 
@@ -67,5 +82,5 @@ class Compression:
         fp16: Gradients travel between hosts as float16. `allreduce` rounds its values to it.
     """
 
-    none: Compressor = _Cast(None)
-    fp16: Compressor = _Cast(tf.float16)
+    none: Compressor = NoneCompressor
+    fp16: Compressor = FP16Compressor

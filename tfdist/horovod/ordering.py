@@ -7,23 +7,18 @@ from typing import TypeAlias, TypeVar
 import numpy as np
 import tensorflow as tf
 
-from tfdist.attached import Field, Record
 from tfdist.comm.graph_state import graph_state
-from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.errors import UnsupportedError
 from tfdist.horovod.compilation import prepare_collective
+from tfdist.horovod.control_flow import note_results, preceding_results
 from tfdist.horovod.job import current_job, Job
+from tfdist.horovod.threads import check_thread
 from tfdist.strategy.one_api import api_in_use
 from tfdist.xla.scopes import is_compiled, outside_xla
 
 _Result = TypeVar("_Result")
 Shape: TypeAlias = Sequence[int] | tf.Tensor
 _MAX_DESCRIBED = 120  # characters
-
-
-class _GraphInfo(Record):
-    """A graph that has collectives."""
-
-    last_results = Field[Sequence[tf.Tensor]](())
 
 
 def shape_of(tensor: tf.Tensor, first_axis: int = 0) -> Shape:
@@ -44,6 +39,7 @@ def run_collective(
     """
     job = current_job()
     api_in_use.check_horovod()
+    check_thread(purpose)
     if not tf.compat.v1.executing_eagerly_outside_functions():
         raise UnsupportedError(
             "tfdist.horovod does not run in TensorFlow 1's graphs. Remove "
@@ -52,7 +48,7 @@ def run_collective(
         )
     executor = job.executor
     if tf.executing_eagerly():
-        _barrier(job, f"{purpose} {_describe(operands)}")
+        job.barrier(f"{purpose} {_describe(operands)}")
         return communicate()
 
     prepare_collective()
@@ -61,14 +57,11 @@ def run_collective(
     place = f"in {kind}"
     if sent := graph_state().get("sent"):
         place += f" that has sent {sent} earlier messages"
-    # TensorFlow keeps the order of effects in a function, but not in the gradient of one.
-    info = _GraphInfo(tf.compat.v1.get_default_graph())
-    with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(list(info.last_results)):
+    with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(preceding_results()):
         barrier = executor.between_collectives(lambda: _barrier_op(job, purpose, operands, place))
     graph_state()["barrier"] = barrier  # each message of the executor waits for it
     results = communicate()
-    tensors = tf.nest.flatten(results, expand_composites=True)
-    info.last_results = list(filter(tf.is_symbolic_tensor, tensors))
+    note_results(results)
     return results
 
 
@@ -85,20 +78,12 @@ def _barrier_op(
         description = fixed or _describe(
             [(kind, next(remaining) if shape is None else shape) for kind, shape in known]
         )
-        _barrier(job, f"{purpose} {description} {place}")
+        job.barrier(f"{purpose} {description} {place}")
         return np.int64(0)
 
     result = tf.numpy_function(enter, unknown, tf.int64, name="tfdist_barrier")
     result.set_shape([])
     return result
-
-
-def _barrier(job: Job, purpose: str) -> None:
-    try:
-        job.coordinator.barrier(purpose)
-    except RankMismatchError as error:
-        job.mismatch = error
-        raise
 
 
 def _describe(operands: Sequence[tuple[str, Shape]]) -> str:

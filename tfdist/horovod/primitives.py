@@ -9,9 +9,11 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import record
 
 from tfdist.comm.graph_state import graph_state
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError
+from tfdist.horovod.errors import ScalarGatherError
 from tfdist.horovod.job import current_job
 from tfdist.horovod.options import Average, Max, Min, Product, ReduceOp
 from tfdist.horovod.ordering import run_collective, Shape, shape_of
@@ -19,12 +21,16 @@ from tfdist.xla.scopes import outside_xla
 
 # The backends only add.
 _BY_GATHERING = {Min: tf.reduce_min, Max: tf.reduce_max, Product: tf.reduce_prod}
+_SMALL_BYTES = 32 * 2**10
+"""An eager all-reduce of up to this size takes the control plane, which has the least latency."""
 
 
 def multiply(tensor: tf.Tensor, factor: float) -> tf.Tensor:
     """Scales a tensor in its own dtype; integers are rounded toward zero."""
     if factor == 1:
         return tensor
+    if tensor.dtype.is_floating and tensor.dtype.size < 4:  # it would round the factor
+        return tf.cast(multiply(tf.cast(tensor, tf.float32), factor), tensor.dtype)
     if tensor.dtype.is_floating:
         return tensor * np.asarray(factor, tensor.dtype.as_numpy_dtype)
     return tf.cast(tf.cast(tensor, tf.float64) * np.float64(factor), tensor.dtype)
@@ -44,8 +50,14 @@ def all_reduce(
                 "`allreduce` takes integers and floats: cast the tensor.", dtype=tensor.dtype.name
             )
 
-    @tf.custom_gradient
-    def reduce(*values: tf.Tensor) -> tuple[list[tf.Tensor], Callable[..., list[tf.Tensor]]]:
+    def forward(values: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        scaled = [multiply(value, prescale) for value in values]
+        if current_job().size == 1:
+            return [multiply(value, postscale) for value in scaled]
+        send = functools.partial(_reduce_fused, scaled, op, postscale)
+        return run_collective(_purpose(f"allreduce ({op.name})", name), _operands(values), send)
+
+    def with_gradient(*values: tf.Tensor) -> tuple[list[tf.Tensor], Callable[..., list[tf.Tensor]]]:
         specs = [(tf.shape(value), value.dtype) for value in values]
 
         def backward(*upstream: tf.Tensor | None) -> list[tf.Tensor]:
@@ -55,51 +67,76 @@ def all_reduce(
             ]
             return all_reduce(dense, op, prescale, postscale, name)
 
-        if current_job().size == 1:
-            return [multiply(multiply(value, prescale), postscale) for value in values], backward
-        scaled = [multiply(value, prescale) for value in values]
-        send = functools.partial(_reduce_fused, scaled, op, postscale)
-        purpose = _purpose(f"allreduce ({op.name})", name)
-        return run_collective(purpose, _operands(values), send), backward
+        return forward(values), backward
 
-    return list(reduce(*tensors)) if tensors else []
+    if not tensors:
+        return []
+    if not _may_need_gradient():
+        return forward(tensors)
+    return list(tf.custom_gradient(with_gradient)(*tensors))
+
+
+def _may_need_gradient() -> bool:
+    """A custom gradient costs more than a small eager collective does."""
+    return not tf.executing_eagerly() or record.could_possibly_record()
 
 
 def _reduce_fused(tensors: list[tf.Tensor], op: ReduceOp, postscale: float) -> list[tf.Tensor]:
-    job = current_job()
+    if len(tensors) == 1 and _is_small_and_eager(tensors[0]):
+        return [_reduce(tensors[0], op, postscale)]
     results = list(tensors)
     for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
         indices = [index for index, tensor in enumerate(tensors) if tensor.dtype == dtype]
         # The last part keeps the message from being empty, which NCCL refuses.
         parts = [*(tf.reshape(tensors[index], [-1]) for index in indices), tf.zeros([1], dtype)]
-        bucket = tf.concat(parts, 0)
-        if dtype.size < 4:  # the sum may overflow where the average does not
-            bucket = tf.cast(bucket, tf.float32 if dtype.is_floating else tf.int64)
-        if op in _BY_GATHERING:
-            total = _BY_GATHERING[op](job.group.all_gather(bucket[None]), 0)
-        else:
-            total = job.executor.all_reduce_directly(bucket)
-        total = multiply(total, postscale)
-        if op == Average:
-            total = total / job.size if dtype.is_floating else tf.truncatediv(total, job.size)
-        *totals, _ = tf.split(tf.cast(total, dtype), [tf.size(part) for part in parts])
+        total = _reduce(tf.concat(parts, 0), op, postscale)
+        *totals, _ = tf.split(total, [tf.size(part) for part in parts])
         for index, part in zip(indices, totals, strict=True):
             results[index] = tf.reshape(part, tf.shape(tensors[index]))
     return results
+
+
+def _reduce(bucket: tf.Tensor, op: ReduceOp, postscale: float) -> tf.Tensor:
+    job = current_job()
+    dtype = bucket.dtype
+    is_small = _is_small_and_eager(bucket)
+    if dtype.size < 4:  # the sum may overflow where the average does not
+        bucket = tf.cast(bucket, tf.float32 if dtype.is_floating else tf.int64)
+    if op in _BY_GATHERING:
+        total = _BY_GATHERING[op](job.group.all_gather(bucket[None]), 0)
+    elif is_small:
+        array = bucket.numpy()
+        total = tf.constant(job.control.all_reduce_array(np.ravel(array)).reshape(array.shape))
+    else:
+        total = job.executor.all_reduce_directly(bucket)
+    total = multiply(total, postscale)
+    if op == Average:
+        divide = tf.raw_ops.RealDiv if dtype.is_floating else tf.raw_ops.TruncateDiv
+        total = divide(x=total, y=tf.constant(job.size, total.dtype))
+    return total if total.dtype == dtype else tf.cast(total, dtype)
+
+
+def _is_small_and_eager(tensor: tf.Tensor) -> bool:
+    if not tf.executing_eagerly():
+        return False
+    return 0 < tensor.shape.num_elements() * tensor.dtype.size <= _SMALL_BYTES
 
 
 def all_gather(tensor: tf.Tensor, name: str | None = None) -> tf.Tensor:
     """Concatenates along axis 0. A rank's gradient is its rows of the ranks' average gradient."""
     job = current_job()
     if tensor.shape.rank == 0:
-        raise InvalidArgumentError(
+        raise ScalarGatherError(
             "`allgather` concatenates along axis 0, which a scalar lacks: pass `[value]`.", shape=()
         )
     if job.size == 1:
         return tf.identity(tensor)
 
-    @tf.custom_gradient
-    def gather(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
+    def forward(value: tf.Tensor) -> tf.Tensor:
+        operands = [(f"{value.dtype.name} rows", shape_of(value, 1))]
+        return run_collective(_purpose("allgather", name), operands, lambda: _gather_rows(value))
+
+    def with_gradient(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
         shape = tf.shape(value)
 
         def backward(upstream: tf.Tensor) -> tf.Tensor:
@@ -107,17 +144,23 @@ def all_gather(tensor: tf.Tensor, name: str | None = None) -> tf.Tensor:
             start = tf.reduce_sum(all_gather(shape[:1], name)[: job.rank])
             return tf.gather(average, start + tf.range(shape[0]))
 
-        rows = tf.reshape(value, [shape[0], tf.reduce_prod(shape[1:])])
-        gathered = run_collective(
-            _purpose("allgather", name),
-            [(f"{value.dtype.name} rows", shape_of(value, 1))],
-            lambda: job.group.all_gather(rows),
-        )
-        result = tf.reshape(gathered, tf.concat([tf.shape(gathered)[:1], shape[1:]], 0))
-        result.set_shape(tf.TensorShape([None]).concatenate(value.shape[1:]))
-        return result, backward
+        return forward(value), backward
 
-    return gather(tensor)
+    return tf.custom_gradient(with_gradient)(tensor) if _may_need_gradient() else forward(tensor)
+
+
+def _gather_rows(value: tf.Tensor) -> tf.Tensor:
+    job = current_job()
+    is_number = value.dtype.is_floating or value.dtype.is_integer
+    if tf.executing_eagerly() and is_number and not job.group.device and 0 not in value.shape[1:]:
+        # The backend would send it the same way, after several operations of TensorFlow.
+        array = np.ascontiguousarray(value.numpy())
+        return tf.constant(job.control.all_gather_array(array.view(np.uint8)).view(array.dtype))
+    shape = tf.shape(value)
+    gathered = job.group.all_gather(tf.reshape(value, [shape[0], tf.reduce_prod(shape[1:])]))
+    result = tf.reshape(gathered, tf.concat([tf.shape(gathered)[:1], shape[1:]], 0))
+    result.set_shape(tf.TensorShape([None]).concatenate(value.shape[1:]))
+    return result
 
 
 def broadcast(tensor: tf.Tensor, root: int, name: str | None = None) -> tf.Tensor:

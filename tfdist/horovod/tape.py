@@ -1,12 +1,18 @@
 """A gradient tape whose gradients are reduced over all ranks."""
 
+from collections.abc import Sequence
+
 import tensorflow as tf
 import wrapt
 
+from tfdist.comm.tensors import Gradient
 from tfdist.errors import ArgumentTypeError
 from tfdist.horovod.gradients import GradientReducer
+from tfdist.horovod.local_variables import LocalVariables
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp
-from tfdist.horovod.refusals import check_process_set, global_process_set
+from tfdist.horovod.process_set import check_process_set, global_process_set
+
+_Pairs = list[tuple[tf.Variable, Gradient | None]]
 
 
 class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
@@ -47,12 +53,17 @@ class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
             raise ArgumentTypeError("Pass a tf.GradientTape.", gradtape=type(gradtape).__name__)
         super().__init__(gradtape)
         self._self_reducer = GradientReducer(
-            compression, sparse_as_dense, op, gradient_predivide_factor
+            compression, sparse_as_dense, op, gradient_predivide_factor, scale_local_gradients
         )
+        self._self_local = LocalVariables()
 
     def __enter__(self) -> "DistributedGradientTape":
         self.__wrapped__.__enter__()
         return self
+
+    def register_local_source(self, source: tf.Variable) -> None:
+        """Keeps a source's gradient on this rank; `scale_local_gradients` divides it by `size`."""
+        self._self_local.add(source)
 
     @tf.autograph.experimental.do_not_convert
     def gradient(
@@ -64,6 +75,22 @@ class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
         **options: object,
     ) -> object:
         """Returns the reduced gradients. This is a collective: every rank must call it."""
-        local = self.__wrapped__.gradient(target, sources, output_gradients, **options)
-        reduced = self._self_reducer.for_script(tf.nest.flatten(local), tf.nest.flatten(sources))
-        return tf.nest.pack_sequence_as(local, reduced)
+        own = self.__wrapped__.gradient(target, sources, output_gradients, **options)
+        reduced = self._self_reducer.for_script(
+            tf.nest.flatten(own), tf.nest.flatten(sources), self._self_local
+        )
+        return tf.nest.pack_sequence_as(own, reduced)
+
+    @tf.autograph.experimental.do_not_convert
+    def get_local_and_global_gradients(
+        self,
+        target: object,
+        sources: Sequence[tf.Variable],
+        output_gradients: object = None,
+        use_generic_names: bool = False,
+    ) -> tuple[_Pairs, _Pairs]:
+        """Returns the pairs of a source and its `gradient`: the local ones, and the others."""
+        gradients = tf.nest.flatten(self.gradient(target, sources, output_gradients))
+        pairs = list(zip(sources, gradients, strict=True))
+        local = [pair for pair in pairs if pair[0] in self._self_local]
+        return local, [pair for pair in pairs if pair[0] not in self._self_local]

@@ -1,21 +1,20 @@
 """Replaces `horovod.keras`."""
 
-import importlib
-from types import ModuleType
+import importlib as _importlib
 
 from tfdist.horovod.basics import *  # noqa: F403
 from tfdist.horovod.collectives import broadcast_variables as broadcast_variables
 from tfdist.horovod.collectives import join as join
-from tfdist.horovod.keras.functions import *  # noqa: F403
+from tfdist.horovod.keras_api import *  # noqa: F403
 from tfdist.horovod.objects import *  # noqa: F403
 from tfdist.horovod.options import *  # noqa: F403
-from tfdist.horovod.refusals import global_process_set as global_process_set
-from tfdist.horovod.refusals import missing_attribute
+from tfdist.horovod.process_set import global_process_set as global_process_set
+from tfdist.horovod.refusals import missing_attribute as _missing_attribute
 from tfdist.horovod.runner import run as run
 
 
-def __getattr__(name: str) -> ModuleType:
+def __getattr__(name: str) -> object:
     if name != "callbacks":
-        missing_attribute(name)
+        return _missing_attribute(name)
     # They subclass Keras, and the script has yet to show which of its two packages it uses.
-    return importlib.import_module("tfdist.horovod.keras.callbacks")
+    return _importlib.import_module("tfdist.horovod.keras.callbacks")

@@ -13,7 +13,7 @@ from tfdist.horovod import collectives
 from tfdist.horovod.gradients import GradientReducer
 from tfdist.horovod.optimizer import distribute, distributed_copy
 from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp
-from tfdist.horovod.refusals import check_process_set, global_process_set
+from tfdist.horovod.process_set import check_process_set, global_process_set
 
 __all__ = ["DistributedOptimizer", "allgather", "allreduce", "broadcast", "load_model"]
 _log = logging.getLogger(__name__)
@@ -53,7 +53,8 @@ def DistributedOptimizer(  # noqa: N802
         num_groups: Has no effect: gradients are always fused into buckets.
         groups: Has no effect.
         process_set: Must be the default.
-        scale_local_gradients: Has no effect.
+        scale_local_gradients: Whether the gradients of the variables that are passed to the
+            result's `register_local_var`, and so not reduced, are divided by `size()`.
 
     Example:
         >>> import tfdist.horovod.keras as hvd
@@ -63,7 +64,9 @@ def DistributedOptimizer(  # noqa: N802
         >>> hvd.shutdown()
     """
     check_process_set(process_set)
-    reducer = GradientReducer(compression, sparse_as_dense, op, gradient_predivide_factor)
+    reducer = GradientReducer(
+        compression, sparse_as_dense, op, gradient_predivide_factor, scale_local_gradients
+    )
     return distributed_copy(
         optimizer, reducer, backward_passes_per_step, averages_passes=average_aggregated_gradients
     )
@@ -87,7 +90,9 @@ def load_model(
         compression: As for `DistributedOptimizer`.
         legacy_opts: Has no effect: the file says which optimizer it has.
     """
-    classes: dict[str, object] = {cls.__name__: cls for cls in custom_optimizers or ()}
+    from tfdist.horovod.batch_norm import SyncBatchNormalization  # it subclasses Keras
+
+    classes = {cls.__name__: cls for cls in (SyncBatchNormalization, *(custom_optimizers or ()))}
     model = keras.models.load_model(filepath, custom_objects={**classes, **(custom_objects or {})})
     optimizer = getattr(model, "optimizer", None)
     if optimizer is None:

@@ -1,0 +1,37 @@
+"""What Horovod's callbacks share: they make sense only if the ranks train one model."""
+
+from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.interception import interceptor_within
+from tfdist.errors import UsageError
+from tfdist.horovod.basics import size
+from tfdist.horovod.gradients import has_been_reduced
+
+Logs = dict[str, float] | None
+
+
+class HorovodCallback(keras.callbacks.Callback):
+    """A callback for a model whose gradients are reduced."""
+
+    def _check_optimizer(self) -> None:
+        """Refuses a `fit` whose steps have reduced nothing. Call it after a batch."""
+        is_in_fit = bool(getattr(self, "params", None))  # a custom loop need not set any
+        if is_in_fit and size() > 1 and _trains_without_all_reduce(self.model):
+            raise UsageError(
+                "The optimizer does not reduce gradients, so each rank would train a model of its "
+                "own. Wrap it in `hvd.DistributedOptimizer`, and load models with "
+                "`hvd.load_model`. If that is intended, remove Horovod's callbacks.",
+                optimizer=type(self.model.optimizer).__name__,
+                callback=type(self).__name__,
+            )
+
+
+def _trains_without_all_reduce(model: keras.Model) -> bool:
+    # A custom step may call `allreduce` itself, and accumulation may not have reduced anything yet.
+    step = getattr(getattr(model, "train_step", None), "__func__", None)
+    if step is not keras.Model.train_step or model.train_function is None:
+        return False
+    if interceptor_within(model.optimizer) is not None:
+        return False
+    # Optimizers such as `MultiOptimizer` pass gradients on to others, which may reduce them.
+    weights = model.trainable_weights
+    return bool(weights) and not any(map(has_been_reduced, weights))

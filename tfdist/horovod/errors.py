@@ -1,0 +1,49 @@
+"""Errors of tfdist that a script can also catch by the types that Horovod raises."""
+
+import tensorflow as tf
+
+from tfdist.errors import (
+    InvalidArgumentError,
+    RankMismatchError,
+    TfdistError,
+    UnsupportedError,
+    UsageError,
+)
+
+
+class _FailedPreconditionError(TfdistError, tf.errors.FailedPreconditionError):
+    """What Horovod's operations raise for operands that they cannot take."""
+
+    def __init__(self, message: str = "", /, **received: object) -> None:
+        text = str(TfdistError(message, **received))
+        tf.errors.FailedPreconditionError.__init__(self, None, None, text)
+        self.args = (text,)
+        self.description = message
+        self.received = received
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), self.args, {"description": self.description, "received": self.received}
+
+
+class HorovodRankMismatchError(_FailedPreconditionError, RankMismatchError):
+    """The ranks have called different collectives, or one has left."""
+
+
+class ScalarGatherError(_FailedPreconditionError, InvalidArgumentError):
+    """An all-gather was given a scalar."""
+
+
+class NotInitializedError(_FailedPreconditionError, UsageError, ValueError):
+    """Scripts catch Horovod's `ValueError` to find out whether `init` was called."""
+
+
+class NotSupportedError(UnsupportedError, NotImplementedError):
+    """A collective cannot be done with these arguments."""
+
+
+class RefusedNameError(NotSupportedError, AttributeError):
+    """Lets a script test for a feature with `hasattr`."""
+
+
+class RefusedImportError(UnsupportedError, ImportError):
+    """Lets a script test for a feature by importing it."""
