@@ -4,9 +4,11 @@ import subprocess
 import sys
 
 import pytest
+import tensorflow as tf
 
+import tfdist.horovod.tensorflow as hvd
 from tests.gpu.launch import on_gpus, TIMEOUT_S, visible_gpus
-from tests.horovod_api import oracle
+from tests.horovod_api import oracle, parts
 from tests.support.harness import launch_command, launch_environ, Layout, skip_unless_installed
 from tests.support.xla.programs import recording
 from tfdist.horovod.job import current_job
@@ -24,10 +26,38 @@ def check_programs(names):
 
 @pytest.mark.parametrize("layout", [TWO, Layout(2, 1, "horovod")], ids=str)
 @pytest.mark.parametrize(
-    "names", [oracle.TRAINING[:5], oracle.TRAINING[5:], ["collectives"]], ids=lambda names: names[0]
+    "names",
+    [
+        oracle.TRAINING[:5],
+        oracle.TRAINING[5:10],
+        oracle.TRAINING[10:],
+        oracle.COLLECTIVES[:1],
+        oracle.COLLECTIVES[1:],
+    ],
+    ids=lambda names: names[0],
 )
 def test_programs(layout, names):
     on_gpus(layout, check_programs, names, is_traced=False)
+
+
+def test_additions_on_three_gpus():
+    names = ["batch_norm", "local_variables", "mpi_ops"]
+    on_gpus(Layout(3, 1, "tensorflow"), check_programs, names, is_traced=False)
+
+
+def trace_alone():
+    hvd.init()
+    parts.pin_gpu(hvd)
+    average = tf.function(lambda value: hvd.allreduce(value))
+    if hvd.rank() == 0:
+        average.get_concrete_function(tf.TensorSpec([3]))
+    assert hvd.broadcast_object(hvd.rank(), 1) == 1
+    assert average(float(hvd.rank())) == 0.5
+    assert current_job().group.device == "GPU:0"
+
+
+def test_one_rank_may_trace_the_first_collective():
+    on_gpus(TWO, trace_alone, is_traced=False)
 
 
 PINS_BY_VARIABLE = """

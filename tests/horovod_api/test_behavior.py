@@ -54,8 +54,11 @@ def test_collectives_that_differ_raise_on_all_ranks():
         lambda: of_any_length(tf.ones(rank + 1)),
     ]
     for call in calls:
-        with pytest.raises(RankMismatchError):
+        with pytest.raises(RankMismatchError) as raised:
             call()
+        assert isinstance(raised.value, tf.errors.FailedPreconditionError)
+        assert "was about to" in raised.value.message
+        assert str(copy.copy(raised.value)) == str(raised.value)
 
 
 @on_ranks(TWO)
@@ -142,7 +145,8 @@ def test_lars_takes_the_steps_of_one_process_and_is_saved_as_itself():
         model.fit(x[own], y[own], batch_size, 2, shuffle=False, callbacks=[warmup], verbose=0)
         return model
 
-    alone = train(lambda optimizer: optimizer, slice(None), 8)
+    with mock.patch("tfdist.horovod.callbacks.base.size", return_value=1):  # it trains alone
+        alone = train(lambda optimizer: optimizer, slice(None), 8)
     model = train(hvd.DistributedOptimizer, slice(hvd.rank(), None, 2), 4)
     np.testing.assert_allclose(parts.weights_of(model), parts.weights_of(alone), atol=1e-5)
     model.save(path := f"{tempfile.mkdtemp()}/model.keras")
@@ -289,6 +293,7 @@ def test_what_is_missing_is_refused_by_name(initialized):
         "elastic": lambda: hvd_keras.elastic,
         "ProcessSet": lambda: hvd.ProcessSet,
         "process_sets": lambda: hvd.init(process_sets="dynamic"),
+        "comm": lambda: hvd.init(comm=[1]),
         "process_set": lambda: hvd.allreduce(1.0, process_set=[0]),
         "Adasum": lambda: hvd.DistributedOptimizer(keras.optimizers.SGD(), op=hvd.Adasum),
     }
@@ -296,6 +301,13 @@ def test_what_is_missing_is_refused_by_name(initialized):
         with refused(UnsupportedError, name=name):
             call()
     assert not hasattr(hvd, "elastic")
+    slices = tf.IndexedSlices(tf.ones(1), tf.constant([0]))
+    for op in (hvd.Adasum, hvd.Max):
+        with pytest.raises(UnsupportedError) as raised:
+            hvd.allreduce(slices, op=op)
+        assert isinstance(raised.value, NotImplementedError)
+    with pytest.raises(tf.errors.FailedPreconditionError, match="scalar"):
+        hvd.allgather(1.0)
     if hasattr(keras, "ops"):
         with refused(UnsupportedError, backward_passes_per_step=2):
             hvd.DistributedOptimizer(keras.optimizers.SGD(use_ema=True), backward_passes_per_step=2)
@@ -321,29 +333,34 @@ def test_a_model_from_an_h5_file_trains_on_with_a_warning(initialized, tmp_path,
 
 @pytest.mark.every_stack
 @on_ranks(TWO)
-def test_fit_warns_if_a_loaded_optimizer_does_not_reduce():
+def test_fit_refuses_an_optimizer_that_does_not_reduce():
     hvd.init()
 
     class CustomStep(keras.Sequential):
         def train_step(self, data):
             return super().train_step(data)
 
-    def warns(model):
-        broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
-        with mock.patch("tfdist.horovod.keras.callbacks._log") as log:
-            model.fit(*parts.samples(hvd.rank()), callbacks=[broadcast], verbose=0)
-        return log.warning.called
+    def is_refused(model, callback=None):
+        callback = callback or hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
+        try:
+            model.fit(*parts.samples(hvd.rank()), callbacks=[callback], verbose=0)
+        except UsageError as error:
+            return error.received == {"optimizer": "SGD", "callback": type(callback).__name__}
+        return False
 
     model = parts.network(0)
     model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
-    assert not warns(model)
+    assert not is_refused(model)
     with tempfile.TemporaryDirectory() as folder:
         model.save(f"{folder}/model.keras")
-        assert warns(keras.models.load_model(f"{folder}/model.keras"))
-        assert not warns(hvd_keras.load_model(f"{folder}/model.keras"))
+        plain = keras.models.load_model(f"{folder}/model.keras")
+        assert is_refused(plain)
+        assert is_refused(plain, hvd_keras.callbacks.MetricAverageCallback())
+        assert is_refused(plain, hvd_keras.callbacks.LearningRateWarmupCallback(0.1))
+        assert not is_refused(hvd_keras.load_model(f"{folder}/model.keras"))
     custom = CustomStep([parts.network(0)])
     custom.compile(keras.optimizers.SGD(), "mse")
-    assert not warns(custom)
+    assert not is_refused(custom)
 
     class Delegating(keras.optimizers.SGD):
         def apply_gradients(self, pairs, **kwargs):
@@ -352,16 +369,15 @@ def test_fit_warns_if_a_loaded_optimizer_does_not_reduce():
     inner = hvd.DistributedOptimizer(keras.optimizers.SGD())
     delegating = parts.network(0)
     delegating.compile(Delegating(), "mse")
-    assert not warns(delegating)
+    assert not is_refused(delegating)
 
     in_a_loop = parts.network(0)
     in_a_loop.compile(keras.optimizers.SGD(momentum=0.9), "mse")
     in_a_loop.make_train_function()  # as momentum correction does
     broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0)
     broadcast.set_model(in_a_loop)
-    with mock.patch("tfdist.horovod.keras.callbacks._log") as log:
-        broadcast.on_batch_end(0)
-    assert not log.warning.called
+    broadcast.on_batch_end(0)
+    assert broadcast.broadcast_done
 
 
 def test_the_two_apis_are_never_mixed(initialized):

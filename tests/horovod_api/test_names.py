@@ -17,13 +17,14 @@ def answer(statement):
     try:
         exec(statement, {})
     except UnsupportedError as error:
-        assert isinstance(error, ImportError | AttributeError)
+        if not isinstance(error, ImportError | AttributeError):  # which scripts catch
+            raise
         return error.received["name"]
     return None
 
 
 @pytest.mark.every_stack
-@pytest.mark.parametrize("module", NAMES)
+@pytest.mark.parametrize("module", NAMES, ids=lambda module: module.partition(".")[2])
 def test_each_name_works_or_is_refused_by_name(module):
     if refused := answer(f"import tfdist.{module}"):
         assert refused in module.split(".")

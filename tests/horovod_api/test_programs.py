@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.horovod_api.oracle import check, TRAINING
+from tests.horovod_api.oracle import check, COLLECTIVES, TRAINING
 from tests.support.harness import Layout, on_ranks
 
 LAYOUTS = Layout(2, 1, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod")
@@ -19,7 +19,19 @@ def test_training():
 @pytest.mark.slow(except_for=["tensorflow-3x1"])
 @on_ranks(*LAYOUTS)
 def test_collectives():
-    check("collectives")
+    check("collectives", "mpi_ops")
+
+
+@pytest.mark.slow(except_for=["mpi-2x1"])
+@on_ranks(*LAYOUTS)
+def test_loops_and_conditions():
+    check("control_flow")
+
+
+@pytest.mark.slow
+@on_ranks(Layout(3, 1, "tensorflow"))
+def test_compiled_collectives():
+    check(*COLLECTIVES[1:], jit=True)
 
 
 @pytest.mark.slow

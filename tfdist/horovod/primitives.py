@@ -82,7 +82,7 @@ def _may_need_gradient() -> bool:
 
 
 def _reduce_fused(tensors: list[tf.Tensor], op: ReduceOp, postscale: float) -> list[tf.Tensor]:
-    if len(tensors) == 1 and _is_small_and_eager(tensors[0]):
+    if len(tensors) == 1 and tf.executing_eagerly() and tensors[0].shape.num_elements():
         return [_reduce(tensors[0], op, postscale)]
     results = list(tensors)
     for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
@@ -99,7 +99,7 @@ def _reduce_fused(tensors: list[tf.Tensor], op: ReduceOp, postscale: float) -> l
 def _reduce(bucket: tf.Tensor, op: ReduceOp, postscale: float) -> tf.Tensor:
     job = current_job()
     dtype = bucket.dtype
-    is_small = _is_small_and_eager(bucket)
+    is_small = tf.executing_eagerly() and bucket.shape.num_elements() * dtype.size <= _SMALL_BYTES
     if dtype.size < 4:  # the sum may overflow where the average does not
         bucket = tf.cast(bucket, tf.float32 if dtype.is_floating else tf.int64)
     if op in _BY_GATHERING:
@@ -114,12 +114,6 @@ def _reduce(bucket: tf.Tensor, op: ReduceOp, postscale: float) -> tf.Tensor:
         divide = tf.raw_ops.RealDiv if dtype.is_floating else tf.raw_ops.TruncateDiv
         total = divide(x=total, y=tf.constant(job.size, total.dtype))
     return total if total.dtype == dtype else tf.cast(total, dtype)
-
-
-def _is_small_and_eager(tensor: tf.Tensor) -> bool:
-    if not tf.executing_eagerly():
-        return False
-    return 0 < tensor.shape.num_elements() * tensor.dtype.size <= _SMALL_BYTES
 
 
 def all_gather(tensor: tf.Tensor, name: str | None = None) -> tf.Tensor:
@@ -154,7 +148,7 @@ def _gather_rows(value: tf.Tensor) -> tf.Tensor:
     is_number = value.dtype.is_floating or value.dtype.is_integer
     if tf.executing_eagerly() and is_number and not job.group.device and 0 not in value.shape[1:]:
         # The backend would send it the same way, after several operations of TensorFlow.
-        array = np.ascontiguousarray(value.numpy())
+        array = np.asarray(value)
         return tf.constant(job.control.all_gather_array(array.view(np.uint8)).view(array.dtype))
     shape = tf.shape(value)
     gathered = job.group.all_gather(tf.reshape(value, [shape[0], tf.reduce_prod(shape[1:])]))

@@ -12,6 +12,7 @@ from tools.figures import (
     checkpoint_overhead,
     everyday,
     gpu_cost,
+    horovod_calls,
     input_work,
     records,
     scaling,
@@ -37,6 +38,7 @@ def refresh(text: str) -> str:
         asynchronous.asynchronous_gpus,
         input_work.python_input,
         checkpoint_overhead.checkpoint_overhead,
+        horovod_calls.horovod_calls,
     )
     for table in (*tables.TABLES, *everyday.TABLES, *step_costs.TABLES, *single):
         rows[table.__name__] = table(tables.stored(table.__name__))
