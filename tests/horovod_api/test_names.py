@@ -29,6 +29,8 @@ def test_each_name_works_or_is_refused_by_name(module):
     if refused := answer(f"import tfdist.{module}"):
         assert refused in module.split(".")
         return
+    # A subpackage becomes an attribute only when it is imported, as in Horovod.
+    importlib.import_module("tfdist.horovod.tensorflow.keras")
     for name in NAMES[module]:
         by_attribute = answer(f"import tfdist.{module} as hvd; hvd.{name}")
         assert by_attribute in (None, name)
