@@ -140,7 +140,8 @@ class Job:
         if self.size == 1:
             self._serve([compression])
         elif compression not in self._executors:
-            self._coordinate(self.coordinator.request, compression)
+            with tf.init_scope():  # Horovod's own backend connects by eager operations
+                self._coordinate(self.coordinator.request, compression)
         return self._executors[compression]
 
     def _serve(self, compressions: Sequence[str]) -> None:

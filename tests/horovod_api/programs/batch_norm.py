@@ -19,7 +19,9 @@ x, y = parts.samples(hvd.rank(), 14 + hvd.rank() % 2)
 checkpoint = hvd_keras.callbacks.BestModelCheckpoint("loss", mode="max")
 checkpoint.filepath = os.path.abspath("best.h5")
 callbacks = [hvd_keras.callbacks.MetricAverageCallback(), checkpoint]
-history = model.fit(parts.batches((x + hvd.rank(), y)), epochs=3, callbacks=callbacks, verbose=0)
+history = model.fit(
+    parts.batches((x + hvd.rank(), y)), epochs=3, callbacks=callbacks, shuffle=False, verbose=0
+)
 best = keras.models.load_model(
     checkpoint.filepath, {"SyncBatchNormalization": hvd.SyncBatchNormalization}, compile=False
 )

@@ -22,7 +22,7 @@ for scales in (True, False):
     model.compile(optimizer, "mse", jit_compile=parts.jit())
     broadcast = hvd_keras.callbacks.BroadcastGlobalVariablesCallback(0, local_variables=table)
     broadcast.register_local_var(bias)
-    model.fit(data, epochs=2, callbacks=[broadcast], verbose=0)
+    model.fit(data, epochs=2, callbacks=[broadcast], shuffle=False, verbose=0)
     result[f"fit, scaled: {scales}"] = parts.weights_of(model)
 
 
