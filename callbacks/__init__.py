@@ -10,6 +10,7 @@ from tfdist.callbacks.checkpoint_and_resume import CheckpointAndResume as Checkp
 from tfdist.callbacks.cosine_annealing import CosineAnnealing as CosineAnnealing
 from tfdist.callbacks.cyclical_learning_rate import CyclicalLearningRate as CyclicalLearningRate
 from tfdist.callbacks.gradient_noise import GradientNoise as GradientNoise
+from tfdist.callbacks.large_batch import LargeBatch as LargeBatch
 from tfdist.callbacks.learning_rate_scaling import LearningRateScaling as LearningRateScaling
 from tfdist.callbacks.learning_rate_warmup import LearningRateWarmup as LearningRateWarmup
 from tfdist.callbacks.noise_scale_monitor import NoiseScaleMonitor as NoiseScaleMonitor

@@ -71,6 +71,11 @@ class LearningRateScaling(RateFactor):
         self._accumulated_samples = 0
         self._samples = 0.0  # that `scale` was computed for
 
+    @property
+    def is_linear_scaling(self) -> bool:
+        """Whether `scale` grows in proportion to the batch size."""
+        return self.rule == "linear"
+
     def factor(self, epoch: float) -> float:
         return self.scale
 

@@ -6,7 +6,7 @@ EPOCHS = 12
 BASE_BATCH = 32
 TRIALS = 3
 SEEDS = range(1, 6)
-SPARSE_METHODS = ("dgc", "dgc_guide", "five_methods")
+SPARSE_METHODS = ("dgc", "dgc_guide", "five_methods", "recipe_dgc")
 
 
 class Run(NamedTuple):

@@ -34,6 +34,8 @@ def create_optimizer(run: Run, updates: int) -> keras.optimizers.Optimizer:
 
 
 def create_callbacks(run: Run) -> list[keras.callbacks.Callback]:
+    if run.method.startswith("recipe_"):
+        return [callbacks.LargeBatch(run.method.removeprefix("recipe_"), BASE_BATCH)]
     decay = callbacks.CosineAnnealing(run.epochs)
     warmup = callbacks.LearningRateWarmup(run.epochs / 5)
     if run.method == "sgd":
@@ -53,7 +55,8 @@ def train(run: Run) -> dict[str, float]:
     keras.utils.set_random_seed(run.seed)
     policy = "mixed_float16" if run.method == "five_methods" else "float32"
     keras.mixed_precision.set_global_policy(policy)
-    momentum = 0.99 if run.method == "lars_lagging" else fashion_mnist.batch_norm_momentum(updates)
+    has_default = run.method == "lars_lagging" or run.method.startswith("recipe_")
+    momentum = 0.99 if has_default else fashion_mnist.batch_norm_momentum(updates)
     model = NETWORKS[run.network](momentum)
     model.compile(
         create_optimizer(run, updates),
@@ -69,8 +72,9 @@ def train(run: Run) -> dict[str, float]:
     counter = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: sent.append(clock.read()[-1]))
     if run.ranks > 1:
         group_of(model.distribute_strategy).measure_steps(clock)
-    first_batch = run.batch_size // RAMP_GROWTH if run.method == "ramp" else run.batch_size
-    model.fit(x, y, first_batch, run.epochs, verbose=0, callbacks=[*create_callbacks(run), counter])
+    first_batch = run.batch_size // RAMP_GROWTH if run.method.endswith("ramp") else run.batch_size
+    listed = [*create_callbacks(run), counter]
+    model.fit(x, y, first_batch, run.epochs, verbose=0, callbacks=listed)
     result = {
         "accuracy": round(100 * model.evaluate(*held_out, batch_size=1000, verbose=0)[1], 2),
         "updates": int(model.optimizer.iterations.numpy()),

@@ -1,9 +1,9 @@
-"""The tables and the plot of accuracy.json, dgc_accuracy.json and batch_norm_accuracy.json."""
+"""The tables and the plot of accuracy.json, and of the other benchmarks of accuracy."""
 
 import pathlib
 from statistics import mean, stdev
 
-from tools.figures.tables import Rows
+from tools.figures.tables import Rows, stored
 
 TITLES = {
     "sgd": "Momentum SGD",
@@ -14,6 +14,7 @@ TITLES = {
     "dgc": "DGC",
     "dgc_guide": "DGC, 4 ranks",
     "five_methods": "Five methods",
+    **{f"recipe_{name}": f'`"{name}"`' for name in ("scaling", "lars", "ramp", "dgc")},
 }
 PLOTTED = ("sgd", "scaling", "ramp", "lars")
 DENSE = {"dgc": "scaling", "five_methods": "lars"}
@@ -77,6 +78,15 @@ def sparse_gradients(results: dict) -> Rows:
                 "{:.2f}±{:.2f}".format(*score(dense)),
                 *sent,
             ]
+
+
+def recipe_accuracy(results: dict) -> Rows:
+    yield ["Network", "Batch size", "Method", "Updates", "Accuracy", "Against batch size 32"]
+    for network in ("residual", "plain"):
+        baseline = tested(stored("accuracy"), network)[32, "sgd"]
+        for (size, method), runs in tested(results, network).items():
+            setting = [network.capitalize(), f"{size:,}", TITLES[method], f"{runs[0]['updates']:,}"]
+            yield [*setting, *_cells(runs, baseline)[1:]]
 
 
 TABLES = (large_batches, sparse_gradients, starting_values)

@@ -25,6 +25,13 @@ def implements(target: object, hook: Callable[..., _Hook]) -> TypeGuard[_Hook]:
     return all(hasattr(target, name) for name in vars(hook) if not name.startswith("_"))
 
 
+class SetupHook(Protocol):
+    """A callback that changes the model, or adds other callbacks, before anything has seen them."""
+
+    def on_fit_setup(self) -> None:
+        """Runs on all ranks before Keras's `fit`, and may replace the call's `callbacks`."""
+
+
 class StopHook(Protocol):
     """A callback that saves an epoch which `stop_training` has cut short."""
 

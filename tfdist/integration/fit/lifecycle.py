@@ -4,7 +4,7 @@ Keras runs the loop. Its callback list (`callback_hooks.py`) and its epoch itera
 (`step_hooks.py`) report each point of the loop to the method of `Fit` that is named here:
 
 ```
-run                         ranks share their seeds; each file gets one writer
+run                         on_fit_setup; ranks share their seeds; each file gets one writer
   begin_training            on_train_begin; a checkpoint is restored
   for each epoch:
     begin_epoch             on_epoch_begin; the previous epoch's checkpoint is written
@@ -37,12 +37,15 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+import tensorflow as tf
+
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import last_step, wait_for_callbacks
 from tfdist.comm.backends.local import LocalControlPlane
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
+from tfdist.integration.fit.convergence import warn_of_known_failures
 from tfdist.integration.fit.failures import explaining_errors, is_raised_on_all_ranks, watching
 from tfdist.integration.fit.hooks import (
     EpochEndHook,
@@ -50,6 +53,7 @@ from tfdist.integration.fit.hooks import (
     implements,
     LearningRate,
     PreemptionHook,
+    SetupHook,
     StopHook,
     TrainingInfo,
 )
@@ -87,6 +91,7 @@ class Fit:
         self._preemption: PreemptionHandler | None = None
         self._progress: StartProgress | None = None  # only on the chief
         self._savers: list[PreemptionHook] = []
+        self._is_first_epoch = False  # a custom loop has a new `Fit` for each hook
 
     @classmethod
     def of_call(cls, call: Call) -> Fit:
@@ -107,6 +112,8 @@ class Fit:
         strategy = self._model.distribute_strategy
         preflight = strategy.preflight if is_ours(strategy) else None
         with watching(self._call) as announce, self._supervising():
+            self._set_up()
+            self._is_first_epoch = True
             if preflight:
                 preflight.before_fit(self._call.arguments)
             with within(self._call), contextlib.ExitStack() as files:
@@ -147,6 +154,9 @@ class Fit:
         run_callbacks()
         if self._stopper:
             self._stopper.begin_epoch(int(epoch))
+        if self._is_first_epoch:  # callbacks know the batch size only now
+            self._is_first_epoch = False
+            warn_of_known_failures(self._call.callbacks, int(epoch))
 
     def begin_steps(self, *, is_first_epoch: bool) -> None:
         """Runs before an epoch's first step."""
@@ -240,6 +250,12 @@ class Fit:
             # A `fit` that stops early anyway runs to its end, or a restart would train on.
             if not stops:
                 self._save_and_exit(self._preemption)
+
+    def _set_up(self) -> None:
+        for callback in tf.nest.flatten(self._call.arguments.get("callbacks")):
+            if implements(callback, SetupHook):
+                with within(self._call):
+                    callback.on_fit_setup()
 
     def _save_and_exit(self, preemption: PreemptionHandler) -> None:
         """Ends a preempted job, unless the ranks that were not preempted can continue."""
