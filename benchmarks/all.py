@@ -28,13 +28,14 @@ TORCH = str(HERE.parent / ".venv-peers" / "bin" / "python")
 KERAS_2 = str(HERE.parent / ".venv-addons" / "bin" / "python")
 HUB = str(HERE.parent / ".venv-hub" / "bin" / "python")
 GPU = str(HERE.parent / ".venv-gpu" / "bin" / "python")
-PYTHONS = {"asynchronous_gpus": GPU, "fine_tuning": HUB, "gpu_cost": GPU}
+PYTHONS = {"asynchronous_gpus": GPU, "fine_tuning": HUB, "gpu_cost": GPU, "horovod_calls": KERAS_2}
 OPTIONS = {
     "accuracy": ["--restart"],
     "allreduce": ["--torch", TORCH],
     "dgc_accuracy": ["--restart"],
     "first_step": ["--core"],
     "gpu_cost": ["--hub", HUB],
+    "recipe_accuracy": ["--restart"],
     "scaling": ["--peers", TORCH, "--keras-2", KERAS_2],
     "small_steps": ["--torch", TORCH, "--keras-2", KERAS_2],
 }

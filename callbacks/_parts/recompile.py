@@ -69,7 +69,9 @@ def _recompile(model: keras.Model, cls: type[LARS | DGC], settings: dict[str, ob
         )
     serialize = keras.optimizers.serialize
     with model.distribute_strategy.scope():
-        new = cls(**{name: value for name, value in settings.items() if value is not None})
+        new = cls.from_config(
+            {name: value for name, value in settings.items() if value is not None}
+        )
         if innermost(model.optimizer) is not model.optimizer:
             old = serialize(innermost(model.optimizer))
             config = _replaced(model.optimizer.get_config(), old, serialize(new))

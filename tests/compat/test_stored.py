@@ -162,5 +162,6 @@ def test_every_callback_is_in_the_stored_training(tmp_path):
     public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
     assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {
         "CheckpointAndResume",
+        "LargeBatch",  # no release has stored its state yet
         "RankZeroOnly",  # it has no state of its own
     }

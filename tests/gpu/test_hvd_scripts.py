@@ -31,13 +31,23 @@ def check_programs(names):
         oracle.TRAINING[:5],
         oracle.TRAINING[5:10],
         oracle.TRAINING[10:],
-        oracle.COLLECTIVES[:1],
-        oracle.COLLECTIVES[1:],
+        ["collectives"],
+        ["mpi_ops"],
     ],
     ids=lambda names: names[0],
 )
 def test_programs(layout, names):
     on_gpus(layout, check_programs, names, is_traced=False)
+
+
+def check_control_flow():
+    """XLA compiles no loop or condition that has a collective, so these have no segments."""
+    oracle.check("control_flow", jit=True)
+    assert current_job().group.device == "GPU:0"
+
+
+def test_loops_and_conditions():
+    on_gpus(TWO, check_control_flow, is_traced=False)
 
 
 def test_additions_on_three_gpus():

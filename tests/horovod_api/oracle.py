@@ -32,7 +32,6 @@ TRAINING = (
     "batch_norm",
     "local_variables",
 )
-COLLECTIVES = ("collectives", "control_flow", "mpi_ops")
 
 
 def run(name, prefix=""):

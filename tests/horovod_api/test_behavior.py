@@ -52,6 +52,7 @@ def test_collectives_that_differ_raise_on_all_ranks():
         lambda: hvd.broadcast(1.0, rank),
         lambda: hvd.allgather(tf.ones((1, rank + 1))),
         lambda: of_any_length(tf.ones(rank + 1)),
+        lambda: hvd.SyncBatchNormalization()(tf.ones((2, rank + 1)), training=True),
     ]
     for call in calls:
         with pytest.raises(RankMismatchError) as raised:
@@ -89,6 +90,8 @@ def test_broadcasts_reach_plain_variables_and_can_be_waited_for():
     # Its first batch builds it.
     dense = keras.layers.Dense(1, use_bias=False, kernel_initializer="ones")
     dense.scale, dense.others = own(), {"first": [own()]}
+    if hasattr(keras, "ops"):
+        dense.label = tf.Variable("is left alone", trainable=False)
     model = keras.Sequential([dense])
     optimizer = keras.optimizers.SGD(0.01)
     model.compile(hvd.DistributedOptimizer(optimizer, backward_passes_per_step=2), "mse")
@@ -345,7 +348,7 @@ def test_fit_refuses_an_optimizer_that_does_not_reduce():
         try:
             model.fit(*parts.samples(hvd.rank()), callbacks=[callback], verbose=0)
         except UsageError as error:
-            return error.received == {"optimizer": "SGD", "callback": type(callback).__name__}
+            return error.received["callback"] == type(callback).__name__
         return False
 
     model = parts.network(0)
@@ -358,6 +361,8 @@ def test_fit_refuses_an_optimizer_that_does_not_reduce():
         assert is_refused(plain, hvd_keras.callbacks.MetricAverageCallback())
         assert is_refused(plain, hvd_keras.callbacks.LearningRateWarmupCallback(0.1))
         assert not is_refused(hvd_keras.load_model(f"{folder}/model.keras"))
+    model.compile(keras.optimizers.SGD(), "mse")  # as for fine-tuning
+    assert is_refused(model)
     custom = CustomStep([parts.network(0)])
     custom.compile(keras.optimizers.SGD(), "mse")
     assert not is_refused(custom)
@@ -370,6 +375,14 @@ def test_fit_refuses_an_optimizer_that_does_not_reduce():
     delegating = parts.network(0)
     delegating.compile(Delegating(), "mse")
     assert not is_refused(delegating)
+
+    class Reducing(keras.optimizers.SGD):
+        def apply_gradients(self, pairs, **kwargs):
+            return super().apply_gradients([(hvd.allreduce(one), weight) for one, weight in pairs])
+
+    reducing = parts.network(0)
+    reducing.compile(Reducing(), "mse")
+    assert not is_refused(reducing)
 
     in_a_loop = parts.network(0)
     in_a_loop.compile(keras.optimizers.SGD(momentum=0.9), "mse")

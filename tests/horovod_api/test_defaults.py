@@ -1,5 +1,7 @@
 """The arguments that a script may leave out or pass in several forms."""
 
+import tempfile
+
 import keras
 import numpy as np
 import pytest
@@ -36,8 +38,8 @@ def test_the_initial_rate_is_the_optimizers_unless_a_run_resumes():
     callbacks = create_callbacks()
     assert fit(callbacks, 0, 3) == [0.375, 0.5, 0.5, 0.5, 0.25, 0.25]
     assert fit(callbacks, 3, 4)[6:] == [0.125, 0.125]
-    with refused(InvalidArgumentError, initial_epoch=4):
-        fit(create_callbacks(), 4, 5)
+    with refused(InvalidArgumentError, iterations=8):
+        fit(create_callbacks(), 0, 1)
     with refused(ArgumentTypeError, initial_lr=0.1):
         hvd_keras.callbacks.LearningRateScheduleCallback(0.1, start_epoch=3)
 
@@ -80,9 +82,22 @@ def test_synchronized_statistics_keep_a_small_variance_beside_a_large_mean():
 
 
 @pytest.mark.every_stack
-def test_load_model_knows_synchronized_batch_normalization(tmp_path):
+def test_keras_loads_synchronized_batch_normalization(tmp_path):
     model = parts.network(0, hvd.SyncBatchNormalization(momentum=0.5))
     model.save(tmp_path / "model.keras")
-    loaded = hvd_keras.load_model(tmp_path / "model.keras").layers[1]
+    loaded = keras.models.load_model(tmp_path / "model.keras").layers[1]
     assert (type(loaded), loaded.momentum) == (hvd.SyncBatchNormalization, 0.5)
     assert isinstance(loaded, keras.layers.BatchNormalization)
+
+
+@pytest.mark.every_stack
+@pytest.mark.skipif(hasattr(keras, "ops"), reason="only Keras 2 saves a model as a SavedModel")
+@on_ranks(TWO)
+def test_one_rank_saves_synchronized_batch_normalization_as_a_saved_model():
+    hvd.init()
+    model = parts.network(0, hvd.SyncBatchNormalization())
+    model(parts.samples(hvd.rank())[0], training=True)
+    if hvd.rank() == 0:
+        with tempfile.TemporaryDirectory() as folder:
+            model.save(folder)
+            assert type(keras.models.load_model(folder).layers[1]) is hvd.SyncBatchNormalization

@@ -6,7 +6,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist.horovod.tensorflow as hvd
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tfdist.errors import UnsupportedError
 
 TWO = Layout(2, 1, "tensorflow")
 
@@ -52,3 +54,14 @@ def test_all_ranks_skip_a_step_in_which_a_local_gradient_overflows():
     for slope, is_skipped in (((1.0, np.inf)[hvd.rank()], True), (1.0, False)):
         optimizer.apply_gradients([(tf.constant(slope), own), (tf.constant(1.0), shared)])
         assert (own.numpy() == 0) == (shared.numpy() == 0) == is_skipped
+
+
+@on_ranks(TWO)
+def test_a_local_variable_does_not_hide_a_second_sum():
+    hvd.init()
+    own, shared = tf.Variable(tf.zeros(3)), tf.Variable(0.0)
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum)
+    optimizer.register_local_var(own)
+    clipped = tf.minimum(hvd.allreduce(1.0, op=hvd.Sum), 9.0)
+    with refused(UnsupportedError, op="Sum"):
+        optimizer.apply_gradients([(tf.ones(3), own), (clipped, shared)])

@@ -1,4 +1,4 @@
-"""Collectives that only one rank traces, or that another thread would run."""
+"""The order of collectives that one rank traces, that are nested, or that are on other threads."""
 
 import concurrent.futures
 
@@ -54,9 +54,12 @@ def test_collectives_of_other_threads_raise_at_once():
     total = tf.function(lambda value: hvd.allreduce(value, op=hvd.Sum))
     outer = tf.function(lambda value: total(value))
     one = tf.ones([])
-    assert total(one) == outer(one) == 2
+    concrete = tf.function(lambda value: hvd.allreduce(value)).get_concrete_function(one)
+    sometimes = tf.function(lambda value, shares: hvd.allreduce(value) if shares else value)
+    assert total(one) == outer(one) == 2 * sometimes(one, True)
+    assert list(tf.data.Dataset.from_tensors(one).map(lambda value: sometimes(value, False))) == [1]
     with concurrent.futures.ThreadPoolExecutor(1, "second") as pool:
-        for call in (hvd.allreduce, hvd.allgather_object, total, outer):
+        for call in (hvd.allreduce, hvd.allgather_object, total, outer, concrete):
             with refused(UsageError, thread="second_0"):
                 pool.submit(call, one).result()
         assert pool.submit(tf.function(lambda: hvd.rank_op())).result() == hvd.rank()
@@ -86,3 +89,36 @@ def test_a_script_may_run_wholly_on_another_thread():
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         assert pool.submit(train).result() == 0.5
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_a_function_may_loop_over_a_dataset():
+    hvd.init()
+
+    @tf.function
+    def epoch(dataset):
+        total = 0.0
+        for value in dataset:
+            total += hvd.allreduce(value * hvd.rank())
+        return total
+
+    assert epoch(tf.data.Dataset.from_tensor_slices([2.0, 4.0])) == 3
+
+
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_the_gradients_of_nested_functions_keep_their_order():
+    hvd.init()
+    average = tf.function(lambda value: hvd.allreduce(value))
+
+    @tf.function(autograph=False)
+    def weighted(values, is_taken):
+        last = tf.cond(is_taken, lambda: average(values[3]), lambda: values[3])
+        return average(values[0]) + 2 * average(values[1]) + 3 * hvd.allreduce(values[2]) + 4 * last
+
+    values = [tf.Variable(1.0) for _ in range(4)]
+    for _ in range(50):
+        with tf.GradientTape() as tape:
+            loss = (1 + 2 * hvd.rank()) * weighted(values, tf.constant(True))
+        assert tape.gradient(loss, values) == [2, 4, 6, 8]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.horovod_api.oracle import check, COLLECTIVES, TRAINING
+from tests.horovod_api.oracle import check, TRAINING
 from tests.support.harness import Layout, on_ranks
 
 LAYOUTS = Layout(2, 1, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod")
@@ -31,7 +31,7 @@ def test_loops_and_conditions():
 @pytest.mark.slow
 @on_ranks(Layout(3, 1, "tensorflow"))
 def test_compiled_collectives():
-    check(*COLLECTIVES[1:], jit=True)
+    check("control_flow", "mpi_ops", jit=True)
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ SERIALIZABLE = {
     ),
     "LossScaleOptimizer": "tfdist.mixed_precision",
     "PipelineModel": "tfdist.pipeline",
+    "SyncBatchNormalization": "tfdist.horovod.batch_norm",
 }
 _REGISTRIES = ("keras.src.saving.object_registration", "tf_keras.src.saving.object_registration")
 

@@ -155,6 +155,18 @@ class Sequencer:
             return communicate()
         return self._through_token(communicate)
 
+    def order_messages_of(self, graph: tf.Graph) -> None:
+        """Keeps the program order in a function that has no automatic control dependencies.
+
+        It chains the operations that use the token, which include calls, loops and conditions.
+        """
+        handles = [inner for outer, inner in graph.captures if outer is self._token.handle]
+        users = {op for handle in handles for op in handle.consumers()}
+        for earlier, later in itertools.pairwise(
+            op for op in graph.get_operations() if op in users
+        ):
+            later._add_control_input(earlier)
+
     def _timed(self, values: list[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         if self.clock is None or tf.executing_eagerly() or "is_untimed" in graph_state():
             return send()

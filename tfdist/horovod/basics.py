@@ -11,10 +11,11 @@ import tensorflow as tf
 from tfdist.cluster.devices import may_find_gpus
 from tfdist.errors import ArgumentTypeError, LaunchError
 from tfdist.horovod.compilation import patch_function_calls
+from tfdist.horovod.control_flow import patch_symbolic_gradients
 from tfdist.horovod.job import connect, current_job, Job
 from tfdist.horovod.process_set import global_process_set
 from tfdist.horovod.refusals import refuse
-from tfdist.horovod.threads import claim_thread, patch_dataset_functions
+from tfdist.horovod.threads import claim_thread, patch_thread_checks
 from tfdist.strategy.one_api import api_in_use
 
 if TYPE_CHECKING:
@@ -78,7 +79,8 @@ def init(
     if job.size > 1:
         api_in_use.connected = "hvd.init"
         patch_function_calls()
-        patch_dataset_functions()
+        patch_symbolic_gradients()
+        patch_thread_checks()
     if comm is not None:
         _check_communicator(comm, job)
     if not api_in_use.is_horovod:

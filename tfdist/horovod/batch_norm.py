@@ -1,6 +1,7 @@
 """Batch normalization over all ranks."""
 
 import tensorflow as tf
+from tensorflow.python.saved_model import save_context
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.errors import InvalidArgumentError
@@ -9,6 +10,7 @@ from tfdist.horovod.options import Average
 from tfdist.horovod.primitives import all_reduce
 
 
+@keras.saving.register_keras_serializable(package="tfdist")
 class SyncBatchNormalization(keras.layers.BatchNormalization):
     """Keras's `BatchNormalization`, which trains with the mean and variance of all ranks.
 
@@ -39,7 +41,8 @@ class SyncBatchNormalization(keras.layers.BatchNormalization):
     @tf.autograph.experimental.do_not_convert
     def _moments(self, *args: object, **kwargs: object) -> tuple[tf.Tensor, tf.Tensor]:
         own_mean, own_variance = super()._moments(*args, **kwargs)
-        if current_job().size == 1:
+        # Keras 2 also traces training for a SavedModel, which cannot hold a collective.
+        if save_context.in_save_context() or current_job().size == 1:
             return own_mean, own_variance
         # In float32, a large mean would cancel the variance.
         mean, variance = tf.cast(own_mean, tf.float64), tf.cast(own_variance, tf.float64)

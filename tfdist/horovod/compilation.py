@@ -18,32 +18,22 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.attached import Field, Record
 from tfdist.errors import CompilationError
 from tfdist.horovod.job import connect
-from tfdist.horovod.threads import check_thread
 from tfdist.xla.compiler import run_compiled
 from tfdist.xla.scopes import is_compiled, XlaInfo
 
 _log = logging.getLogger(__name__)
 _in_first_trace = contextvars.ContextVar("tfdist_traces_xla_function", default=False)
-_running = contextvars.ContextVar[tuple[Function, ...]]("tfdist_running_functions", default=())
 
 
 class _FunctionInfo(Record):
-    """A `tf.function` that has been called."""
+    """A `tf.function` with `jit_compile=True` that has been called."""
 
-    communicates = Field[bool](False)
-    """Whether one of its traces has a collective."""
     in_segments = Field[Function | None]()
-    """With `jit_compile=True`, what is called in its place; None if it has no collective."""
-
-
-def _mark_running_functions() -> None:
-    for function in _running.get():
-        _FunctionInfo(function).communicates = True
+    """What is called in its place; None if it has no collective."""
 
 
 def prepare_collective() -> None:
-    """Marks the functions that are being traced; an XLA function as one to cut into segments."""
-    _mark_running_functions()
+    """Marks the XLA function that is being traced, if any, as one to cut into segments."""
     if not _is_in_xla() or is_compiled():
         return
     if not _in_first_trace.get():
@@ -59,8 +49,8 @@ def prepare_collective() -> None:
 
 
 @patch(
-    "In a Horovod script, XLA would compile a step with its collectives, any thread could run "
-    "them, and a graph would turn `RankMismatchError` into an error of TensorFlow.",
+    "In a Horovod script, XLA would compile a step with its collectives, and a graph would turn "
+    "`RankMismatchError` into an error of TensorFlow.",
     targets={
         "tensorflow.python.eager.polymorphic_function.polymorphic_function.Function": ["__call__"]
     },
@@ -71,31 +61,20 @@ def patch_function_calls(patch: Patch) -> None:
 
     @functools.wraps(original)
     def call(self: Function, /, *args: object, **kwargs: object) -> object:
-        if _FunctionInfo(self).communicates:
-            check_thread(f"the tf.function {self._name}")
-            _mark_running_functions()
-        token = _running.set((*_running.get(), self))
+        function = self
+        if self._jit_compile and not tf.config.functions_run_eagerly() and not _is_in_xla():
+            if not _FunctionInfo.in_segments.is_set(self):
+                _trace_first(self, args, kwargs)
+            function = _FunctionInfo(self).in_segments or self
         try:
-            return original(_function_to_call(self, args, kwargs), *args, **kwargs)
+            return original(function, *args, **kwargs)
         except tf.errors.OpError as error:
             mismatch = connect().mismatch
             if mismatch is None or str(mismatch) not in error.message:
                 raise
             raise mismatch.with_traceback(None) from None
-        finally:
-            _running.reset(token)
 
     patch.set(Function, "__call__", call)
-
-
-def _function_to_call(
-    function: Function, args: tuple[object, ...], kwargs: dict[str, object]
-) -> Function:
-    if not function._jit_compile or tf.config.functions_run_eagerly() or _is_in_xla():
-        return function
-    if not _FunctionInfo.in_segments.is_set(function):
-        _trace_first(function, args, kwargs)
-    return _FunctionInfo(function).in_segments or function
 
 
 def _is_in_xla() -> bool:

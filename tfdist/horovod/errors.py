@@ -14,7 +14,9 @@ from tfdist.errors import (
 class _FailedPreconditionError(TfdistError, tf.errors.FailedPreconditionError):
     """What Horovod's operations raise for operands that they cannot take."""
 
-    def __init__(self, message: str = "", /, **received: object) -> None:
+    def __init__(self, *arguments: object, **received: object) -> None:
+        # A Keras layer creates such an error again, as (node_def, op, message, error_code).
+        message = str(arguments[2] if len(arguments) > 2 else arguments[0])
         text = str(TfdistError(message, **received))
         tf.errors.FailedPreconditionError.__init__(self, None, None, text)
         self.args = (text,)

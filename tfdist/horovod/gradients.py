@@ -106,7 +106,9 @@ class GradientReducer:
         # but splits each slice into one for each rank, which changes their norm.
         op = resolve_op(self.op)
         may_all_be_reduced = op != Average and current_job().reduced_by_script.issuperset(
-            signature_of(gradient) for gradient in pending if gradient is not None
+            signature_of(gradient)
+            for gradient, variable in zip(pending, variables, strict=True)
+            if gradient is not None and variable not in local
         )
         for gradient, variable in zip(pending, variables, strict=True):
             if gradient is None or variable in local:

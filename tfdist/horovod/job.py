@@ -22,6 +22,7 @@ from tfdist.errors import RankMismatchError, UsageError
 from tfdist.horovod.errors import HorovodRankMismatchError, NotInitializedError
 from tfdist.horovod.reduced import Signature
 from tfdist.horovod.refusals import refuse
+from tfdist.horovod.threads import check_thread
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer, prepare_tensorflow
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
@@ -33,8 +34,9 @@ from tfdist.strategy.tensorflow_cluster import configure_cluster
 
 _log = logging.getLogger(__name__)
 _ADVICE = (
-    "Every rank must run the same collectives in the same order, and so the same number of "
-    "training steps: repeat the data, and give all ranks one `steps_per_epoch`."
+    "Every rank must run the same collectives, in the same order and on tensors of the same shape "
+    "and dtype. If their numbers of training steps differ, repeat the data, and give all ranks one "
+    "`steps_per_epoch`."
 )
 
 
@@ -121,6 +123,11 @@ class Job:
             self.mismatch = HorovodRankMismatchError(error.description, **error.received)
             raise self.mismatch from error.__cause__
 
+    @property
+    def has_executor(self) -> bool:
+        """Whether the devices are connected, so that reading `executor` does not wait."""
+        return bool(self._executors)
+
     @functools.cached_property
     def executor(self) -> Executor:
         """Sends tensors. The first read waits until the other ranks are in a barrier."""
@@ -140,6 +147,7 @@ class Job:
         if self.size == 1:
             self._serve([compression])
         elif compression not in self._executors:
+            check_thread("the first collective on tensors")
             with tf.init_scope():  # Horovod's own backend connects by eager operations
                 self._coordinate(self.coordinator.request, compression)
         return self._executors[compression]

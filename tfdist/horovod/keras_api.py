@@ -90,9 +90,7 @@ def load_model(
         compression: As for `DistributedOptimizer`.
         legacy_opts: Has no effect: the file says which optimizer it has.
     """
-    from tfdist.horovod.batch_norm import SyncBatchNormalization  # it subclasses Keras
-
-    classes = {cls.__name__: cls for cls in (SyncBatchNormalization, *(custom_optimizers or ()))}
+    classes: dict[str, object] = {cls.__name__: cls for cls in custom_optimizers or ()}
     model = keras.models.load_model(filepath, custom_objects={**classes, **(custom_objects or {})})
     optimizer = getattr(model, "optimizer", None)
     if optimizer is None:

@@ -10,9 +10,8 @@ import tensorflow as tf
 from tfdist.comm.graph_state import graph_state
 from tfdist.errors import UnsupportedError
 from tfdist.horovod.compilation import prepare_collective
-from tfdist.horovod.control_flow import note_results, preceding_results
 from tfdist.horovod.job import current_job, Job
-from tfdist.horovod.threads import check_thread
+from tfdist.horovod.threads import check_thread, mark_current_graph
 from tfdist.strategy.one_api import api_in_use
 from tfdist.xla.scopes import is_compiled, outside_xla
 
@@ -51,18 +50,17 @@ def run_collective(
         job.barrier(f"{purpose} {_describe(operands)}")
         return communicate()
 
+    mark_current_graph()
     prepare_collective()
     # Backends match messages by their number in the function, and compilation changes buckets.
     kind = "a compiled function" if is_compiled() else "a tf.function"
     place = f"in {kind}"
     if sent := graph_state().get("sent"):
         place += f" that has sent {sent} earlier messages"
-    with outside_xla(), tf.device("CPU:0"), tf.control_dependencies(preceding_results()):
+    with outside_xla(), tf.device("CPU:0"):
         barrier = executor.between_collectives(lambda: _barrier_op(job, purpose, operands, place))
     graph_state()["barrier"] = barrier  # each message of the executor waits for it
-    results = communicate()
-    note_results(results)
-    return results
+    return communicate()
 
 
 def _barrier_op(

@@ -7,13 +7,22 @@ import contextvars
 import functools
 import threading
 
+import tensorflow as tf
 from tensorflow.python.data.ops.structured_function import StructuredFunctionWrapper
+from tensorflow.python.eager.polymorphic_function.concrete_function import ConcreteFunction
 
 from tfdist._compat.patches import Patch, patch
+from tfdist.attached import Field, Record
 from tfdist.errors import UsageError
 
 _owner = threading.main_thread()
 _is_in_dataset = contextvars.ContextVar("tfdist_traces_dataset_function", default=False)
+
+
+class _GraphInfo(Record):
+    """The graph of a function, a loop or a branch."""
+
+    communicates = Field[bool](False)
 
 
 def claim_thread() -> None:
@@ -27,30 +36,62 @@ def check_thread(call: str) -> None:
     if _is_in_dataset.get() or threading.current_thread() is not _owner:
         raise UsageError(
             "Only the thread that called `hvd.init` may run collectives, so none can be in a "
-            "dataset, in a generator that Keras reads, or in a `tf.py_function`. Move this one to "
+            "dataset, or in a generator that Keras reads. Move this one to "
             "the step, the training loop or a callback.",
             call=call,
             thread="tf.data" if _is_in_dataset.get() else threading.current_thread().name,
         )
 
 
+def mark_current_graph() -> None:
+    """Notes that the functions being traced have a collective, so that their calls are checked."""
+    graph = tf.compat.v1.get_default_graph()
+    while graph.building_function:
+        _GraphInfo(graph).communicates = True
+        graph = graph.outer_graph
+
+
 @patch(
-    "In a Horovod script, a collective in a dataset's function would run on the threads of "
-    "tf.data, and collide with those of the step.",
+    "In a Horovod script, another thread or a dataset could run a traced collective, which would "
+    "collide with those of the step.",
     targets={
-        "tensorflow.python.data.ops.structured_function.StructuredFunctionWrapper": ["__init__"]
+        "tensorflow.python.data.ops.structured_function.StructuredFunctionWrapper": ["__init__"],
+        "tensorflow.python.eager.polymorphic_function.concrete_function.ConcreteFunction": [
+            "_call_flat"
+        ],
     },
 )
-def patch_dataset_functions(patch: Patch) -> None:
-    """Lets `check_thread` know that a dataset's function is being traced."""
-    original = StructuredFunctionWrapper.__init__
+def patch_thread_checks(patch: Patch) -> None:
+    """Applies `check_thread` to calls of traced functions, and to the functions of datasets."""
+    original_trace = StructuredFunctionWrapper.__init__
+    original_call = ConcreteFunction._call_flat
 
-    @functools.wraps(original)
-    def trace(self: StructuredFunctionWrapper, *args: object, **kwargs: object) -> None:
-        token = _is_in_dataset.set(True)
+    @functools.wraps(original_trace)
+    def trace(
+        self: StructuredFunctionWrapper,
+        func: object,
+        transformation_name: str,
+        *args: object,
+        **kwargs: object,
+    ) -> None:
+        token = _is_in_dataset.set(_is_in_dataset.get() or not _is_loop(transformation_name))
         try:
-            original(self, *args, **kwargs)
+            original_trace(self, func, transformation_name, *args, **kwargs)
         finally:
             _is_in_dataset.reset(token)
 
+    @functools.wraps(original_call)
+    def call(self: ConcreteFunction, *args: object, **kwargs: object) -> object:
+        if _GraphInfo(self.graph).communicates:
+            check_thread(f"the tf.function {self.graph.name}")
+            mark_current_graph()
+        return original_call(self, *args, **kwargs)
+
     patch.set(StructuredFunctionWrapper, "__init__", trace)
+    patch.set(ConcreteFunction, "_call_flat", call)
+
+
+def _is_loop(transformation: str) -> bool:
+    """AutoGraph turns `for batch in dataset` into these, and their caller waits for them."""
+    is_scan = transformation == "Dataset.scan()"
+    return transformation == "reduce()" or (is_scan and not tf.executing_eagerly())

@@ -15,14 +15,16 @@ everyone = hvd.global_process_set
 def reduce(x):
     with tf.GradientTape() as tape:
         tape.watch(x)
-        total = mpi_ops._allreduce(x**2, process_set=everyone)
+        total = mpi_ops._allreduce(tf.tanh(x[:, None] @ x[None] / 4), process_set=everyone)
     return total, tape.gradient(total, x)
 
 
 x = tf.constant([1.5, -2.0]) + mpi_ops.rank()
+total, gradient = reduce(x)
 half = tf.cast(x * 1001.3, tf.float16)
 result = {
-    "sum and gradient": reduce(x),
+    "sum": total,
+    "gradient": gradient,
     "average": mpi_ops._allreduce(x, "average", mpi_ops.Average, 2.0, 3.0),
     "grouped": mpi_ops._grouped_allreduce([x, x**2]),
     # float16 would round this factor to 0.

@@ -2,9 +2,13 @@
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.interception import interceptor_within
+from tfdist._compat.optimizers.nested import nested
 from tfdist.errors import UsageError
+from tfdist.graph.user_code import is_keras_module
 from tfdist.horovod.basics import size
 from tfdist.horovod.gradients import has_been_reduced
+from tfdist.horovod.job import current_job
+from tfdist.horovod.reduced import signature_of
 
 Logs = dict[str, float] | None
 
@@ -32,6 +36,17 @@ def _trains_without_all_reduce(model: keras.Model) -> bool:
         return False
     if interceptor_within(model.optimizer) is not None:
         return False
-    # Optimizers such as `MultiOptimizer` pass gradients on to others, which may reduce them.
     weights = model.trainable_weights
-    return bool(weights) and not any(map(has_been_reduced, weights))
+    reduced_by_script = current_job().reduced_by_script
+    if reduced_by_script.issuperset(map(signature_of, weights)):
+        return False
+    if all(map(_only_applies_gradients, nested(model.optimizer))):
+        return True
+    # Other optimizers may reduce gradients themselves, or pass them on to one that does.
+    return not reduced_by_script and not any(map(has_been_reduced, weights))
+
+
+def _only_applies_gradients(optimizer: keras.optimizers.Optimizer) -> bool:
+    module = type(optimizer).__module__
+    is_known = is_keras_module(module) or module.startswith("tfdist.")
+    return is_known and type(optimizer).__name__ != "MultiOptimizer"

@@ -41,7 +41,9 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
     def on_train_begin(self, logs: Logs = None) -> None:
         if self.filepath is None:
             raise InvalidArgumentError(
-                "Set the `filepath` of `BestModelCheckpoint` before `fit`.", filepath=None
+                "`BestModelCheckpoint` takes no path as an argument. Before `fit`, write "
+                '`callback.filepath = "best.keras"`.',
+                filepath=None,
             )
         self.filepath = str(self.filepath)
         super().on_train_begin(logs)

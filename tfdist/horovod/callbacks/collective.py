@@ -46,7 +46,8 @@ class BroadcastGlobalVariablesCallback(HorovodCallback):
             self._check_optimizer()
         if self.broadcast_done:
             return
-        variables = [*map(unwrap, self.model.weights), *untracked_variables(self.model)]
+        variables = list(map(unwrap, self.model.weights))
+        variables += [one for one in untracked_variables(self.model) if one.dtype != tf.string]
         for optimizer in optimizers_of(self.model):
             variables += optimizer_variables(optimizer)
         shared = {id(variable): variable for variable in variables if variable not in self._local}

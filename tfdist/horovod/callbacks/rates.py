@@ -6,7 +6,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras_module
-from tfdist._compat.optimizers.learning_rate import count_variable, has_rate_variable, rate_variable
+from tfdist._compat.optimizers.learning_rate import count_updates, has_rate_variable, rate_variable
 from tfdist._compat.variables import read_number, write_number
 from tfdist.arguments import check_number
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError
@@ -58,14 +58,20 @@ class LearningRateScheduleCallback(HorovodCallback):
         self._epoch = 0
         self._steps = 0
         self._is_prepared = False
-        self._has_rate_of_earlier_steps = False
         self._momentum: tf.Variable | None = None
 
     def on_train_begin(self, logs: Logs = None) -> None:
         self._prepare()
-        if self.initial_lr is None:
-            self.initial_lr = read_number(rate_variable(self.model.optimizer))
-            self._has_rate_of_earlier_steps = read_number(count_variable(self.model.optimizer)) > 0
+        if self.initial_lr is not None:
+            return
+        if updates := count_updates(self.model.optimizer):
+            raise InvalidArgumentError(
+                "Pass `initial_lr`: the optimizer has trained before, so its rate may be one that "
+                "a callback has set.",
+                callback=type(self).__name__,
+                iterations=updates,
+            )
+        self.initial_lr = read_number(rate_variable(self.model.optimizer))
 
     def _prepare(self) -> None:
         if not has_rate_variable(self.model.optimizer):
@@ -85,15 +91,6 @@ class LearningRateScheduleCallback(HorovodCallback):
         self._is_prepared = True
 
     def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
-        if epoch and self._has_rate_of_earlier_steps:
-            self.initial_lr = None
-            raise InvalidArgumentError(
-                "Pass `initial_lr` to resume: the optimizer has trained, so its rate may be one "
-                "that a callback has set.",
-                callback=type(self).__name__,
-                initial_epoch=epoch,
-            )
-        self._has_rate_of_earlier_steps = False
         self._epoch = epoch
 
     def on_batch_begin(self, batch: int, logs: Logs = None) -> None:
