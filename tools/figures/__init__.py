@@ -58,6 +58,7 @@ def refresh_accuracy(text: str) -> str:
     rows["sparse_gradients_long"] = accuracy.sparse_gradients(tables.stored("dgc_accuracy"))
     for table in (
         accuracy.batch_norm_accuracy,
+        accuracy.recipe_accuracy,
         input_work.input_accuracy,
         asynchronous.asynchronous_accuracy,
         tables.pipeline_depth,

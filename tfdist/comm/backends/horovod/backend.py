@@ -203,7 +203,10 @@ def connect(launch: Launch | None) -> tuple[HorovodControlPlane, HorovodBackend]
     _set_defaults(local_size)
     # On GPUs, its default would take a buffer of 128 MiB to fuse buckets that are large already.
     os.environ.setdefault("HOROVOD_FUSION_THRESHOLD", str(_GPU_FUSION_BYTES))
-    if not hvd.is_initialized() and local_size > 1 and os.environ.get("HOROVOD_SIZE") != "2":
+    # All ranks must decide alike, or Horovod hangs. That includes one that is alone on its host.
+    size = os.environ.get("HOROVOD_SIZE")
+    is_any_host_shared = local_size > 1 or size != os.environ.get("HOROVOD_CROSS_SIZE", size)
+    if not hvd.is_initialized() and is_any_host_shared and size != "2":
         # Hierarchical all-reduce adds process sets later, which Horovod must be told now. They cost
         # a message in each cycle, and two ranks have no subset to add.
         os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
