@@ -29,8 +29,8 @@ OTHERS = set(
 )
 # Of MLflow and W&B, which only tests/integration/trackers.py imports.
 OTHERS |= {"_create_experiment_with_id", "_log_ckpt_as_artifact"}
-# A property of operations that TensorFlow defines in C++, and attributes of ours.
-OTHERS |= {"_control_outputs", "_tfdist_waits_for_gpu", "_tfdist_no_gpu_wait"}
+# Members of operations that TensorFlow defines in C++, and attributes of ours.
+OTHERS |= {"_add_control_input", "_control_outputs", "_tfdist_waits_for_gpu", "_tfdist_no_gpu_wait"}
 # Keras's name for `_flush_futures` before 3.12.
 OTHERS |= {"_clear_futures"}
 # Of `OrbaxCheckpoint`, whose module older releases of Keras lack.
