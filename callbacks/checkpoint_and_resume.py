@@ -37,6 +37,7 @@ from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
 from tfdist.integration.fit.settings import script_settings
+from tfdist.integration.fit.timed_callbacks import HelperInfo
 from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
 from tfdist.pipeline.draining import discard, drain
 from tfdist.state import callback_states
@@ -450,6 +451,7 @@ class CheckpointAndResume(ControlCallback):
             on_epoch_end=lambda epoch, logs: self._after_epoch(epoch, logs, shuffles),
             on_train_end=self._save_final_weights,
         )
+        HelperInfo.owner.put(self._after_others, self)
         callbacks.append(self._after_others)
 
     def _after_epoch(self, epoch: int, logs: dict[str, float], shuffles: ShuffleState) -> None:

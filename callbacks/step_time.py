@@ -3,13 +3,13 @@
 import math
 import statistics
 import time
-from typing import Any
+from collections.abc import Mapping
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import last_step
 
 
-def steps_taken(first: int, last: int, params: dict[str, Any]) -> int:
+def steps_taken(first: int, last: int, params: Mapping[str, int | None]) -> int:
     """Returns the number of steps in one execution.
 
     With `steps_per_execution`, Keras may report a last step past the epoch's end.

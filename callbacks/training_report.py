@@ -1,4 +1,4 @@
-"""A training report: metrics, throughput, and a breakdown of the step time."""
+"""A training report: metrics, throughput, and where the wall time went."""
 
 import importlib.util
 import logging
@@ -6,53 +6,64 @@ import math
 import os
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.calls import steps_per_execution
 from tfdist._compat.keras_version import keras
 from tfdist._compat.older_keras import last_step
 from tfdist._compat.optimizers.capabilities import batches_of_update
 from tfdist._compat.optimizers.learning_rate import current_learning_rate
 from tfdist.arguments import local_folder
 from tfdist.callbacks._parts.rate_product import RateProduct
-from tfdist.callbacks._parts.report_writers import draw, Endpoint, write_page, write_scalars
-from tfdist.callbacks._parts.step_batch import declared_batch_size
+from tfdist.callbacks._parts.report import accounting, page, plots
+from tfdist.callbacks._parts.report.accounting import EpochTime, StepTimes
+from tfdist.callbacks._parts.report.headline import headline, input_advice
+from tfdist.callbacks._parts.report.history import History
+from tfdist.callbacks._parts.report.prometheus import Endpoint
+from tfdist.callbacks._parts.report.samples import dataset_batch_size, missing_from_last_batch
+from tfdist.callbacks._parts.report.scalars import write_scalars
+from tfdist.callbacks._parts.report.timer import FitTimer, Lap
+from tfdist.callbacks._parts.report.trace import Trace, traced_steps
+from tfdist.callbacks._parts.step_batch import declared_batch_size, gather_from_readers
 from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
-from tfdist.comm.process_group import group_of
-from tfdist.comm.step_clock import StepClock
+from tfdist.comm.process_group import group_of, is_ours
 from tfdist.errors import InvalidArgumentError, MissingPackageError
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.integration.optimizers.loss_scale import scale_of
-from tfdist.step.runner import runner_of
+from tfdist.step.runner import runner_of, StepRunner
 
 _log = logging.getLogger(__name__)
-_INPUT_BOUND_SHARE = 0.1
-# Fetching a prefetched batch takes up to 1.5 ms on busy CPUs: much of a small model's step, and
-# unavoidable.
-_FETCH_OVERHEAD_S = 0.002
 _PER_STEP = {"exchange_s", "handed_bytes"}  # counters that only grow
 
 
 class TrainingReport(keras.callbacks.Callback):
-    """Writes TensorBoard scalars after each epoch, and `report.png` and `report.html` at the end.
+    """Shows where the wall time of `fit` goes, and names the largest cost and its remedy.
+
+    It writes TensorBoard scalars after each epoch, and `report.html` and `report.png` at the end.
+    The page divides the whole run into start-up, input, computation, communication, waiting, each
+    callback, validation and saving. Each epoch has these values:
 
     ```
     logs of the epoch          loss, metrics, and whatever earlier callbacks add
     learning_rate              that of the logs, or of the next batch
     batch_size                 samples per update
     updates                    the optimizer's iterations so far
-    step_s                     mean over the epoch's steps, without the first step of `fit`,
-                               which is traced
+    step_s                     the epoch's wall time per step, without start-up, which ends with
+                               the first step of `fit`
       = input_s                  until the slowest rank had its batch
-      + wait_s                   until all ranks reached the barrier, for any other reason
-      + wire_s                   all-reduce time that did not overlap with computation
-      + compute_s                the remainder
+      + wait_s                   for a slower rank, for any other reason
+      + wire_s                   communication that did not overlap with computation
+      + compute_s                the rest of the step itself
+      + callbacks_s              all callbacks but those that save
+      + saving_s                 checkpoint callbacks
+      + validation_s
+      + other_s                  work between steps, and changes of membership
     input_rank                 the rank that waited longest for its batches, if there are several
-    rows_per_s                 samples per second of all ranks together
+    rows_per_s                 samples of all ranks per second of that wall time
     loss_scale                 with mixed precision
     handed_bytes               per step: bytes this rank passed the backend to all-reduce or
                                all-gather, before compression
@@ -65,8 +76,7 @@ class TrainingReport(keras.callbacks.Callback):
     max_staleness              `staleness` is then the mean over them, and this the largest
     ```
 
-    If input takes more than a tenth of a step and more than 2 ms, one log line and `report.html`
-    say so, with advice.
+    If input takes more than a tenth of a step and more than 2 ms, a log line says so at once.
 
     Put it last in the list, on all ranks. Rank 0 writes, or its successor if it is lost, and
     gathers the timings of the others, which TensorBoard shows as one run each. If only rank 0 has
@@ -79,12 +89,16 @@ class TrainingReport(keras.callbacks.Callback):
             `http://HOST:PORT/metrics`. Defaults to `None`.
         host: The address on which `port` listens. The server authenticates nobody, so the default
             is `"127.0.0.1"`; `"0.0.0.0"` admits other machines.
+        profile_batch: The step, or the first and the last step, of which each rank writes a trace
+            for TensorBoard's profiler to `directory/rank-N`. Steps count from 1 in each `fit`,
+            across epochs. Defaults to 0, for no trace.
 
     Attributes:
         is_on_all_ranks: Whether each of several ranks has this callback; set when `fit` starts.
 
     Raises:
         ImportError: If matplotlib, or with `port` the Prometheus client, is not installed.
+        InvalidArgumentError: If `profile_batch` is neither a step nor a range of steps.
 
     Example:
         >>> import tempfile
@@ -94,16 +108,19 @@ class TrainingReport(keras.callbacks.Callback):
         ['report.html', 'report.png']
 
     Limits:
-        Horovod starts an all-reduce when all ranks have requested it, so its `wire_s` includes some
-        waiting. With TensorFlow's own strategies the whole step is `compute_s` and `input_s` is
-        omitted; likewise with `distribute_datasets_from_function`. With `steps_per_execution` on
-        Keras 3, a batch may be read during the previous step, which also counts as input.
+        With TensorFlow's own strategies, and with `distribute_datasets_from_function`, input counts
+        as computation and `input_s` is omitted. docs/throughput/report.md lists the other limits.
     """
 
     is_replicated = True  # a joining worker receives its scalar attributes
 
     def __init__(
-        self, directory: str | os.PathLike[str], port: int | None = None, *, host: str = "127.0.0.1"
+        self,
+        directory: str | os.PathLike[str],
+        port: int | None = None,
+        *,
+        host: str = "127.0.0.1",
+        profile_batch: int | tuple[int, int] = 0,
     ) -> None:
         super().__init__()
         if not (isinstance(host, str) and host):  # the server would listen on all interfaces
@@ -116,112 +133,223 @@ class TrainingReport(keras.callbacks.Callback):
         self.directory = local_folder(directory)
         self.port = port
         self.host = host
-        self._rows: list[dict[str, float]] = []
-        self._of_ranks: list[dict[str, float]] = []
+        self.is_on_all_ranks = False
+        self._traced_steps = traced_steps(profile_batch)
+        self._trace = Trace(self._traced_steps)
+        self._history = History()
+        self._of_ranks: list[StepTimes] = []
         self._writers: dict[str, tf.summary.SummaryWriter] = {}
         self._endpoint: Endpoint | None = None
-        self._clock: Any = None  # a `StepClock` while `fit` runs
-        self._steps = 0
+        self._timer: FitTimer | None = None  # while `fit` runs
         self._first = 0
-        self._is_first = True
-        self._start_s = 0.0
-        self._spent_s = 0.0
-        self._before = self._now = (0.0, 0.0, 0.0, 0)
+        self._next_step = 0
+        self._batch_size: int | None = None
+        self._batches_of_update = 0  # until the epoch's first step
         self._counters_before: dict[str, float] = {}
-        self._counts = False
+        self._num_ranks = 0
+        self._is_resumed = False
         self._has_advised = False
-        self.is_on_all_ranks = False
+
+    def on_timing_begin(
+        self, callbacks: Sequence[keras.callbacks.Callback], started_s: float
+    ) -> FitTimer:
+        """Starts to measure; `fit` calls it before any `on_train_begin`."""
+        self._timer = FitTimer(self._runner(), self, callbacks, started_s)
+        return self._timer
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:
-        self._clock = StepClock()
-        group_of(self.model.distribute_strategy).measure_steps(self._clock)
+        group_of(self.model.distribute_strategy).measure_steps(self._running_timer().clock)
         retrace_train_step(self.model)
-        self._is_first = True
+        self._trace = Trace(self._traced_steps)
+        self._num_ranks = self._world_size()
+        self._is_resumed = self._is_resumed or bool(self._history.rows)
         self._has_advised = False
         if self._is_chief():
             self._open_endpoint()  # now, so that a port in use fails before the first epoch
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._begin_count()
+        self._running_timer().begin_epoch()
+        self._counters_before = self._counters()
+        self._batches_of_update = self._next_step = 0
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._start_s = time.perf_counter()
         self._first = batch
-        self._clock.begin_step()
+        if not self._batches_of_update:
+            # By the end of the epoch, a ramp has set the sizes of the next one.
+            self._batch_size = dataset_batch_size()
+            self._batches_of_update = batches_of_update(self.model.optimizer)[1]
+        if self._traced_steps and self._trace.is_due(steps_per_execution(self.model)):
+            strategy = self.model.distribute_strategy
+            self._trace.start(self.directory / f"rank-{strategy.rank if is_ours(strategy) else 0}")
+        self._running_timer().begin_step()
 
     def on_train_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
-        self._clock.end_step()
-        self._spent_s += time.perf_counter() - self._start_s
-        self._steps += steps_taken(self._first, last_step(batch, self.model), self.params)
-        if self._is_first:
-            self._begin_count()
-        self._is_first = False
+        timer = self._running_timer()
+        steps = steps_taken(self._first, last_step(batch, self.model), self.params)
+        self._next_step = self._first + steps
+        if timer.is_starting:
+            self._counters_before = self._counters()
+        timer.end_step(steps)
+        self._trace.end_step(steps)
 
     def on_test_begin(self, logs: dict[str, float] | None = None) -> None:
-        self._end_count()  # validation reads batches and passes barriers too
+        if self._timer is not None:  # a script may pass its callbacks to `evaluate` too
+            self._timer.begin_validation()
+
+    def on_test_end(self, logs: dict[str, float] | None = None) -> None:
+        if self._timer is not None:
+            self._timer.end_validation()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        self._end_count()
-        numbers = {
-            name: float(value) for name, value in (logs or {}).items() if np.ndim(value) == 0
+        lap = self._running_timer().end_epoch()
+        job_steps = self._gather(lap)
+        seconds = accounting.compare_ranks(lap.seconds, lap.steps, self._of_ranks)
+        batch_size, samples = self._count_samples(job_steps)
+        self._history.epochs.append(
+            EpochTime(
+                int(epoch),
+                samples + (batch_size * lap.opening_steps if lap.opening_steps else 0),
+                accounting.add_up([lap.opening, seconds]),
+                self._events(has_regrouped=accounting.REGROUPING in seconds),
+                accounting.slow_rank(self._of_ranks),
+            )
+        )
+        row = {
+            **self._training_values(logs or {}, batch_size),
+            "rows_per_s": samples / sum(seconds.values()) if job_steps else math.nan,
+            **self._times(accounting.per_step(seconds, lap.steps)),
+            "handed_bytes": lap.handed_bytes / (lap.steps or math.nan),
+            **self._counter_values(lap.steps),
         }
-        product = RateProduct.of(self.model)
-        used = product.rate if product else current_learning_rate(self.model.optimizer)
-        rate = {"learning_rate": used}
-        row = {**rate, **numbers, **self._sizes(numbers), **self._times(), **self._counter_values()}
-        self._rows.append({"epoch": epoch, **row})
+        self._history.rows.append({"epoch": epoch, **row})
         if self._is_chief():
             self._write(epoch, row)
-            message = input_advice(self._rows[-1])
+            message = input_advice(self._history.rows[-1])
             if message and not self._has_advised:
                 notice(_log, "%s", message)
                 self._has_advised = True
 
     def on_train_end(self, logs: dict[str, float] | None = None) -> None:
+        timer = self._running_timer()
+        self._trace.end_training()
+        self._close()
+        writes = self._is_chief() and bool(self._history.rows)
+        replicas = self.model.distribute_strategy.num_replicas_in_sync
+        title = f"{self.model.name}, {replicas} {'replica' if replicas == 1 else 'replicas'}"
+        if writes:  # first, so that the page includes the time of drawing
+            self.directory.mkdir(parents=True, exist_ok=True)
+            plots.draw(self.directory / "report.png", title, self._history.rows)
+        self._history.endings = accounting.add_up([self._history.endings, timer.end_training()])
+        if writes:
+            self._write_page(title)
+
+    def on_fit_exit(self) -> None:
+        """Stops measuring and serving after an error, for which Keras calls no `on_train_end`."""
+        if self._timer is not None:
+            self._close()
+
+    def get_state(self) -> dict[str, object]:
+        """Returns the state to save in a checkpoint: the epochs so far."""
+        return self._history.to_state()
+
+    def set_state(self, state: Mapping[str, object]) -> None:
+        """Restores the result of `get_state`."""
+        self._history = History.from_state(state)
+        self._is_resumed = True
+
+    def _running_timer(self) -> FitTimer:
+        # A wrapper that forwards only Keras's hooks has not called `on_timing_begin`.
+        return self._timer or self.on_timing_begin([], time.perf_counter())
+
+    def _runner(self) -> StepRunner:
+        return runner_of(self.model.distribute_strategy)
+
+    def _world_size(self) -> int:
+        strategy = self.model.distribute_strategy
+        return int(strategy.size) if is_ours(strategy) else 1
+
+    def _is_chief(self) -> bool:
+        return bool(getattr(self.model.distribute_strategy, "is_chief", True))
+
+    def _close(self) -> None:
         group_of(self.model.distribute_strategy).measure_steps(None)
         self.model.train_function = None
-        self._clock = None
-        self.is_on_all_ranks = False
+        self._timer = None
+        self._is_resumed = self.is_on_all_ranks = False
+        self._trace.stop()
         for writer in self._writers.values():
             writer.close()
         if self._endpoint is not None:
             self._endpoint.close()
         self._writers = {}
         self._endpoint = None
-        if self._rows and self._is_chief():
-            self._write_report()
 
-    def get_state(self) -> dict[str, object]:
-        """Returns the state to save in a checkpoint: the epochs so far."""
-        return {"rows": self._rows}
+    def _gather(self, lap: Lap) -> int:
+        """Collects the times of all ranks, and returns the job's steps after start-up."""
+        table = np.array([[lap.steps, *accounting.per_step(lap.seconds, lap.steps)]])
+        if self.is_on_all_ranks:
+            table = group_of(self.model.distribute_strategy).all_gather_stacked(table[0])
+        self._of_ranks = [StepTimes(*times) for times in table[:, 1:].tolist()]
+        # Asynchronous ranks take whole batches, and the others share each one.
+        return int(table[:, 0].sum()) if self._runner().sync.is_asynchronous else lap.steps
 
-    def set_state(self, state: dict[str, Any]) -> None:
-        """Restores the result of `get_state`."""
-        self._rows = list(state["rows"])
+    def _count_samples(self, steps: int) -> tuple[float, float]:
+        """Returns the size of a full global batch, and the samples of the epoch's last `steps`."""
+        size = self._batch_size or declared_batch_size() or 0
+        sizes = gather_from_readers(size) if self.is_on_all_ranks else [size]
+        if not all(sizes):
+            return math.nan, math.nan
+        is_complete = self._next_step == self.params.get("steps")
+        missing = missing_from_last_batch(size, self._next_step) if is_complete else 0
+        return sum(sizes), sum(sizes) * steps - missing * len(sizes)
 
-    def _is_chief(self) -> bool:
-        return bool(getattr(self.model.distribute_strategy, "is_chief", True))
+    def _events(self, *, has_regrouped: bool) -> tuple[str, ...]:
+        before, self._num_ranks = self._num_ranks, self._world_size()
+        events = ["training resumed"] if self._is_resumed else []
+        self._is_resumed = False
+        if before != self._num_ranks:
+            events.append(f"the number of ranks changed from {before} to {self._num_ranks}")
+        elif has_regrouped:
+            events.append(f"the ranks regrouped, and their number stayed {before}")
+        return tuple(events)
 
-    def _write_report(self) -> None:
-        """Writes `report.png` and `report.html` for all epochs so far."""
-        epochs = [int(row["epoch"]) for row in self._rows]
-        names = dict.fromkeys(name for row in self._rows for name in row)
-        columns = {}
-        for name in names:
-            if name != "epoch":
-                columns[name] = [row.get(name, math.nan) for row in self._rows]
+    def _training_values(self, logs: Mapping[str, float], batch_size: float) -> dict[str, float]:
+        optimizer = self.model.optimizer
+        numbers = {name: float(value) for name, value in logs.items() if np.ndim(value) == 0}
+        product = RateProduct.of(self.model)
+        scale = scale_of(optimizer)
+        batches = self._batches_of_update or batches_of_update(optimizer)[1]
+        return {
+            "learning_rate": product.rate if product else current_learning_rate(optimizer),
+            **numbers,
+            "batch_size": numbers.get("batch_size", float(batch_size * batches)),
+            "updates": float(optimizer.iterations.numpy()),
+            **({} if scale is None else {"loss_scale": float(scale.numpy())}),
+        }
 
-        replicas = self.model.distribute_strategy.num_replicas_in_sync
-        title = f"{self.model.name}, {replicas} replicas"
-        draw(self.directory / "report.png", title, epochs, columns)
-        advice = input_advice(self._rows[-1])
-        write_page(self.directory / "report.html", title, epochs, columns, advice)
+    def _times(self, times: StepTimes) -> dict[str, float]:
+        values = times._asdict()
+        if not any(rank.input_s for rank in self._of_ranks):  # it could not be measured
+            del values["input_s"]
+        if (rank := accounting.input_rank(self._of_ranks)) is not None:
+            values["input_rank"] = rank
+        return values
+
+    def _write_page(self, title: str) -> None:
+        history = self._history
+        is_asynchronous = self._runner().sync.is_asynchronous
+        largest = headline(history.total(), history.epochs, is_asynchronous=is_asynchronous)
+        image = (self.directory / "report.png").read_bytes()
+        path = self.directory / "report.html"
+        text = page.render(title, largest, history, self._of_ranks, image)
+        path.write_text(text, encoding="utf-8")
+        notice(_log, "%s See %s.", largest.finding, path)
 
     def _write(self, epoch: int, row: dict[str, float]) -> None:
         """Writes the job's values and, if there are several ranks, one run for each."""
         runs = {"": row}
         if len(self._of_ranks) > 1:
-            runs |= {str(rank): times for rank, times in enumerate(self._of_ranks)}
+            runs |= {str(rank): times._asdict() for rank, times in enumerate(self._of_ranks)}
 
         endpoint = self._open_endpoint()
         for rank, numbers in runs.items():
@@ -237,105 +365,15 @@ class TrainingReport(keras.callbacks.Callback):
             self._endpoint = Endpoint(self.host, self.port)
         return self._endpoint
 
-    def _counter_values(self) -> dict[str, float]:
+    def _counter_values(self, steps: int) -> dict[str, float]:
         counters = self._counters()
-        steps = self._steps or math.nan
         for name in counters.keys() & _PER_STEP:
-            counters[name] = (counters[name] - self._counters_before.get(name, 0.0)) / steps
+            growth = counters[name] - self._counters_before.get(name, 0.0)
+            counters[name] = growth / (steps or math.nan)
         return counters
 
     def _counters(self) -> dict[str, float]:
         counters: dict[str, float] = {}
-        for component in runner_of(self.model.distribute_strategy).components:
+        for component in self._runner().components:
             counters.update(component.counters())
         return counters
-
-    def _begin_count(self) -> None:
-        self._steps = 0
-        self._spent_s = 0.0
-        self._counters_before = self._counters()
-        self._before = self._clock.read()
-        self._counts = True
-
-    def _end_count(self) -> None:
-        if self._counts:
-            self._now = self._clock.read()
-            self._counts = False
-
-    def _sizes(self, numbers: dict[str, float]) -> dict[str, float]:
-        samples = declared_batch_size() or math.nan
-        batch = numbers.get("batch_size", samples * batches_of_update(self.model.optimizer)[1])
-        scale = scale_of(self.model.optimizer)
-        loss_scale = {} if scale is None else {"loss_scale": float(scale.numpy())}
-        per_s = samples * self._steps / (self._spent_s or math.nan)
-        return {
-            "batch_size": float(batch),
-            "rows_per_s": per_s,
-            "updates": float(self.model.optimizer.iterations.numpy()),
-            **loss_scale,
-        }
-
-    def _times(self) -> dict[str, float]:
-        steps = self._steps or math.nan
-        counted = zip(self._now, self._before, strict=True)
-        input_s, wait_s, wire_s, handed_bytes = (
-            (after - before) / steps for after, before in counted
-        )
-        step_s = self._spent_s / steps
-        local = {
-            "step_s": step_s,
-            "compute_s": step_s - input_s - wait_s - wire_s,
-            "wire_s": wire_s,
-        }
-        row = np.array([*local.values(), wait_s, input_s])
-        if self.is_on_all_ranks:
-            rows = group_of(self.model.distribute_strategy).all_gather_stacked(row)
-        else:
-            rows = row[np.newaxis]
-        self._of_ranks = [
-            dict(zip((*local, "wait_s", "input_s"), row, strict=True)) for row in rows.tolist()
-        ]
-        return {
-            **local,
-            "handed_bytes": handed_bytes,
-            **split_waiting_time(input_s, wait_s, [times["input_s"] for times in self._of_ranks]),
-        }
-
-
-def split_waiting_time(
-    input_s: float, wait_s: float, inputs_s: Sequence[float]
-) -> dict[str, float]:
-    """Splits this rank's waiting time per step into the slowest rank's input time and the rest.
-
-    Example:
-        >>> split_waiting_time(0.25, 0.75, [0.25, 0.75])
-        {'input_s': 0.75, 'wait_s': 0.25, 'input_rank': 1}
-    """
-    slowest_s = max(inputs_s)
-    if not slowest_s:
-        return {"wait_s": wait_s}
-    for_others_s = min(wait_s, slowest_s - input_s)
-    times = {"input_s": input_s + for_others_s, "wait_s": wait_s - for_others_s}
-    if len(inputs_s) > 1:
-        times["input_rank"] = inputs_s.index(slowest_s)
-    return times
-
-
-def input_advice(row: Mapping[str, float]) -> str:
-    """Returns advice if input takes over a tenth of a step and over 2 ms, or else ""."""
-    input_s = row.get("input_s", 0.0)
-    share = input_s / row["step_s"]
-    if not (share > _INPUT_BOUND_SHARE and input_s > _FETCH_OVERHEAD_S):
-        return ""
-    where = f", longest on rank {row['input_rank']:.0f}" if "input_rank" in row else ""
-    advice = (
-        "Use strategy.explain_input(dataset) to find unsharded transformations. If the costly "
-        "ones are sharded, check"
-    )
-    if "batch_share_0" in row:
-        advice = "With `Asynchronous`, every rank reads every batch. Check"
-    return (
-        f"Training waits for its input: {share:.0%} of a step in epoch "
-        f"{row['epoch'] + 1:.0f}{where}. {advice} that maps have num_parallel_calls "
-        "and that prefetch comes last, or cache the decoded samples (docs/training/input.md)."
-    )

@@ -34,7 +34,7 @@ def test_examples_are_found():
 
 @pytest.mark.slow(
     except_for=[
-        "tfdist.callbacks._parts.report_writers",
+        "tfdist.callbacks._parts.report.prometheus",
         "tfdist.callbacks.gradient_noise",
         "tfdist.callbacks.optimizer_handover",
         "tfdist.cluster.outcome",

@@ -18,9 +18,12 @@ from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.training import mlp, some_data
 from tfdist import HierarchicalStrategy
-from tfdist.callbacks import LearningRateWarmup, TrainingReport
-from tfdist.callbacks._parts.report_writers import Endpoint, panels_of
-from tfdist.callbacks.training_report import input_advice
+from tfdist.callbacks import BatchSizeRamp, CheckpointAndResume, LearningRateWarmup, TrainingReport
+from tfdist.callbacks._parts.report.accounting import Part, StepTimes
+from tfdist.callbacks._parts.report.headline import input_advice
+from tfdist.callbacks._parts.report.history import History
+from tfdist.callbacks._parts.report.plots import draw, panels_of
+from tfdist.callbacks._parts.report.prometheus import Endpoint
 from tfdist.comm.backends.tcp.ports import free_ports
 from tfdist.errors import InvalidArgumentError
 from tfdist.mixed_precision import LossScaleOptimizer
@@ -49,7 +52,7 @@ def scalars(folder):
 
 
 def parts_of(row):
-    return row["compute_s"] + row["input_s"] + row["wait_s"] + row["wire_s"]
+    return sum(row[name] for name in StepTimes._fields[1:])
 
 
 def slow_batches(seconds):
@@ -84,7 +87,9 @@ def test_all_outputs_agree(tmp_path):
     assert series["batch_size"] == [24, 24, 24]
     assert "val_mae" in series
     np.testing.assert_allclose(
-        np.add(series["compute_s"], series["input_s"]), series["step_s"], rtol=1e-5
+        np.sum([series[name] for name in StepTimes._fields[1:]], axis=0),
+        series["step_s"],
+        rtol=1e-5,
     )
     assert min(series["step_s"]) > 0
     page = (tmp_path / "run" / "report.html").read_text()
@@ -109,7 +114,7 @@ def test_a_schedule_and_other_strategies(tmp_path):
         validation_data=None,
     )
     assert scalars(tmp_path)["handed_bytes"] == [0, 0, 0]
-    assert scalars(tmp_path)["compute_s"] == scalars(tmp_path)["step_s"]
+    assert min(scalars(tmp_path)["compute_s"]) > 0
     assert "input_s" not in scalars(tmp_path)
     np.testing.assert_allclose(
         scalars(tmp_path)["learning_rate"],
@@ -248,7 +253,7 @@ class LateAfterEpoch(keras.callbacks.Callback):
 
     def on_epoch_end(self, epoch, logs=None):
         strategy = self.model.distribute_strategy
-        time.sleep(0.5 if strategy.is_chief and epoch else 0)
+        time.sleep(0.2 if strategy.is_chief and epoch else 0)
         strategy.extended.group.barrier(lambda: "end an epoch")
 
 
@@ -266,6 +271,8 @@ def test_parts_of_a_step():
     last = report.get_state()["rows"][-1]
     assert parts_of(last) == pytest.approx(last["step_s"])
     assert last["wire_s"] > 0
+    if strategy.is_chief:
+        assert "cost is waiting for rank 1" in (folder / "report.html").read_text()
     # Rank 1 sleeps before its steps; rank 0 waits in its own.
     assert last["wait_s"] > 0.06 if strategy.is_chief else last["wait_s"] < last["step_s"]
     gradients = 4 * sum(int(np.prod(v.shape)) for v in model.trainable_variables)
@@ -297,7 +304,9 @@ def test_slow_input_is_reported():
     log = logging.getLogger("tfdist.callbacks.training_report")
     log.setLevel(logging.INFO)
     handler = logging.Handler()
-    handler.emit = lambda record: lines.append(record.getMessage())
+    handler.emit = lambda record: (
+        "waits" in record.getMessage() and lines.append(record.getMessage())
+    )
     log.addHandler(handler)
     fit_batches(HierarchicalStrategy(), slow_batches(0.05), [report])
     last = report.get_state()["rows"][-1]
@@ -306,7 +315,7 @@ def test_slow_input_is_reported():
     assert "input_rank" not in last
     assert len(lines) == 1
     assert re.match(r"Training waits for its input: \d\d% of a step in epoch 1\.", lines[0])
-    assert input_advice(last) in pathlib.Path("slow", "report.html").read_text()
+    assert "cost is input" in pathlib.Path("slow", "report.html").read_text()
     # Batches to validate on are no part of a step.
     # A full collection after tracing takes 0.1 s, which would count as input if it began in a read.
     gc.disable()
@@ -318,7 +327,7 @@ def test_slow_input_is_reported():
     )
     assert report.get_state()["rows"][-1]["input_s"] < 0.003
     assert len(lines) == 1
-    assert "waits for its input" not in pathlib.Path("fast", "report.html").read_text()
+    assert "cost is input" not in pathlib.Path("fast", "report.html").read_text()
 
 
 @pytest.mark.slow
@@ -360,7 +369,69 @@ def test_fetch_overhead_is_not_reported():
 
 @pytest.mark.slow
 def test_names_are_drawn_as_text(tmp_path):
-    from callbacks._parts.report_writers import draw
-
-    draw(tmp_path / "report.png", "$^$", [1], {"loss $^$": [1.0], "val_loss $^$": [2.0]})
+    draw(tmp_path / "report.png", "$^$", [{"epoch": 1, "loss $^$": 1.0, "val_loss $^$": 2.0}])
     assert (tmp_path / "report.png").stat().st_size
+
+
+class SlowSave(keras.callbacks.ModelCheckpoint):
+    def on_epoch_end(self, epoch, logs=None):
+        time.sleep(0.2)
+
+
+@pytest.mark.every_stack
+def test_the_parts_add_up_to_the_wall_time_of_fit(tmp_path):
+    with HierarchicalStrategy().scope():
+        model = mlp()
+        model.compile("sgd", "mse")
+    x, y = some_data(samples=40)
+    report = TrainingReport(tmp_path)
+    # The report need not be last to time the others.
+    callbacks = [BatchSizeRamp({1: 2}), report, SlowStep(), SlowSave(str(tmp_path / "m.keras"))]
+    start_s = time.perf_counter()
+    model.fit(x, y, 8, epochs=2, verbose=0, validation_data=(x, y), callbacks=callbacks)
+    wall_s = time.perf_counter() - start_s
+
+    history = History.from_state(report.get_state())
+    total = history.total()
+    assert 0.8 * wall_s < sum(total.values()) <= wall_s
+    assert total[Part("callback", "SlowStep")] >= 8 * 0.06
+    assert total[Part("saving", "SlowSave")] >= 2 * 0.2
+    assert {"startup", "computation", "validation", "report"} <= {part.kind for part in total}
+    # The second epoch has batches of 16, 16 and 8.
+    assert [epoch.samples for epoch in history.epochs] == [40, 40]
+    assert [row["rows_per_s"] * row["step_s"] for row in history.rows] == pytest.approx([8, 40 / 3])
+    assert history.rows[1]["step_s"] == pytest.approx(parts_of(history.rows[1]))
+
+
+@pytest.mark.slow
+def test_a_resumed_run_keeps_its_times_and_is_marked(tmp_path):
+    runs = []
+    for epochs in (1, 2):
+        saver = CheckpointAndResume(tmp_path / "saved")
+        report, _, _ = fit(tmp_path, callbacks=[saver], epochs=epochs, validation_data=None)
+        runs.append(History.from_state(report.get_state()))
+    assert runs[1].epochs[0] == runs[0].epochs[0]
+    assert [epoch.events for epoch in runs[1].epochs] == [(), ("training resumed",)]
+    page = (tmp_path / "report.html").read_text()
+    assert "<li>Epoch 1: training resumed</li>" in page
+    assert "Saving with CheckpointAndResume" in page
+    assert "LambdaCallback" not in page
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_each_rank_writes_a_trace():
+    strategy = HierarchicalStrategy()
+    with strategy.scope():
+        model = mlp()
+        model.compile("sgd", "mse")
+    report = TrainingReport("traced", profile_batch=(2, 3))
+    model.fit(*some_data(samples=24), 12, epochs=2, verbose=0, callbacks=[report])
+    (trace,) = pathlib.Path(f"traced/rank-{strategy.rank}").rglob("*.xplane.pb")
+    assert trace.stat().st_size
+
+
+@pytest.mark.parametrize("value", [-1, (3, 2), (0, 2), (1, 2, 3), 1.5, "2", True, None])
+def test_profile_batch_must_name_steps(tmp_path, value):
+    with refused(InvalidArgumentError, profile_batch=value):
+        TrainingReport(tmp_path, profile_batch=value)

@@ -83,6 +83,8 @@ def test_the_next_rank_writes_what_the_first_did():
     rows = files[-1].get_state()["rows"]
     assert [row["ranks"] for row in rows] == [3, 2, 1, 1]
     assert 0 == rows[0]["regroup_s"] < rows[1]["regroup_s"] < rows[2]["regroup_s"]
+    page = pathlib.Path("report/report.html").read_text()
+    assert "Epoch 1: the number of ranks changed from 3 to 2" in page
 
 
 def wait_for(name):

@@ -3,7 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -12,6 +12,14 @@ from tfdist.comm.tensors import host_variable
 from tfdist.xla.scopes import outside_xla
 
 _Result = TypeVar("_Result")
+
+
+class GraphTotals(NamedTuple):
+    """Running totals that are measured within graphs. Bytes count as passed to the backend."""
+
+    input_s: float
+    wire_s: float
+    sent_bytes: int
 
 
 class StepClock:
@@ -23,45 +31,31 @@ class StepClock:
     wire    from when all inputs of a collective exist until its result does:
             the part that computation did not hide
     ```
+
+    Attributes:
+        waited_s: The total time in barriers, also outside of steps.
+        read_eagerly_s: The total time of input that was read outside of a graph, as in Keras 3.
     """
 
     def __init__(self) -> None:
-        self._waited_s = 0.0
-        self._read_eagerly_s = 0.0
-        self._step_waited_s = 0.0
-        self._step_read_s = 0.0
+        self.waited_s = 0.0
+        self.read_eagerly_s = 0.0
         self._reads_in_graph = False
         self._input_s = host_variable(0, tf.float64)
         self._wire_s = host_variable(0, tf.float64)
         self._idle_since_s = host_variable(0, tf.float64)
         self._sent_bytes = host_variable(0, tf.int64)
 
-    def begin_step(self) -> None:
-        """Discards the time since the last step; callbacks and epoch ends have barriers too."""
-        self._step_waited_s = 0.0
-        self._step_read_s = 0.0
-
-    def end_step(self) -> None:
-        """Counts the time since `begin_step`."""
-        self._waited_s += self._step_waited_s
-        self._read_eagerly_s += self._step_read_s
-
     @property
     def input_s(self) -> float:
         """The total seconds of input."""
         in_graph_s = float(self._input_s.numpy()) if self._reads_in_graph else 0.0
-        return self._read_eagerly_s + in_graph_s
+        return self.read_eagerly_s + in_graph_s
 
-    def read(self) -> tuple[float, float, float, int]:
-        """Returns the total seconds of input, waiting and communication, and the bytes sent.
-
-        Bytes are counted as they are passed to the backend.
-        """
-        return (
-            self.input_s,
-            self._waited_s,
-            float(self._wire_s.numpy()),
-            int(self._sent_bytes.numpy()),
+    def read(self) -> GraphTotals:
+        """Returns what graphs have measured; too slow to call in every step."""
+        return GraphTotals(
+            float(self._input_s.numpy()), float(self._wire_s.numpy()), int(self._sent_bytes.numpy())
         )
 
     def reading(self, next_batch: Callable[[], _Result]) -> _Result:
@@ -69,7 +63,7 @@ class StepClock:
         if tf.executing_eagerly():
             start_s = time.perf_counter()
             batch = next_batch()
-            self._step_read_s += time.perf_counter() - start_s
+            self.read_eagerly_s += time.perf_counter() - start_s
             return batch
         self._reads_in_graph = True
         with tf.device("CPU:0"):
@@ -90,7 +84,7 @@ class StepClock:
         try:
             yield
         finally:
-            self._step_waited_s += time.perf_counter() - start_s
+            self.waited_s += time.perf_counter() - start_s
 
     def sending(self, values: Sequence[tf.Tensor], send: Callable[[], _Result]) -> _Result:
         """Times a collective in a graph, and counts its input bytes.

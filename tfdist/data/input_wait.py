@@ -35,9 +35,7 @@ class InputWait:
                 continue
             before_s = clock.input_s
             start_s = time.perf_counter()
-            clock.begin_step()
             yield step
-            clock.end_step()
             self._record(clock.input_s - before_s, time.perf_counter() - start_s)
 
     def _record(self, waited_s: float, elapsed_s: float) -> None:

@@ -38,6 +38,7 @@ from tfdist.elastic.residuals import Residuals
 from tfdist.elastic.retry import Operation, Retrier
 from tfdist.elastic.script_progress import ScriptProgress
 from tfdist.errors import UnsupportedError, UsageError
+from tfdist.integration.fit.timed_callbacks import HelperInfo
 from tfdist.integration.optimizers.adoption import patch_out_of_place_updates
 from tfdist.plans.cost import Link, Network
 from tfdist.state.outside.derive import OutsideState
@@ -199,10 +200,14 @@ class ElasticRecovery(ScriptProgress):
     def num_committed(self) -> int:
         return self._retrier.num_committed
 
+    @property
+    def regroup_s(self) -> float:
+        return self._retrier.reconfigure_s
+
     def counters(self) -> dict[str, float]:
         return {
             "ranks": float(self._group.active_world.size),
-            "regroup_s": self._retrier.reconfigure_s,
+            "regroup_s": self.regroup_s,
         }
 
     def exit_if_evicted(self) -> None:
@@ -245,7 +250,9 @@ class ElasticRecovery(ScriptProgress):
             "on_train_begin": self._callback.join,
             "on_train_batch_begin": self._callback.begin_first_step,
         }
-        return [self._callback, *callbacks, keras.callbacks.LambdaCallback(**hooks)]
+        last = keras.callbacks.LambdaCallback(**hooks)
+        HelperInfo.owner.put(last, self._callback)
+        return [self._callback, *callbacks, last]
 
     def on_fit_begin(self, arguments: dict[str, object]) -> None:
         self._departures.begin_fit()

@@ -94,6 +94,7 @@ class SyncPolicy(Component):
             different batches until the epoch ends.
         is_draining: Whether a pipeline is finishing the batches of earlier steps.
         staleness: By how many steps gradients are delayed in local steps.
+        exchange_s: How long this rank has waited for synchronizations, in total.
     """
 
     has_local_steps = False
@@ -102,6 +103,7 @@ class SyncPolicy(Component):
     is_asynchronous = False
     is_draining = False
     staleness = 0
+    exchange_s = 0.0
 
     @property
     def steps(self) -> int:
@@ -199,6 +201,11 @@ class Recovery(Component):
     def num_committed(self) -> int:
         """How many operations all ranks have finished, where that is counted."""
         return 0
+
+    @property
+    def regroup_s(self) -> float:
+        """How long changes of membership have stalled this rank, in total."""
+        return 0.0
 
     def commit(
         self, operation: Callable[[], None], variables: Callable[[], list[tf.Variable]]

@@ -14,6 +14,7 @@ from tfdist._compat.keras_version import keras
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.integration.fit.file_writers import hash_paths, Writer, writer_of, written_by
+from tfdist.integration.fit.timed_callbacks import HelperInfo
 from tfdist.integration.rank_zero import RankZeroWrapper
 from tfdist.integration.saving import gathered_optimizer_state, is_remote
 from tfdist.step.components import Recovery
@@ -147,6 +148,7 @@ class _StandbyCallback(keras.callbacks.Callback):
     ) -> None:
         super().__init__()
         self._callback = callback
+        HelperInfo.owner.put(self, callback)
         self._num_committed = num_committed
         self._extra_params = params
         self._is_active = False

@@ -5,12 +5,13 @@ A callback or model takes part by defining the method; it need not inherit from 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeGuard, TypeVar
 
 import tensorflow as tf
 
+from tfdist._compat.keras_version import keras
 from tfdist.attached import Field, Record
 
 _Hook = TypeVar("_Hook")
@@ -44,6 +45,23 @@ class ExitHook(Protocol):
 
     def on_fit_exit(self) -> None:
         """Runs when `fit` returns or raises. Other ranks may be gone, so it cannot communicate."""
+
+
+class CallbackTimer(Protocol):
+    """Measures the time of each callback. Calls are nested if a hook looks at the callbacks."""
+
+    def enter_callback(self, callback: keras.callbacks.Callback) -> None: ...
+
+    def leave_callback(self) -> None: ...
+
+
+class TimingHook(Protocol):
+    """A callback that times the whole `fit`, including the other callbacks."""
+
+    def on_timing_begin(
+        self, callbacks: Sequence[keras.callbacks.Callback], started_s: float
+    ) -> CallbackTimer:
+        """Runs before any `on_train_begin`; `fit` was called at that `time.perf_counter`."""
 
 
 class EpochEndHook(Protocol):

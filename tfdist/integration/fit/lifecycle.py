@@ -5,7 +5,7 @@ Keras runs the loop. Its callback list (`callback_hooks.py`) and its epoch itera
 
 ```
 run                         ranks share their seeds; each file gets one writer
-  begin_training            on_train_begin; a checkpoint is restored
+  begin_training            on_timing_begin; on_train_begin; a checkpoint is restored
   for each epoch:
     begin_epoch             on_epoch_begin; the previous epoch's checkpoint is written
     begin_steps             signals are taken over; ranks compare their weights
@@ -34,6 +34,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
+import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
@@ -51,10 +52,12 @@ from tfdist.integration.fit.hooks import (
     LearningRate,
     PreemptionHook,
     StopHook,
+    TimingHook,
     TrainingInfo,
 )
 from tfdist.integration.fit.start_progress import reporting_start, StartProgress
 from tfdist.integration.fit.step_functions import step_function_for
+from tfdist.integration.fit.timed_callbacks import TimedCallbacks
 from tfdist.integration.optimizers.first_use import build_if_any_rank_has
 from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.integration.rank_zero import unwrap_rank_zero_callbacks
@@ -87,6 +90,7 @@ class Fit:
         self._preemption: PreemptionHandler | None = None
         self._progress: StartProgress | None = None  # only on the chief
         self._savers: list[PreemptionHook] = []
+        self._started_s = time.perf_counter()
 
     @classmethod
     def of_call(cls, call: Call) -> Fit:
@@ -137,6 +141,13 @@ class Fit:
         """Runs `on_train_begin`."""
         if self._progress:
             self._progress.begin_callbacks()
+        timers = [
+            callback.on_timing_begin(self._callbacks, self._started_s)
+            for callback in self._callbacks
+            if implements(callback, TimingHook)
+        ]
+        if timers:
+            self._call.callbacks.callbacks = TimedCallbacks(self._callbacks, timers)
         with opening_logs_last(self._callbacks, logs):
             run_callbacks()
 

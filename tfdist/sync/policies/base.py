@@ -43,7 +43,6 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         has_local_state: Whether each rank has its own weights and optimizer state between
             synchronizations.
         exchanges: The number of synchronizations.
-        exchange_s: How long this rank has waited for them.
         handed_bytes: What this rank has passed to all-reduces, before compression.
     """
 
