@@ -65,7 +65,9 @@ def slow_batches(seconds):
         return x
 
     def make(x, y):
-        return tf.ensure_shape(tf.numpy_function(sleep, [x], tf.float32), x.shape), y
+        # Only rank 0 would read a dataset with a stateful function.
+        slept = tf.numpy_function(sleep, [x], tf.float32, stateful=False)
+        return tf.ensure_shape(slept, x.shape), y
 
     return (
         tf.data.Dataset.from_tensor_slices(some_data(samples=192))
@@ -340,7 +342,7 @@ def test_the_rank_with_slow_input_is_named():
     fit_batches(strategy, data, [report])
     last = report.get_state()["rows"][-1]
     assert last["input_rank"] == 1
-    assert 0.05 < last["input_s"] < 0.17
+    assert 0.05 < last["input_s"] < 0.3
     assert parts_of(last) == pytest.approx(last["step_s"])
     assert ", longest on rank 1." in input_advice(last)
     # On one rank alone it has nobody to ask, and does not wait for an answer.

@@ -6,6 +6,7 @@ import tensorflow as tf
 
 from tfdist.callbacks._parts.step_batch import declared_batch_size
 from tfdist.data.analysis.chain import batch_size_of, sources
+from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.integration.fit.loop import running_fit
 from tfdist.integration.fit.ramped_input import are_arrays
 
@@ -35,7 +36,11 @@ def _samples_of_pass() -> int:
     """Returns the number of samples before batching; not positive if unknown."""
     x = _training_input()
     if isinstance(x, tf.data.Dataset):
-        batching = next((source for source in sources(x) if batch_size_of(source)), None)
-        return 0 if batching is None else int(batching._inputs()[0].cardinality())
+        for source in sources(x):
+            if DatasetInfo.ramp.is_set(source):
+                return DatasetInfo(source).ramp.num_samples
+            if batch_size_of(source):
+                return int(source._inputs()[0].cardinality())
+        return 0
     arrays = [array for array in tf.nest.flatten(x) if hasattr(array, "shape")]
     return int(arrays[0].shape[0]) if arrays and are_arrays(x) else 0
