@@ -15,6 +15,7 @@ from tools.figures import (
     horovod_calls,
     input_work,
     records,
+    report,
     scaling,
     step_costs,
     tables,
@@ -46,6 +47,8 @@ def refresh(text: str) -> str:
         rows[table.__name__] = table(tables.stored("input_work"))
     for table in records.TABLES:
         rows[table.__name__] = table(tables.stored("records"))
+    for table in report.TABLES:
+        rows[table.__name__] = table(tables.stored("report"))
     rows["gpu_hosts"] = gpu_cost.gpu_hosts(tables.stored("gpu_cost"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
