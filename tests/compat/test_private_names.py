@@ -21,7 +21,7 @@ OTHER_STACK = "## Keras 2" if KERAS_3 else "## Keras 3"
 OTHERS = set(
     (
         "_backend_maybe_overwrite_model_variables _getframe _current_frames _asdict _replace "
-        "_field_defaults _make "
+        "_field_defaults _fields _make "
         "_exit _get_unbuilt_components _do_use_weight_decay _decayed_wd _allreduce_grads _hyper_ "
         "_slots_ _on_batch _noinline _compile _self_ _mask _tfdist_collective _tfdist_outside_xla"
         " _class _output_shapes _gradient_op_type _grappler_do_not_remove _factor"
@@ -37,6 +37,8 @@ OTHERS |= {"_clear_futures"}
 OTHERS |= {"_save_checkpoint"}
 # Of NumPy, whose public names for them are newer than the oldest supported release.
 OTHERS |= {"_bit_generator", "_rand", "_seed_seq"}
+# The unit at the end of a column of the report.
+OTHERS |= {"_s"}
 # The end of a variable of Open MPI.
 OTHERS |= {"_backing_directory"}
 # tfdist does without these names on earlier releases of Keras 3.
