@@ -1,4 +1,5 @@
 # Two stacks: `current` lives in .venv, its oldest versions in .venv-oldest, `addons` (TensorFlow 2.15) in .venv-addons.
+# A stack that has no wheels for this Python gets one that it has wheels for; see tools/environment.sh.
 PYTHON ?= python3
 # What TensorFlow to install: tensorflow-cpu, tensorflow or gpu (NCCL needs HOROVOD_GPU_OPERATIONS=NCCL as well).
 TENSORFLOW ?= tensorflow-cpu
@@ -31,7 +32,7 @@ STACK = current
 TF = 2.19
 KERAS = 3.10
 PAIR = .venv-tf$(TF)-keras$(KERAS)
-VERSION = 3.14
+VERSION = 3.11
 KIND = checkpoint
 NAME =
 REVISION = HEAD
@@ -50,7 +51,7 @@ help: ## Show this list
 train: .venv/ready ## Train examples/mnist.py on 2 processes with 2 devices each
 	.venv/bin/tfdist run -np 2 examples/mnist.py --devices 2
 
-test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, python with VERSION=3.14, or pair with TF=2.19 KERAS=3.10
+test: ## Test the features that need only wheels and CPUs; STACK=current (default), horovod, oldest, addons, hub, next, python with VERSION=3.11, or pair with TF=2.19 KERAS=3.10
 	@$(MAKE) test-$(call choice,STACK,$(STACKS))
 
 test-all: ## Run all tests but the sweeps, resuming after those that passed; PARTS="current gpu hub oldest addons" selects

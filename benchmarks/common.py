@@ -32,7 +32,7 @@ def write(name: str, results: dict, threads: str = "TensorFlow's defaults") -> p
         "numpy",
     )
     about = {
-        "date": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
+        "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "command": command(),
         "machine": (
             f"{platform.machine()}, {os.cpu_count()} cores, {platform.system()} "

@@ -3,7 +3,7 @@
 #   docker build -f docker/Dockerfile -t tfdist .
 #   docker run --rm --shm-size 1g tfdist tfdist run -np 2 examples/mnist.py --epochs 3
 #
-# Any Debian or Ubuntu whose Python is 3.10 to 3.14 can be the base.
+# Any Debian or Ubuntu whose Python is 3.11 to 3.14 can be the base.
 ARG BASE_IMAGE=debian:bookworm-slim
 
 FROM ${BASE_IMAGE} AS build

@@ -8,18 +8,16 @@ set -euo pipefail
 python=$1 folder=$2 lock=$3 extras=$4
 shift 4
 
+# Each stack has wheels for a range of Pythons. Outside it, the newest of the range is found or fetched.
 case "$extras $*" in
-    *addons*) oldest=10 newest=11 ;;
-    *oldest* | *==2.1[89].*) oldest=10 newest=12 ;;
-    *hub* | *peers*) oldest=11 newest=13 ;;
-    *) oldest=10 newest=14 ;;
+    *addons*) newest=3.11 ;;
+    *oldest* | *==2.1[89].*) newest=3.12 ;;
+    *) newest=$(< .python-version) ;;
 esac
-"$python" - "$oldest" "$newest" <<'CHECK'
-import sys
-oldest, newest = map(int, sys.argv[1:])
-if not (3, oldest) <= sys.version_info[:2] <= (3, newest):
-    sys.exit(f"This stack needs Python 3.{oldest} to 3.{newest}; this is {sys.version.split()[0]}. Use: make PYTHON=python3.11 ...")
-CHECK
+if ! "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, int(sys.argv[1])))' "${newest#3.}"; then
+    echo "$folder needs Python 3.11 to $newest, and $python is $("$python" --version). Using Python $newest." >&2
+    python=$(tools/find_python.sh "$newest")
+fi
 
 # Debian's python3 comes without ensurepip. Its package of pip's wheel can be fetched and unpacked without root.
 make_without_ensurepip() {

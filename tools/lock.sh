@@ -8,9 +8,8 @@ set -euo pipefail
 uv=$1
 shift
 
-# Each lock with its oldest Python.
-for lock in current:3.10 oldest:3.10 addons:3.10 hub:3.11 loaders:3.11 peers:3.11 torch:3.11; do
-    "$uv" pip compile --quiet --universal --python-version "${lock#*:}" --override locks/overrides.in \
+for lock in current oldest addons hub loaders peers torch; do
+    "$uv" pip compile --quiet --universal --python-version 3.11 --override locks/overrides.in \
         --no-emit-package tfdist --no-annotate --custom-compile-command 'make lock' \
-        "locks/${lock%:*}.in" --output-file "locks/${lock%:*}.txt" "$@"
+        "locks/$lock.in" --output-file "locks/$lock.txt" "$@"
 done

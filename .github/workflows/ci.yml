@@ -20,10 +20,10 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: |
-            3.10
+            3.11
+            3.12
             3.13.0
             3.14
-            3.11
       - name: Free disk space for six TensorFlow environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: .ci/run

@@ -9,7 +9,7 @@ set -euo pipefail
 repository=$(cd "$(dirname "$0")/../.." && pwd) work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # The oldest Python and the newest, and 3.13.0, which is the least forgiving of code that relies on the interpreter's internals.
-[ $# -gt 0 ] || set -- pip:wheel:3.10 pip:wheel:3.14 uv:git:3.13.0
+[ $# -gt 0 ] || set -- pip:wheel:3.11 pip:wheel:3.14 uv:git:3.13.0
 extras=$(sed -nE "s/^ +pip install '\.(\[[^]]*\])'.*/\1/p" "$repository/README.md" | head -n 1)
 git_url=git+file://localhost$repository  # older versions of pip require a host
 cp "$repository"/tests/system/{horovod,distribute}_script.py "$work"

@@ -7,7 +7,7 @@
 set -euo pipefail
 repository=$(cd "$(dirname "$0")/../.." && pwd) work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-[ $# -gt 0 ] || set -- 3.10 3.11 3.12 3.13.0 3.13.16 3.14
+[ $# -gt 0 ] || set -- 3.11 3.12 3.13.0 3.13.16 3.14
 
 # Runs the MNIST example by a command, and checks that it has learned.
 train() {

@@ -21,7 +21,7 @@ CAPTURED = "TFDIST_OUTPUT_CAPTURED"  # "1" if `tfdist run` holds back this rank'
 MARKER = "\x02"
 
 
-class Kind(str, enum.Enum):
+class Kind(enum.StrEnum):
     """What has happened; the comments name the fields that the event has besides `rank`."""
 
     # From a script to its wrapper.

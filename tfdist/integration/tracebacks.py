@@ -28,10 +28,8 @@ def filter_traceback(function: Callable[_Parameters, _Result]) -> Callable[_Para
         try:
             return function(*args, **kwargs)
         except Exception as error:
-            if filters_tracebacks() and (own_entry := error.__traceback__):
+            if filters_tracebacks():
                 _filter_error(error, set())
-                # Python 3.10 raises again from this entry, whatever the error's traceback is now.
-                own_entry.tb_next = error.__traceback__
             raise
 
     return call

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from tfdist.step.options import StepOptions
 
 
-class Mode(str, enum.Enum):
+class Mode(enum.StrEnum):
     """How the replicas run a step."""
 
     DIRECT = "direct"
@@ -16,9 +16,6 @@ class Mode(str, enum.Enum):
     """It is traced once on the global batch, and `tfdist.spmd` divides that graph."""
     WHOLE_BATCH = "whole batch"
     """Each runs it on all samples, which is right but no faster than one process."""
-
-    def __str__(self) -> str:
-        return self.value
 
 
 class Reason(enum.Enum):
