@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.nested import innermost, leaves
@@ -54,7 +55,9 @@ def use_dgc(model: keras.Model) -> None:
     _recompile(model, DGC, {**settings, "dense_below": _DENSE_BELOW})
 
 
-def _recompile(model: keras.Model, cls: type[LARS | DGC], settings: dict[str, object]) -> None:
+def _recompile(
+    model: keras.Model, cls: Callable[..., LARS | DGC], settings: dict[str, object]
+) -> None:
     arguments = model._compile_config.config
     try:
         inspect.signature(model.compile).bind(**arguments)
@@ -69,9 +72,7 @@ def _recompile(model: keras.Model, cls: type[LARS | DGC], settings: dict[str, ob
         )
     serialize = keras.optimizers.serialize
     with model.distribute_strategy.scope():
-        new = cls.from_config(
-            {name: value for name, value in settings.items() if value is not None}
-        )
+        new = cls(**{name: value for name, value in settings.items() if value is not None})
         if innermost(model.optimizer) is not model.optimizer:
             old = serialize(innermost(model.optimizer))
             config = _replaced(model.optimizer.get_config(), old, serialize(new))
