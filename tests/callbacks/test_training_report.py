@@ -342,7 +342,7 @@ def test_the_rank_with_slow_input_is_named():
     fit_batches(strategy, data, [report])
     last = report.get_state()["rows"][-1]
     assert last["input_rank"] == 1
-    assert 0.05 < last["input_s"] < 0.3
+    assert 0.05 < last["input_s"] < 0.17
     assert parts_of(last) == pytest.approx(last["step_s"])
     assert ", longest on rank 1." in input_advice(last)
     # On one rank alone it has nobody to ask, and does not wait for an answer.
