@@ -31,6 +31,7 @@ from tfdist.callbacks.step_time import steps_taken
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of, is_ours
 from tfdist.errors import InvalidArgumentError, MissingPackageError
+from tfdist.integration.fit.loop import first_epoch
 from tfdist.integration.fit.model_methods import patch_model_methods
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.integration.optimizers.loss_scale import scale_of
@@ -162,6 +163,9 @@ class TrainingReport(keras.callbacks.Callback):
         retrace_train_step(self.model)
         self._trace = Trace(self._traced_steps)
         self._num_ranks = self._world_size()
+        rows = self._history.rows
+        if rows and not self._is_resumed and first_epoch() <= rows[-1]["epoch"]:
+            self._history = History()  # this `fit` does not continue the earlier one
         self._is_resumed = self._is_resumed or bool(self._history.rows)
         self._has_advised = False
         if self._is_chief():
@@ -195,6 +199,14 @@ class TrainingReport(keras.callbacks.Callback):
     def on_test_begin(self, logs: dict[str, float] | None = None) -> None:
         if self._timer is not None:  # a script may pass its callbacks to `evaluate` too
             self._timer.begin_validation()
+
+    def on_test_batch_begin(self, batch: int, logs: dict[str, float] | None = None) -> None:
+        if self._timer is not None:
+            self._timer.begin_validation_step()
+
+    def on_test_batch_end(self, batch: int, logs: dict[str, float] | None = None) -> None:
+        if self._timer is not None:
+            self._timer.end_validation_step()
 
     def on_test_end(self, logs: dict[str, float] | None = None) -> None:
         if self._timer is not None:
@@ -301,7 +313,9 @@ class TrainingReport(keras.callbacks.Callback):
             return math.nan, math.nan
         is_complete = self._next_step == self.params.get("steps")
         missing = missing_from_last_batch(size, self._next_step) if is_complete else 0
-        return sum(sizes), sum(sizes) * steps - missing * len(sizes)
+        if self.is_on_all_ranks:
+            missing = sum(gather_from_readers(missing))
+        return sum(sizes), sum(sizes) * steps - missing
 
     def _events(self, *, has_regrouped: bool) -> tuple[str, ...]:
         before, self._num_ranks = self._num_ranks, self._world_size()

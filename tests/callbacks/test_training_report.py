@@ -415,9 +415,59 @@ def test_a_resumed_run_keeps_its_times_and_is_marked(tmp_path):
     assert runs[1].epochs[0] == runs[0].epochs[0]
     assert [epoch.events for epoch in runs[1].epochs] == [(), ("training resumed",)]
     page = (tmp_path / "report.html").read_text()
-    assert "<li>Epoch 1: training resumed</li>" in page
+    assert "<li>Epoch 2: training resumed</li>" in page
     assert "Saving with CheckpointAndResume" in page
     assert "LambdaCallback" not in page
+
+
+@pytest.mark.every_stack
+def test_tracing_counts_as_start_up_whenever_it_happens(tmp_path):
+    class SlowToTrace(keras.layers.Layer):
+        def call(self, x):
+            time.sleep(0.5)
+            return x
+
+        def compute_output_shape(self, shape):
+            return shape
+
+    model = keras.Sequential([keras.Input((1,)), SlowToTrace(), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    x = np.ones((10, 1), "float32")
+    report = TrainingReport(tmp_path)
+    model.fit(x, x, 4, epochs=2, validation_data=(x, x), verbose=0, callbacks=[report])
+    first = {kind: spent_s for kind, _, spent_s in report.get_state()["epochs"][0]["seconds"]}
+    assert first["startup"] > 1
+    assert first.get("computation", 0) < 0.5
+    assert first["validation"] < 0.5
+
+
+@pytest.mark.slow
+def test_a_fit_that_starts_over_replaces_the_report(tmp_path):
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    report = TrainingReport(tmp_path)
+    for first, end, expected in ((0, 2, [0, 1]), (2, 3, [0, 1, 2]), (0, 1, [0])):
+        x = np.ones((8, 1), "float32")
+        model.fit(x, x, 4, epochs=end, initial_epoch=first, verbose=0, callbacks=[report])
+        epochs = report.get_state()["epochs"]
+        assert [epoch["epoch"] for epoch in epochs] == expected
+        assert bool(epochs[-1]["events"]) == bool(first)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_short_batches_of_all_ranks_are_counted():
+    strategy = HierarchicalStrategy()
+    x = np.full(((49, 64)[strategy.rank], 1), strategy.rank, "float32")
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    data = tf.data.Dataset.from_tensor_slices((x, x)).batch(16).with_options(options)
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+    report = TrainingReport("uneven")
+    model.fit(data, epochs=2, shuffle=False, verbose=0, callbacks=[report])
+    assert [epoch["samples"] for epoch in report.get_state()["epochs"]] == [113, 113]
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ def test_the_next_rank_writes_what_the_first_did():
     assert [row["ranks"] for row in rows] == [3, 2, 1, 1]
     assert 0 == rows[0]["regroup_s"] < rows[1]["regroup_s"] < rows[2]["regroup_s"]
     page = pathlib.Path("report/report.html").read_text()
-    assert "Epoch 1: the number of ranks changed from 3 to 2" in page
+    assert "Epoch 2: the number of ranks changed from 3 to 2" in page
 
 
 def wait_for(name):

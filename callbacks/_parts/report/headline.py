@@ -118,7 +118,12 @@ def headline(total: Seconds, epochs: Sequence[EpochTime], *, is_asynchronous: bo
         f"Start-up and this report took {sum(once_s) / wall_s:.0%}, a share that shrinks in a "
         "longer run."
     )
-    return Headline(f"The largest recurring cost is {describe(largest)}", " ".join(advice))
+    finding = describe(largest).removesuffix(".")
+    share = total[largest] / (wall_s - sum(once_s))
+    return Headline(
+        f"The largest recurring cost is {finding}, and {share:.0%} of the recurring time.",
+        " ".join(advice),
+    )
 
 
 def input_advice(row: Mapping[str, float]) -> str:

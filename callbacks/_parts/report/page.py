@@ -88,7 +88,9 @@ def render(
         "<h2>Metrics</h2>",
         f'<img alt="A plot of each column of the table below" src="data:image/png;base64,{image}">',
         "<h2>All values</h2>",
-        '<p class="note">Times are seconds per step, without start-up.</p>',
+        '<p class="note">Times are seconds per step, without start-up. Epochs count from 0 here '
+        "and in the plots, as in the logs of Keras's callbacks. <code>handed_bytes</code> is "
+        "what a rank passes to the backend in a step.</p>",
         _values_table(history.rows),
         "</html>\n",
     ]
@@ -172,7 +174,7 @@ def _epoch_chart(epochs: Sequence[EpochTime], colors: Mapping[Part, str]) -> str
     slots = []
     events: list[str] = []
     for group, mean in zip(groups, means, strict=True):
-        news = [f"Epoch {epoch.epoch}: {event}" for epoch in group for event in epoch.events]
+        news = [f"Epoch {epoch.epoch + 1}: {event}" for epoch in group for event in epoch.events]
         mark = ""
         if news:
             events.append("; ".join(news))
@@ -187,8 +189,8 @@ def _epoch_chart(epochs: Sequence[EpochTime], colors: Mapping[Part, str]) -> str
     return (
         f'<p class="note">The tallest bar is {duration(tallest_s)}.{grouping}</p>\n'
         f'<div class="epochs" role="img" aria-label="The parts of each epoch">{"".join(slots)}'
-        f'</div>\n<div class="axis"><span>epoch {epochs[0].epoch}</span>'
-        f"<span>epoch {epochs[-1].epoch}</span></div>\n<ol>{items}</ol>"
+        f'</div>\n<div class="axis"><span>epoch {epochs[0].epoch + 1}</span>'
+        f"<span>epoch {epochs[-1].epoch + 1}</span></div>\n<ol>{items}</ol>"
     )
 
 
@@ -206,7 +208,8 @@ def _ranks_table(ranks: Sequence[StepTimes]) -> str:
     heads = ["rank", *(name.removesuffix("_s") for name in StepTimes._fields)]
     return (
         '<h2>Ranks</h2>\n<p class="note">Milliseconds per step in the last epoch, as each rank '
-        "measured them. A slow rank waits least.</p>\n" + _table(heads, rows, '<tr class="rank">')
+        "measured them. A slow rank waits least; <i>wire</i> is communication.</p>\n"
+        + _table(heads, rows, '<tr class="rank">')
     )
 
 

@@ -1,5 +1,6 @@
 """A stopwatch that gives each moment to exactly one part."""
 
+import operator
 from collections.abc import Callable
 
 from tfdist.callbacks._parts.report.accounting import Part, Reading
@@ -26,16 +27,24 @@ class Stopwatch:
         self._read = read
         self._stack = [phase]
         self._last = start
-        self._totals: dict[Part, list[float]] = {}
+        self._totals: dict[Part, Reading] = {}
+        self._of_phase = Reading(0.0)  # kept apart until `switch` says which part gets it
 
     @property
     def phase(self) -> Part:
         """The part that has the time while nothing interrupts it."""
         return self._stack[0]
 
-    def switch(self, phase: Part) -> None:
-        """Begins another phase; an interruption continues."""
+    def switch(self, phase: Part, *, ended_as: Part | None = None) -> None:
+        """Begins another phase; an interruption continues.
+
+        Args:
+            phase: The new phase.
+            ended_as: The part that gets the time of the old phase, if not that phase itself.
+        """
         self._record()
+        self._add(ended_as or self.phase, self._of_phase)
+        self._of_phase = Reading(0.0)
         self._stack[0] = phase
 
     def enter(self, part: Part) -> None:
@@ -50,16 +59,22 @@ class Stopwatch:
 
     def lap(self) -> dict[Part, Reading]:
         """Returns what each part has taken since the previous lap."""
-        self._record()
+        self.switch(self.phase)
         totals, self._totals = self._totals, {}
-        return {part: Reading(*total) for part, total in totals.items()}
+        return totals
 
     def _record(self) -> None:
         now = self._read()
-        part = self._stack[-1]
-        total = self._totals.get(part) or [0.0] * len(now)
-        self._totals[part] = [
-            so_far + after - before
-            for so_far, after, before in zip(total, now, self._last, strict=True)
-        ]
+        passed = Reading(*map(operator.sub, now, self._last))
         self._last = now
+        if len(self._stack) == 1:
+            self._of_phase = _sum(self._of_phase, passed)
+        else:
+            self._add(self._stack[-1], passed)
+
+    def _add(self, part: Part, passed: Reading) -> None:
+        self._totals[part] = _sum(self._totals[part], passed) if part in self._totals else passed
+
+
+def _sum(first: Reading, second: Reading) -> Reading:
+    return Reading(*map(operator.add, first, second))

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.tracing import TracingWatch
 from tfdist.callbacks._parts.report import accounting
 from tfdist.callbacks._parts.report.accounting import (
     BETWEEN_STEPS,
@@ -34,8 +35,9 @@ class Lap(NamedTuple):
     """What one rank has measured in an epoch.
 
     Attributes:
-        opening: The time up to the end of the first step of `fit`; empty in later epochs.
-        opening_steps: The steps in that time.
+        opening: The time up to the end of the first step of `fit`, and that of later steps that
+            were traced.
+        opening_steps: The steps of the first execution in `fit`; 0 in later epochs.
         seconds: The remaining time.
         steps: The remaining steps.
         handed_bytes: What these steps passed to the backend.
@@ -74,6 +76,7 @@ class FitTimer:
         self.clock = StepClock()
         self._runner = runner
         self._stopwatch = Stopwatch(self._read, STARTUP, self._read()._replace(elapsed_s=started_s))
+        self._tracing = TracingWatch()
         self._parts = {id(report): REPORT}
         self._class_counts: collections.Counter[str] = collections.Counter()
         self._training = {COMPUTATION, BETWEEN_STEPS, REPORT}
@@ -102,7 +105,7 @@ class FitTimer:
 
     def begin_step(self) -> None:
         if not self.is_starting:
-            self._stopwatch.switch(COMPUTATION)
+            self._begin_batch(COMPUTATION)
 
     def end_step(self, steps: int) -> None:
         """Ends one execution, which has several steps with `steps_per_execution`."""
@@ -110,7 +113,7 @@ class FitTimer:
             self._end_startup()
             self._opening_steps = steps
         else:
-            self._stopwatch.switch(BETWEEN_STEPS)
+            self._end_batch(BETWEEN_STEPS)
             self._steps += steps
 
     def begin_validation(self) -> None:
@@ -119,6 +122,12 @@ class FitTimer:
         # The graph of validation reads batches and runs collectives too.
         self._graph_end = self._graph_end or self.clock.read()
         self._stopwatch.switch(VALIDATION)
+
+    def begin_validation_step(self) -> None:
+        self._begin_batch(VALIDATION)
+
+    def end_validation_step(self) -> None:
+        self._end_batch(VALIDATION)
 
     def end_validation(self) -> None:
         self._stopwatch.switch(BETWEEN_STEPS)
@@ -135,6 +144,8 @@ class FitTimer:
             graph_input_s=end.input_s - start.input_s,
             wire_s=end.wire_s - start.wire_s,
         )
+        if STARTUP in seconds:
+            self._opening = accounting.add_up([self._opening, {STARTUP: seconds.pop(STARTUP)}])
         handed_bytes = end.sent_bytes - start.sent_bytes
         lap = Lap(self._opening, self._opening_steps, seconds, self._steps, handed_bytes)
         self._opening = {}
@@ -144,6 +155,14 @@ class FitTimer:
     def end_training(self) -> Seconds:
         """Returns the time since the end of the last epoch."""
         return accounting.divide(self._stopwatch.lap(), training=self._training)
+
+    def _begin_batch(self, phase: Part) -> None:
+        self._stopwatch.switch(phase)
+        self._tracing.has_traced()
+
+    def _end_batch(self, next_phase: Part) -> None:
+        # A new shape, such as that of a short last batch, is traced once in a run.
+        self._stopwatch.switch(next_phase, ended_as=STARTUP if self._tracing.has_traced() else None)
 
     def _end_startup(self) -> None:
         # Until now, the callbacks that save have been restoring.
