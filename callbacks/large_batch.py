@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from typing import cast
+from typing import cast, ClassVar
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.learning_rate import current_learning_rate, has_rate_variable
+from tfdist._compat.optimizers.learning_rate import (
+    count_updates,
+    current_learning_rate,
+    has_rate_variable,
+)
 from tfdist._compat.optimizers.nested import innermost
 from tfdist.arguments import check_known, check_number
+from tfdist.callbacks._parts.chosen_values import choose, scripts_value
 from tfdist.callbacks._parts.recompile import is_sgd, use_dgc, use_lars
 from tfdist.callbacks._parts.run_size import size_of_run
 from tfdist.callbacks.batch_size_ramp import BatchSizeRamp
@@ -19,12 +23,15 @@ from tfdist.callbacks.cosine_annealing import CosineAnnealing
 from tfdist.callbacks.learning_rate_scaling import LearningRateScaling
 from tfdist.callbacks.learning_rate_warmup import LearningRateWarmup
 from tfdist.callbacks.rate_factor import RateFactor
+from tfdist.callbacks.rollback_on_divergence import RollbackOnDivergence
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.errors import InvalidArgumentError, UnsupportedError, UsageError
 from tfdist.integration.fit.loop import running_fit
+from tfdist.integration.fit.timed_callbacks import HelperInfo
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.optimizers.dgc import DGC
+from tfdist.optimizers.lars import LARS
 from tfdist.plans.large_batch import METHODS, plan_lars, plan_scaled, Recipe, Run
 from tfdist.step.batch_norm.choice import batch_norm_layers
 from tfdist.strategy.one_api import api_in_use
@@ -76,6 +83,11 @@ class LargeBatch(RateFactor):
     """
 
     needs_steps = False
+    # They follow from the number of epochs, so a resumed script need not repeat them.
+    chosen_settings: ClassVar[dict[str, tuple[str, ...]]] = {
+        "layers": ("momentum",),
+        "optimizer": (*_OPTIMIZER_DEFAULTS, "rampup"),
+    }
 
     def __init__(
         self,
@@ -105,7 +117,7 @@ class LargeBatch(RateFactor):
         self._recipe: Recipe | None = None
         self._run: Run | None = None  # from the setup of a `fit` until its first epoch
         self._added: _Callbacks = []
-        self._own_momenta: list[float] = []
+        self._planned_batch_size: int | None = None
 
     def _check_arguments(self) -> None:
         if self.base_batch_size is None and self.method != "lars":
@@ -139,14 +151,23 @@ class LargeBatch(RateFactor):
             return  # Keras asks for `compile`
         callbacks = tf.nest.flatten(call.arguments["callbacks"])
         self._check_setup(model, callbacks)
+        is_joining = group_of(model.distribute_strategy).is_joining
+        if not is_joining:  # such a worker has skipped the earlier calls of `fit`
+            self._check_first_epoch(model.optimizer, call.arguments.get("initial_epoch") or 0)
         run = size_of_run(call, self.batch_size)
+        if self.max_batch_size and self.max_batch_size < run.batch_size:
+            raise InvalidArgumentError(
+                "The ramp starts at the batch size of `fit`: pass a larger `max_batch_size`.",
+                max_batch_size=self.max_batch_size,
+                batch_size=run.batch_size,
+            )
+        self._planned_batch_size = None if is_joining else run.batch_size
         if self.method == "lars":
             use_lars(model)
         elif self.method == "dgc":
             use_dgc(model)
         recipe = self._choose(model.optimizer, run)
         call.arguments["callbacks"] = self._with_schedules(callbacks, recipe, run.epochs)
-        self._own_momenta = [layer.momentum for layer in batch_norm_layers(model)]
         if self._apply(recipe, model):
             model.train_function = None
         self._run = run
@@ -167,7 +188,9 @@ class LargeBatch(RateFactor):
         self._run = None
 
     def get_state(self) -> dict[str, object]:
-        own = {} if self._recipe is None else {"recipe": self._recipe._asdict()}
+        if self._recipe is None:
+            return super().get_state()
+        own = {"recipe": self._recipe._asdict(), "batch_size": self._planned_batch_size}
         return {**super().get_state(), **own}
 
     def set_state(self, state: dict[str, object]) -> None:
@@ -175,6 +198,9 @@ class LargeBatch(RateFactor):
         saved = cast("dict[str, float]", state.get("recipe"))
         if self._recipe is None or not saved:
             return
+        if self._planned_batch_size not in (None, state["batch_size"]):
+            return  # the saved rate would not suit this batch size
+        self._planned_batch_size = cast(int, state["batch_size"])
         # A script that names another method keeps what the two have in common.
         chosen = self._recipe._asdict()
         kept = {name: saved[name] for name in chosen if None not in (chosen[name], saved[name])}
@@ -195,9 +221,17 @@ class LargeBatch(RateFactor):
                 optimizer=type(model.optimizer).__name__,
             )
         inner = innermost(model.optimizer)
-        if self.method != "lars" and getattr(inner, "trust_coefficient", None):
+        if isinstance(inner, DGC) and inner.trust_coefficient:
             raise UnsupportedError(
-                'The rate of LARS must not be scaled: use the method "lars".', method=self.method
+                "LargeBatch has no values for DGC combined with LARS. Leave out the optimizer's "
+                "`trust_coefficient`, or use LearningRateWarmup and CosineAnnealing instead.",
+                trust_coefficient=inner.trust_coefficient,
+            )
+        if self.method != "lars" and isinstance(inner, LARS):
+            raise UnsupportedError(
+                'The rate of LARS must not be scaled. Use the method "lars", or compile the model '
+                "with another optimizer.",
+                method=self.method,
             )
         for callback in callbacks:
             is_ramp_decay = self.method == "ramp" and _is_keras_decay(callback)
@@ -208,6 +242,18 @@ class LargeBatch(RateFactor):
                     callback=type(callback).__name__,
                     method=self.method,
                 )
+
+    def _check_first_epoch(self, optimizer: keras.optimizers.Optimizer, epoch: int) -> None:
+        """Refuses to give a new optimizer only the end of the schedule, without a warmup."""
+        kept_class = {"lars": LARS, "dgc": DGC}.get(self.method, object)
+        has_trained = isinstance(innermost(optimizer), kept_class) and count_updates(optimizer)
+        if epoch and not has_trained:
+            raise UnsupportedError(
+                "LargeBatch plans from epoch 0, so this new optimizer would get only the end of "
+                "the decay. For a new phase, such as fine-tuning, leave out `initial_epoch` and "
+                "pass the `epochs` of that phase. To resume, use CheckpointAndResume.",
+                initial_epoch=epoch,
+            )
 
     def _overrides(self) -> dict[str, float]:
         arguments = ((name, getattr(self, name, None)) for name in Recipe._fields)
@@ -223,15 +269,15 @@ class LargeBatch(RateFactor):
             recipe = plan_scaled(self.method, run, base_batch_size, is_sgd=has_linear_rule)
         # The script has set these itself, or loaded them with the model.
         own = {
-            name: getattr(inner, name)
+            name: scripts_value(inner, name)
             for name, default in _OPTIMIZER_DEFAULTS.items()
-            if getattr(recipe, name) is not None and getattr(inner, name) != default
+            if getattr(recipe, name) is not None and scripts_value(inner, name) != default
         }
         return Recipe(**{**recipe._asdict(), **own, **self._overrides()})
 
     def _with_schedules(self, callbacks: _Callbacks, recipe: Recipe, epochs: int) -> _Callbacks:
         """Adds the warmup and the decay after this callback, unless the script has its own."""
-        own = [one for one in callbacks if isinstance(one, RateFactor) and one is not self]
+        own = list(filter(_is_schedule, callbacks))
         decays = [one for one in own if not isinstance(one, LearningRateWarmup)]
         self._added = []
         if len(decays) == len(own) and recipe.warmup_epochs:
@@ -242,6 +288,9 @@ class LargeBatch(RateFactor):
             self._added.append(BatchSizeRamp(decay))
         elif not decays and not any(map(_is_keras_decay, callbacks)):
             self._added.append(CosineAnnealing(epochs))
+        for callback in self._added:
+            if getattr(callback, "schedule", None) not in decays:
+                HelperInfo.owner.put(callback, self)
         after = callbacks.index(self) + 1
         return [*callbacks[:after], *self._added, *callbacks[after:]]
 
@@ -258,10 +307,12 @@ class LargeBatch(RateFactor):
         inner = innermost(model.optimizer)
         settings = {name: getattr(recipe, name) for name in _OPTIMIZER_DEFAULTS}
         if recipe.sparsity is not None:
-            settings["rampup"] = tuple(value for value in inner.rampup if value < recipe.sparsity)
-        changes = [_assign(inner, settings)]
-        for layer, own in zip(batch_norm_layers(model), self._own_momenta, strict=True):
-            changes.append(_assign(layer, {"momentum": min(own, recipe.batch_norm_momentum)}))
+            rampup = cast("tuple[float, ...]", scripts_value(inner, "rampup"))
+            settings["rampup"] = tuple(value for value in rampup if value < recipe.sparsity)
+        changes = [choose(inner, settings)]
+        for layer in batch_norm_layers(model):
+            own = cast(float, scripts_value(layer, "momentum"))
+            changes.append(choose(layer, {"momentum": min(own, recipe.batch_norm_momentum)}))
         return any(changes)
 
     def _describe(self, run: Run) -> str:
@@ -269,7 +320,7 @@ class LargeBatch(RateFactor):
         values = recipe._asdict()
         if not any(isinstance(callback, LearningRateWarmup) for callback in self._added):
             del values["warmup_epochs"]
-        if not self._own_momenta:
+        if not batch_norm_layers(self.model):
             del values["batch_norm_momentum"]
         chosen = ", ".join(
             f"{name}={value:g}" for name, value in values.items() if value is not None
@@ -282,18 +333,11 @@ class LargeBatch(RateFactor):
         )
 
 
+def _is_schedule(callback: keras.callbacks.Callback) -> bool:
+    others = LargeBatch | RollbackOnDivergence
+    return isinstance(callback, RateFactor) and not isinstance(callback, others)
+
+
 def _is_keras_decay(callback: keras.callbacks.Callback) -> bool:
     schedulers = keras.callbacks.LearningRateScheduler | keras.callbacks.ReduceLROnPlateau
     return isinstance(callback, schedulers)
-
-
-def _assign(target: object, settings: Mapping[str, object]) -> bool:
-    """Sets the attributes whose values are not None, and returns whether one has changed."""
-    changed = {
-        name: value
-        for name, value in settings.items()
-        if value is not None and getattr(target, name) != value
-    }
-    for name, value in changed.items():
-        setattr(target, name, value)
-    return bool(changed)

@@ -125,8 +125,8 @@ class BatchControl:
         if self._ramp is None:
             raise UnsupportedError(
                 "To increase the batch size, pass `fit` dense arrays, or replace `batch` by "
-                'tfdist.data.rampable. For any other input use method="accumulate" and '
-                "tfdist.optimizers.GradientAccumulation(optimizer, 1).",
+                "tfdist.data.rampable. Any other input needs BatchSizeRamp with "
+                'method="accumulate", and tfdist.optimizers.GradientAccumulation(optimizer, 1).',
                 x=type(self._dataset).__name__,
             )
         if transformation := _fixing_the_size(self._dataset, self._ramp):

@@ -53,6 +53,10 @@ def use_dgc(model: keras.Model) -> None:
     config = old.get_config()
     settings = {name: config.get(name) for name in (*_OF_EVERY_OPTIMIZER, *_OF_SGD)}
     _recompile(model, DGC, {**settings, "dense_below": _DENSE_BELOW})
+    # What `exclude_from_weight_decay` has set is in no config.
+    for name, value in vars(old).items():
+        if name.startswith("_exclude_from_weight_decay"):
+            vars(innermost(model.optimizer))[name] = value
 
 
 def _recompile(
@@ -77,6 +81,8 @@ def _recompile(
             old = serialize(innermost(model.optimizer))
             config = _replaced(model.optimizer.get_config(), old, serialize(new))
             new = type(model.optimizer).from_config(config)
+        if "auto_scale_loss" in inspect.signature(model.compile).parameters:
+            arguments = {**arguments, "auto_scale_loss": False}  # `new` has the old one's wrappers
         model.compile(**{**arguments, "optimizer": new})
 
 

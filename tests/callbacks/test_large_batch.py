@@ -12,6 +12,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.restarts import in_one_process
 from tfdist import callbacks
 from tfdist.callbacks import LargeBatch
 from tfdist.errors import InvalidArgumentError, UnsupportedError
@@ -158,7 +159,70 @@ def test_a_resumed_run_keeps_its_values(method, tmp_path):
         assert getattr(longer.optimizer, name, 0) == pytest.approx(getattr(optimizer, name, 0))
 
 
+@pytest.mark.parametrize("method", ["scaling", "ramp"])
+def test_a_rollback_is_not_taken_for_the_decay(method):
+    rollback = callbacks.RollbackOnDivergence()
+    model = build()
+    actual = train(model, LargeBatch(method, 1), rollback, epochs=4)
+    np.testing.assert_allclose(actual, train(build(), LargeBatch(method, 1), epochs=4), atol=1e-5)
+    assert rollback.model is model
+
+
+@pytest.mark.every_stack
+@pytest.mark.parametrize("method", ["lars", "dgc"])
+def test_a_trial_leaves_no_values_to_the_next_fit(method):
+    model = build()
+    train(model, LargeBatch(method, 1), epochs=1)
+    train(model, LargeBatch(method, 1))
+    optimizer, momentum, _ = by_hand(method)
+    assert model.layers[1].momentum == momentum
+    for name in ("trust_coefficient", "sparsity", "rampup", "rampup_steps"):
+        assert getattr(model.optimizer, name, 0) == pytest.approx(getattr(optimizer, name, 0))
+
+
+def test_more_epochs_are_no_change_of_the_script(tmp_path, caplog):
+    with in_one_process():
+        for epochs in (8, 12):
+            model = build()
+            train(model, LargeBatch("lars"), callbacks.CheckpointAndResume(tmp_path), epochs=epochs)
+    assert model.history.epoch == [8, 9, 10, 11]
+    assert "changed" not in caplog.text
+
+
+def test_resuming_at_another_batch_size_chooses_another_rate(tmp_path):
+    for epochs, batch_size, factor in ((1, 64, 16), (2, 4, 4)):
+        recipe = LargeBatch("scaling", 1)
+        saver = callbacks.CheckpointAndResume(tmp_path, allow_changes=True)
+        train(build(), recipe, saver, epochs=epochs, batch_size=batch_size)
+        assert recipe.factor(0) == factor
+
+
+@pytest.mark.every_stack
+def test_dgc_keeps_what_is_excluded_from_weight_decay():
+    optimizer = keras.optimizers.SGD(0.01, weight_decay=0.1)
+    optimizer.exclude_from_weight_decay(var_names=["bias"])
+    model = build(optimizer)
+    train(model, LargeBatch("dgc", 1), epochs=1)
+    decays = [model.optimizer._use_weight_decay(weight) for weight in model.layers[0].weights]
+    assert decays == [True, False]
+
+
+def test_only_a_trained_optimizer_may_start_at_a_later_epoch():
+    model = build()
+    with refused(UnsupportedError, initial_epoch=1):
+        train(model, LargeBatch("scaling", 1), epochs=2, initial_epoch=1)
+    train(model, epochs=1)
+    with refused(UnsupportedError, initial_epoch=1):
+        train(model, LargeBatch("lars"), epochs=2, initial_epoch=1)
+    train(model, LargeBatch("scaling", 1), epochs=2, initial_epoch=1)
+    assert model.optimizer.iterations.numpy() == 32
+
+
 def test_contradictions_are_refused():
+    with refused(InvalidArgumentError, max_batch_size=8, batch_size=16):
+        train(build(), LargeBatch("ramp", 4, max_batch_size=8))
+    with refused(UnsupportedError, trust_coefficient=0.1):
+        train(build(DGC(trust_coefficient=0.1)), LargeBatch("dgc", 4))
     with refused(InvalidArgumentError, method="scaling"):
         LargeBatch("scaling")
     with refused(InvalidArgumentError, method="lars"):
@@ -199,3 +263,10 @@ def test_known_failures_are_named_before_the_first_step(caplog):
         assert "momentum=0.69" in lagging
         assert not warnings(build(LARS(trust_coefficient=0.4), 0.69))
         assert not warnings(build(), LargeBatch("lars"))
+
+        pretrained = build()
+        pretrained.layers[1].moving_mean.assign(np.ones(32, "float32"))
+        assert not warnings(pretrained)
+        other = keras.optimizers.Adam()
+        other.trust_coefficient = 0.001
+        assert not warnings(build(other, 0.69))

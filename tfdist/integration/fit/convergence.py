@@ -12,6 +12,7 @@ from tfdist._compat.optimizers.learning_rate import (
     has_rate_variable,
 )
 from tfdist._compat.optimizers.nested import innermost
+from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import group_of
 from tfdist.plans.large_batch import batch_norm_warning, lars_warning
 from tfdist.step.batch_norm.choice import batch_norm_layers
@@ -27,10 +28,16 @@ def warn_of_known_failures(callbacks: keras.callbacks.CallbackList, first_epoch:
         return
     optimizer = model.optimizer
     warnings = []
-    if momenta := [layer.momentum for layer in batch_norm_layers(model)]:
-        warnings.append(batch_norm_warning(steps, max(momenta)))
+    lagging = [
+        layer.momentum
+        for layer in batch_norm_layers(model)
+        if batch_norm_warning(steps, layer.momentum) and _has_initial_averages(layer, model)
+    ]
+    if lagging:
+        warnings.append(batch_norm_warning(steps, max(lagging)))
     inner = innermost(optimizer)
-    if getattr(inner, "trust_coefficient", None) and has_rate_variable(optimizer):
+    is_lars = getattr(inner, "trust_coefficient", None) and hasattr(inner, "momentum")
+    if is_lars and has_rate_variable(optimizer):
         linear = [
             one.scale for one in callbacks.callbacks if getattr(one, "is_linear_scaling", False)
         ]
@@ -46,3 +53,12 @@ def warn_of_known_failures(callbacks: keras.callbacks.CallbackList, first_epoch:
     if any(warnings) and not (optimizer and count_updates(optimizer)):
         for warning in filter(None, warnings):
             _log.warning("%s", warning)
+
+
+def _has_initial_averages(layer: keras.layers.BatchNormalization, model: keras.Model) -> bool:
+    """Returns False for a pretrained layer."""
+    if not layer.built:
+        return True
+    # Only rank 0 is here, and reading the distributed variable would reduce it over all ranks.
+    copies = model.distribute_strategy.experimental_local_results(unwrap(layer.moving_mean))
+    return not copies[0].numpy().any()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import model_variables, name_and_shape
+from tfdist.integration.fit.timed_callbacks import owner_of
 
 # These change training, so every rank must have them. Others, such as loggers, may be on one rank
 # only.
@@ -61,7 +62,18 @@ def script_settings(call: Call) -> dict[str, Any]:
     del settings["variables"]
     for name in ("epochs", "initial_epoch"):
         settings[call.method].pop(name, None)
+    for callback in _callbacks(call):
+        for part, names in getattr(callback, "chosen_settings", {}).items():
+            settings[part] = _without(settings[part], names)
     return settings
+
+
+def _without(config: object, names: Collection[str]) -> object:
+    if isinstance(config, list):
+        return [_without(value, names) for value in config]
+    if not isinstance(config, Mapping):
+        return config
+    return {name: _without(value, names) for name, value in config.items() if name not in names}
 
 
 def lasting_settings(call: Call) -> dict[str, Any]:
@@ -95,16 +107,21 @@ def _arguments(call: Call) -> dict[str, object]:
         plain["validation"] = (
             bool(arguments.get("validation_split")) or arguments.get("validation_data") is not None
         )
-    callbacks = arguments.get("callbacks")
-    callbacks = getattr(callbacks, "callbacks", callbacks) or []
-    if not isinstance(callbacks, list | tuple):
-        callbacks = [callbacks]
     plain["callbacks that steer training"] = [
         _describe(callback)
-        for callback in callbacks
+        for callback in _callbacks(call)
         if type(callback).__name__ in _STEERING or getattr(callback, "steers", False)
     ]
     return plain
+
+
+def _callbacks(call: Call) -> Sequence[keras.callbacks.Callback]:
+    """Returns the script's callbacks, without those that one of them has added."""
+    callbacks = call.arguments.get("callbacks")
+    callbacks = getattr(callbacks, "callbacks", callbacks) or []
+    if not isinstance(callbacks, list | tuple):
+        callbacks = [callbacks]
+    return [callback for callback in callbacks if owner_of(callback) is callback]
 
 
 def _layers(model: keras.Model) -> list[dict[str, object]]:
