@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 EPOCHS = 12
+TEXT_EPOCHS = 6
 BASE_BATCH = 32
 TRIALS = 3
 SEEDS = range(1, 6)
@@ -62,5 +63,10 @@ PARTS = {
         Run("lars", 1024, round(5 / 708**0.5, 2), "test", network="plain"),  # of 708 updates
         # 0.06 is what the search finds for this baseline.
         Run("dgc_guide", 512, 0.06 * (512 / BASE_BATCH) ** 0.5, "test", network="plain"),
+    ],
+    # The baselines of recipe_accuracy.py. DGC needs the second, since it is a form of SGD.
+    "text": [
+        Run("adam", BASE_BATCH, 0.001, network="transformer_adam", epochs=TEXT_EPOCHS),
+        Run("sgd", BASE_BATCH, 0.02, network="transformer_sgd", epochs=TEXT_EPOCHS),
     ],
 }

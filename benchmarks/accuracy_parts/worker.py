@@ -9,13 +9,14 @@ import fashion_mnist
 import keras
 
 import tfdist
+from accuracy_parts import wordnet
 from accuracy_parts.runs import BASE_BATCH, Run, SPARSE_METHODS
 from tfdist import callbacks
 from tfdist.comm.process_group import group_of
 from tfdist.comm.step_clock import StepClock
 from tfdist.optimizers import DGC, LARS
 
-NETWORKS = {"residual": fashion_mnist.residual_network, "plain": fashion_mnist.plain_network}
+IMAGE_NETWORKS = {"residual": fashion_mnist.residual_network, "plain": fashion_mnist.plain_network}
 HELD_OUT = 10_000
 RAMP_GROWTH = 4
 
@@ -30,6 +31,8 @@ def create_optimizer(run: Run, updates: int) -> keras.optimizers.Optimizer:
         return DGC(0.1, trust_coefficient=run.value, values="float16", **sparse)
     if run.method in ("lars", "lars_lagging"):
         return LARS(0.1, trust_coefficient=run.value)
+    if run.network == "transformer_adam":
+        return keras.optimizers.Adam(run.value)
     return keras.optimizers.SGD(run.value, momentum=0.9)
 
 
@@ -38,7 +41,7 @@ def create_callbacks(run: Run) -> list[keras.callbacks.Callback]:
         return [callbacks.LargeBatch(run.method.removeprefix("recipe_"), BASE_BATCH)]
     decay = callbacks.CosineAnnealing(run.epochs)
     warmup = callbacks.LearningRateWarmup(run.epochs / 5)
-    if run.method == "sgd":
+    if run.method in ("sgd", "adam"):
         return [decay]
     if run.method == "scaling":
         return [callbacks.LearningRateScaling(BASE_BATCH), warmup, decay]
@@ -48,7 +51,8 @@ def create_callbacks(run: Run) -> list[keras.callbacks.Callback]:
 
 
 def train(run: Run) -> dict[str, float]:
-    (x, y), held_out = fashion_mnist.load_data()
+    has_images = run.network in IMAGE_NETWORKS
+    (x, y), held_out = (fashion_mnist if has_images else wordnet).load_data()
     if run.split == "validation":
         (x, y), held_out = (x[:-HELD_OUT], y[:-HELD_OUT]), (x[-HELD_OUT:], y[-HELD_OUT:])
     updates = run.epochs * math.ceil(len(x) / run.batch_size)
@@ -57,7 +61,7 @@ def train(run: Run) -> dict[str, float]:
     keras.mixed_precision.set_global_policy(policy)
     has_default = run.method == "lars_lagging" or run.method.startswith("recipe_")
     momentum = 0.99 if has_default else fashion_mnist.batch_norm_momentum(updates)
-    model = NETWORKS[run.network](momentum)
+    model = IMAGE_NETWORKS[run.network](momentum) if has_images else wordnet.transformer()
     model.compile(
         create_optimizer(run, updates),
         "sparse_categorical_crossentropy",

@@ -7,6 +7,7 @@ from tools.figures.tables import Rows, stored
 
 TITLES = {
     "sgd": "Momentum SGD",
+    "adam": "Adam",
     "scaling": "Scaling and warmup",
     "ramp": "Batch size ramp",
     "lars": "LARS",
@@ -15,6 +16,12 @@ TITLES = {
     "dgc_guide": "DGC, 4 ranks",
     "five_methods": "Five methods",
     **{f"recipe_{name}": f'`"{name}"`' for name in ("scaling", "lars", "ramp", "dgc")},
+}
+NETWORKS = {
+    "residual": "Residual",
+    "plain": "Plain",
+    "transformer_adam": "Transformer",
+    "transformer_sgd": "Transformer",
 }
 PLOTTED = ("sgd", "scaling", "ramp", "lars")
 DENSE = {"dgc": "scaling", "five_methods": "lars"}
@@ -80,13 +87,42 @@ def sparse_gradients(results: dict) -> Rows:
             ]
 
 
+def _baseline(network: str) -> list[dict]:
+    return next(iter(tested(stored("accuracy"), network).values()))
+
+
 def recipe_accuracy(results: dict) -> Rows:
-    yield ["Network", "Batch size", "Method", "Updates", "Accuracy", "Against batch size 32"]
-    for network in ("residual", "plain"):
-        baseline = tested(stored("accuracy"), network)[32, "sgd"]
-        for (size, method), runs in tested(results, network).items():
-            setting = [network.capitalize(), f"{size:,}", TITLES[method], f"{runs[0]['updates']:,}"]
-            yield [*setting, *_cells(runs, baseline)[1:]]
+    """Gives each method's difference from the baseline, and its own standard deviation."""
+    methods = ("recipe_lars", "recipe_ramp", "recipe_scaling")
+    yield ["Network", "At batch size 32", "Batch size", *map(TITLES.get, methods)]
+    for network in ("residual", "plain", "transformer_adam"):
+        settings, baseline = tested(results, network), score(_baseline(network))
+        for size in sorted({size for size, method in settings if method == "recipe_lars"}):
+            cells = []
+            for method in methods:
+                if runs := settings.get((size, method)):
+                    accuracy, spread = score(runs)
+                    cells.append(f"{accuracy - baseline[0]:+.2f}±{spread:.2f}")
+                else:
+                    cells.append("not measured")
+            yield [NETWORKS[network], "{:.2f}±{:.2f}".format(*baseline), f"{size:,}", *cells]
+
+
+def recipe_dgc(results: dict) -> Rows:
+    yield ["Network", "At batch size 32", "Dense", "DGC", "DGC against dense", "Bytes sent"]
+    for network in ("residual", "plain", "transformer_sgd"):
+        settings = tested(results, network)
+        dense, sparse = settings.get((512, "recipe_scaling")), settings.get((512, "recipe_dgc"))
+        if dense and sparse:
+            scores = ["{:.2f}±{:.2f}".format(*score(runs)) for runs in (dense, sparse)]
+            sent = mean(run["bytes_per_step"] / run["gradient_bytes"] for run in sparse)
+            yield [
+                NETWORKS[network],
+                "{:.2f}±{:.2f}".format(*score(_baseline(network))),
+                *scores,
+                f"{score(sparse)[0] - score(dense)[0]:+.2f}",
+                f"{sent:.0%}",
+            ]
 
 
 TABLES = (large_batches, sparse_gradients, starting_values)
